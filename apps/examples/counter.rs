@@ -31,7 +31,11 @@ impl Service for Counter {
     type Event = ();
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Get) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Get) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, _: &mut Context<'_>) -> u64 {

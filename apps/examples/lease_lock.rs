@@ -47,7 +47,11 @@ struct Granted {
 impl Locks {
     /// Gives a lock to the first client in its queue.
     fn grant(&mut self, number: u16, context: &mut Context<'_, Granted>) {
-        let Some(lock) = self.held.get_mut(&number).filter(|lock| !lock.queue.is_empty()) else {
+        let Some(lock) = self
+            .held
+            .get_mut(&number)
+            .filter(|lock| !lock.queue.is_empty())
+        else {
             self.held.remove(&number);
             context.cancel_timer(number.into());
             return;
@@ -56,18 +60,28 @@ impl Locks {
         let free_at = context.timeline().earlier_leases_end(LEASE);
         if context.now() < free_at {
             lock.token = None;
-            return context.set_timer(number.into(), free_at).expect("there are more timers than locks");
+            return context
+                .set_timer(number.into(), free_at)
+                .expect("there are more timers than locks");
         }
         // A counter alone would go back with the state. One entry can cause several grants.
         self.last_token = context.token().max(self.last_token + 1);
         lock.token = Some(self.last_token);
-        context.send(lock.queue[0], &Granted { lock: number, token: self.last_token });
+        context.send(
+            lock.queue[0],
+            &Granted {
+                lock: number,
+                token: self.last_token,
+            },
+        );
         renew(number, context);
     }
 }
 
 fn renew(number: u16, context: &mut Context<'_, Granted>) {
-    context.set_timer(number.into(), context.now() + LEASE).expect("there are more timers than locks");
+    context
+        .set_timer(number.into(), context.now() + LEASE)
+        .expect("there are more timers than locks");
 }
 
 impl Service for Locks {
@@ -78,7 +92,11 @@ impl Service for Locks {
     type Event = Granted;
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Token(_)) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Token(_)) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_, Granted>) -> Option<u64> {
@@ -94,7 +112,10 @@ impl Service for Locks {
                         self.grant(number, context);
                     }
                 }
-                self.held.get(&number).filter(|lock| lock.queue[0] == client)?.token
+                self.held
+                    .get(&number)
+                    .filter(|lock| lock.queue[0] == client)?
+                    .token
             }
             Request::Release(number) => {
                 let queue = &mut self.held.get_mut(&number)?.queue;
@@ -110,12 +131,18 @@ impl Service for Locks {
     }
 
     fn query(&self, request: Request, _: &QueryContext) -> Option<u64> {
-        let Request::Token(number) = request else { return None };
+        let Request::Token(number) = request else {
+            return None;
+        };
         self.held.get(&number)?.token
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_, Granted>) {
-        if let Some(lock) = self.held.get_mut(&(id as u16)).filter(|lock| lock.token.is_some()) {
+        if let Some(lock) = self
+            .held
+            .get_mut(&(id as u16))
+            .filter(|lock| lock.token.is_some())
+        {
             lock.queue.pop_front();
         }
         self.grant(id as u16, context);
@@ -123,7 +150,11 @@ impl Service for Locks {
 
     /// A holder may be cut off and still rely on its lease, so only waiting clients leave.
     fn session_closed(&mut self, client: ClientId, _: SessionEnd, _: &mut Context<'_, Granted>) {
-        for lock in self.held.values_mut().filter(|lock| lock.queue[0] != client) {
+        for lock in self
+            .held
+            .values_mut()
+            .filter(|lock| lock.queue[0] != client)
+        {
             lock.queue.retain(|other| *other != client);
         }
     }
@@ -146,7 +177,10 @@ fn a_waiting_client_gets_the_lock_when_the_lease_of_a_lost_holder_ends() {
 
     assert_eq!(locks.call_from(bob, &Request::Acquire(7)), Ok(None));
     locks.expire(ada);
-    assert!(locks.events(bob).is_empty(), "ada may still rely on her lease");
+    assert!(
+        locks.events(bob).is_empty(),
+        "ada may still rely on her lease"
+    );
     locks.advance(LEASE);
     let second = locks.events(bob).pop().expect("bob has the lock");
     assert!(second.token > first.token);
@@ -155,7 +189,13 @@ fn a_waiting_client_gets_the_lock_when_the_lease_of_a_lost_holder_ends() {
 #[test]
 fn every_held_lock_has_a_holder_and_a_token_of_its_own_under_faults() {
     use std::collections::BTreeSet;
-    let tokens = |locks: &Locks| locks.held.values().filter_map(|lock| lock.token).collect::<Vec<_>>();
+    let tokens = |locks: &Locks| {
+        locks
+            .held
+            .values()
+            .filter_map(|lock| lock.token)
+            .collect::<Vec<_>>()
+    };
     hovercraft::simulator::check(Locks::default)
         .invariant(|locks| locks.held.values().all(|lock| !lock.queue.is_empty()))
         .invariant(move |locks| tokens(locks).len() == BTreeSet::from_iter(tokens(locks)).len())

@@ -67,7 +67,10 @@ enum Request {
 enum Reply {
     Done,
     Held(u64),
-    Statement { balance: u64, transfers: Vec<(u64, Transfer)> },
+    Statement {
+        balance: u64,
+        transfers: Vec<(u64, Transfer)>,
+    },
     Changes(Page<Change>),
 }
 
@@ -83,13 +86,22 @@ enum Error {
 impl Ledger {
     fn write(&mut self, request: Request, context: &mut Context<'_>) -> Result<Reply, Error> {
         match request {
-            Request::Open(account, _) if self.balances.contains(&account) => return Err(Error::Exists),
+            Request::Open(account, _) if self.balances.contains(&account) => {
+                return Err(Error::Exists);
+            }
             Request::Open(account, amount) => self.balances.put(&account, &amount.into()),
             Request::Hold(account, amount) => {
                 let balance = self.balances.get(&account).ok_or(Error::NoAccount)?;
-                self.balances.put(&account, &balance.checked_sub(amount.into()).ok_or(Error::Insufficient)?);
+                self.balances.put(
+                    &account,
+                    &balance
+                        .checked_sub(amount.into())
+                        .ok_or(Error::Insufficient)?,
+                );
                 self.holds.put(&context.token(), &(account, amount.into()));
-                context.set_timer(context.token(), context.now() + HOLD_FOR).map_err(|_| Error::Busy)?;
+                context
+                    .set_timer(context.token(), context.now() + HOLD_FOR)
+                    .map_err(|_| Error::Busy)?;
                 return Ok(Reply::Held(context.token()));
             }
             Request::Capture { hold, to } => {
@@ -98,10 +110,22 @@ impl Ledger {
                 // If this fails, the hold and its timer come back.
                 self.credit(to, amount)?;
                 let number = self.transfers.len();
-                self.transfers.put(&number, &Transfer { from, to, amount, by: context.client_key() });
-                [from, to].iter().for_each(|account| self.by_account.put(&(*account, number), &()));
+                self.transfers.put(
+                    &number,
+                    &Transfer {
+                        from,
+                        to,
+                        amount,
+                        by: context.client_key(),
+                    },
+                );
+                [from, to]
+                    .iter()
+                    .for_each(|account| self.by_account.put(&(*account, number), &()));
 
-                self.changes.push(Change::Transferred { from, to, amount }, context).expect("the event is small");
+                self.changes
+                    .push(Change::Transferred { from, to, amount }, context)
+                    .expect("the event is small");
                 self.changes.keep(FEED_BYTES);
             }
             Request::Statement { .. } | Request::Changes(_) => return self.query(request, context),
@@ -110,9 +134,18 @@ impl Ledger {
     }
 
     fn statement(&self, account: Uuid, after: Option<u64>) -> Result<Reply, Error> {
-        let page = self.by_account.with_prefix(&account).after(after.map(|number| (account, number))).take(PAGE);
-        let transfers = page.filter_map(|((_, number), ())| Some((number, self.transfers.get(&number)?))).collect();
-        Ok(Reply::Statement { balance: self.balances.get(&account).ok_or(Error::NoAccount)?, transfers })
+        let page = self
+            .by_account
+            .with_prefix(&account)
+            .after(after.map(|number| (account, number)))
+            .take(PAGE);
+        let transfers = page
+            .filter_map(|((_, number), ())| Some((number, self.transfers.get(&number)?)))
+            .collect();
+        Ok(Reply::Statement {
+            balance: self.balances.get(&account).ok_or(Error::NoAccount)?,
+            transfers,
+        })
     }
 
     fn credit(&mut self, account: Uuid, amount: u64) -> Result<(), Error> {
@@ -128,7 +161,11 @@ impl Service for Ledger {
     type Event = ();
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Statement { .. } | Request::Changes(_)) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Statement { .. } | Request::Changes(_)) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     /// A payment that has started can complete. That adds little, because no new holds are
@@ -151,7 +188,8 @@ impl Service for Ledger {
 
     fn timer(&mut self, hold: u64, _: &mut Context<'_>) {
         if let Some((account, amount)) = self.holds.delete(&hold) {
-            self.credit(account, amount).expect("no account is ever closed");
+            self.credit(account, amount)
+                .expect("no account is ever closed");
         }
     }
 }
@@ -159,14 +197,22 @@ impl Service for Ledger {
 /// Prints the transfers that the feed still has, and then each new one.
 fn follow(config: &str) -> Result<(), BoxError> {
     let client = Client::<Ledger>::connect(&ClusterConfig::load(config)?.client_options())?;
-    let mut consumer = Consumer::new(client, Start::After(Cursor::default()), Request::Changes, |reply| match reply {
-        Ok(Reply::Changes(page)) => Some(page),
-        _ => None,
-    });
+    let mut consumer = Consumer::new(
+        client,
+        Start::After(Cursor::default()),
+        Request::Changes,
+        |reply| match reply {
+            Ok(Reply::Changes(page)) => Some(page),
+            _ => None,
+        },
+    );
 
     while let Some(batch) = consumer.next() {
         match batch {
-            Ok(batch) => batch.entries.iter().for_each(|entry| println!("{}: {:?}", entry.cursor, entry.event)),
+            Ok(batch) => batch
+                .entries
+                .iter()
+                .for_each(|entry| println!("{}: {:?}", entry.cursor, entry.event)),
             Err(FeedError::Trimmed { oldest } | FeedError::Diverged { oldest }) => {
                 eprintln!("the list has a gap, and continues after {oldest}");
                 consumer.seek(oldest);
@@ -197,36 +243,74 @@ mod tests {
     fn money_is_conserved_under_faults() {
         let is_conserved = |ledger: &Ledger| {
             let held = ledger.holds.iter().map(|(_, (_, amount))| amount);
-            ledger.balances.iter().map(|(_, balance)| balance).chain(held).sum::<u64>() == 100 * ledger.balances.len()
+            ledger
+                .balances
+                .iter()
+                .map(|(_, balance)| balance)
+                .chain(held)
+                .sum::<u64>()
+                == 100 * ledger.balances.len()
         };
-        let check = simulator::check(Ledger::default).invariant(is_conserved).requests(|rng, client| {
-            let account = Uuid::from_u128(rng.random_range(0..4));
-            match (client.last_reply::<Result<Reply, Error>>(), rng.random_range(0..4)) {
-                (Some(Ok(Reply::Held(hold))), 0..3) => Request::Capture { hold, to: account },
-                // Account 0 is never opened, so that captures fail half-way.
-                (_, 0) => Request::Open(account.max(ADA), 100),
-                (_, 1) => Request::Statement { account, after: None },
-                _ => Request::Hold(account, rng.random_range(1..20)),
-            }
-        });
-        let check = check.invariant(|ledger| ledger.changes.head().number() == ledger.transfers.len());
+        let check = simulator::check(Ledger::default)
+            .invariant(is_conserved)
+            .requests(|rng, client| {
+                let account = Uuid::from_u128(rng.random_range(0..4));
+                match (
+                    client.last_reply::<Result<Reply, Error>>(),
+                    rng.random_range(0..4),
+                ) {
+                    (Some(Ok(Reply::Held(hold))), 0..3) => Request::Capture { hold, to: account },
+                    // Account 0 is never opened, so that captures fail half-way.
+                    (_, 0) => Request::Open(account.max(ADA), 100),
+                    (_, 1) => Request::Statement {
+                        account,
+                        after: None,
+                    },
+                    _ => Request::Hold(account, rng.random_range(1..20)),
+                }
+            });
+        let check =
+            check.invariant(|ledger| ledger.changes.head().number() == ledger.transfers.len());
         check.runs(prerequisites::sample_size(20, 5));
     }
 
     #[test]
     fn a_failed_capture_keeps_its_hold_and_a_statement_has_pages() {
         let mut ledger = Harness::new(Ledger::default);
-        assert_eq!(ledger.call(&Request::Open(ADA, 100)).unwrap(), Ok(Reply::Done));
+        assert_eq!(
+            ledger.call(&Request::Open(ADA, 100)).unwrap(),
+            Ok(Reply::Done)
+        );
         for _ in 0..60 {
-            let Ok(Reply::Held(hold)) = ledger.call(&Request::Hold(ADA, 1)).unwrap() else { panic!("no hold") };
-            assert_eq!(ledger.call(&Request::Capture { hold, to: Uuid::nil() }).unwrap(), Err(Error::NoAccount));
+            let Ok(Reply::Held(hold)) = ledger.call(&Request::Hold(ADA, 1)).unwrap() else {
+                panic!("no hold")
+            };
+            assert_eq!(
+                ledger
+                    .call(&Request::Capture {
+                        hold,
+                        to: Uuid::nil()
+                    })
+                    .unwrap(),
+                Err(Error::NoAccount)
+            );
             assert!(ledger.next_timer().is_some());
-            assert_eq!(ledger.call(&Request::Capture { hold, to: ADA }).unwrap(), Ok(Reply::Done));
+            assert_eq!(
+                ledger.call(&Request::Capture { hold, to: ADA }).unwrap(),
+                Ok(Reply::Done)
+            );
             assert_eq!(ledger.next_timer(), None);
         }
 
-        let page = ledger.call(&Request::Statement { account: ADA, after: Some(49) }).unwrap();
-        let Ok(Reply::Statement { transfers, .. }) = page else { panic!("no statement") };
+        let page = ledger
+            .call(&Request::Statement {
+                account: ADA,
+                after: Some(49),
+            })
+            .unwrap();
+        let Ok(Reply::Statement { transfers, .. }) = page else {
+            panic!("no statement")
+        };
         assert!(transfers.iter().map(|(number, _)| *number).eq(50..60));
     }
 

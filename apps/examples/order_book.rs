@@ -65,7 +65,11 @@ impl Book {
             && best.key().0 <= -price
         {
             let filled = quantity.min(*best.get());
-            fills.push(Fill { order: best.key().1, price: best.key().0.unsigned_abs() as u32, quantity: filled });
+            fills.push(Fill {
+                order: best.key().1,
+                price: best.key().0.unsigned_abs() as u32,
+                quantity: filled,
+            });
             quantity -= filled;
             *best.get_mut() -= filled;
             if *best.get() == 0 {
@@ -85,13 +89,19 @@ impl Service for Book {
     type Event = ();
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Quote) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Quote) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
         match request {
             Request::Buy { price, quantity } => self.place(context.token(), true, price, quantity),
-            Request::Sell { price, quantity } => self.place(context.token(), false, price, quantity),
+            Request::Sell { price, quantity } => {
+                self.place(context.token(), false, price, quantity)
+            }
             Request::Cancel { id } => {
                 let before = self.bids.len() + self.asks.len();
                 self.bids.retain(|(_, order), _| *order != id);
@@ -103,8 +113,15 @@ impl Service for Book {
     }
 
     fn query(&self, _: Request, _: &QueryContext) -> Reply {
-        let best = |side: &Side| side.keys().next().map(|(price, _)| price.unsigned_abs() as u32);
-        Reply::Quote { bid: best(&self.bids), ask: best(&self.asks) }
+        let best = |side: &Side| {
+            side.keys()
+                .next()
+                .map(|(price, _)| price.unsigned_abs() as u32)
+        };
+        Reply::Quote {
+            bid: best(&self.bids),
+            ask: best(&self.asks),
+        }
     }
 }
 
@@ -125,14 +142,17 @@ mod tests {
             (Some((bid, _)), Some((ask, _))) => -bid < *ask,
             _ => true,
         };
-        simulator::check(Book::default).invariant(is_uncrossed).runs(prerequisites::sample_size(50, 5));
+        simulator::check(Book::default)
+            .invariant(is_uncrossed)
+            .runs(prerequisites::sample_size(50, 5));
     }
 
     #[test]
     fn the_best_price_and_then_the_oldest_order_matches_first() {
         let mut book = Harness::new(Book::default);
         let [expensive, older, newer] = [102, 101, 101].map(|price| {
-            let Ok(Reply::Placed { id, .. }) = book.call(&Request::Sell { price, quantity: 5 }) else {
+            let Ok(Reply::Placed { id, .. }) = book.call(&Request::Sell { price, quantity: 5 })
+            else {
                 panic!("no order")
             };
             id
@@ -142,9 +162,26 @@ mod tests {
             Ok(Reply::Placed { fills, .. }) => fills,
             other => panic!("{other:?}"),
         };
-        let fill = |order, price, quantity| Fill { order, price, quantity };
-        assert_eq!(buy(102, 11), [fill(older, 101, 5), fill(newer, 101, 5), fill(expensive, 102, 1)]);
+        let fill = |order, price, quantity| Fill {
+            order,
+            price,
+            quantity,
+        };
+        assert_eq!(
+            buy(102, 11),
+            [
+                fill(older, 101, 5),
+                fill(newer, 101, 5),
+                fill(expensive, 102, 1)
+            ]
+        );
         assert_eq!(buy(100, 1), []);
-        assert_eq!(book.call(&Request::Quote), Ok(Reply::Quote { bid: Some(100), ask: Some(102) }));
+        assert_eq!(
+            book.call(&Request::Quote),
+            Ok(Reply::Quote {
+                bid: Some(100),
+                ask: Some(102)
+            })
+        );
     }
 }

@@ -90,12 +90,15 @@ impl Shop {
         match request {
             Request::Hold { item, seconds } => {
                 let stock = self.stock.get(&item).ok_or(Error::NotFound)?;
-                self.stock.put(&item, &stock.checked_sub(1).ok_or(Error::SoldOut)?);
+                self.stock
+                    .put(&item, &stock.checked_sub(1).ok_or(Error::SoldOut)?);
 
                 let id = context.token();
                 let expiry = context.now() + Duration::from_secs(seconds.into());
                 self.holds.put(&id, &item);
-                context.set_timer(id, expiry).map_err(|_| Error::LimitExceeded)?;
+                context
+                    .set_timer(id, expiry)
+                    .map_err(|_| Error::LimitExceeded)?;
                 Ok(Reply::Hold(id))
             }
             Request::Order { hold } => {
@@ -104,11 +107,17 @@ impl Shop {
 
                 let order = Order { id: hold, item };
                 self.orders.put(&order.id, &order);
-                self.outbox.push(order.clone(), context).map_err(|_| Error::LimitExceeded)?;
+                self.outbox
+                    .push(order.clone(), context)
+                    .map_err(|_| Error::LimitExceeded)?;
                 Ok(Reply::Order(order))
             }
-            Request::Restock { item, count } if context.is_operator() => Ok(Reply::Stock(self.restock(&item, count))),
-            Request::AckOutbox(cursor) if context.is_operator() => Ok(Reply::Acked(self.outbox.trim(cursor))),
+            Request::Restock { item, count } if context.is_operator() => {
+                Ok(Reply::Stock(self.restock(&item, count)))
+            }
+            Request::AckOutbox(cursor) if context.is_operator() => {
+                Ok(Reply::Acked(self.outbox.trim(cursor)))
+            }
             _ => Err(Error::Forbidden),
         }
     }
@@ -127,7 +136,9 @@ impl Service for Shop {
 
     fn classify(request: &Request) -> Class {
         match request {
-            Request::GetStock { .. } | Request::GetOrder { .. } | Request::ReadOutbox(_) => Class::Read,
+            Request::GetStock { .. } | Request::GetOrder { .. } | Request::ReadOutbox(_) => {
+                Class::Read
+            }
             _ => Class::Write,
         }
     }
@@ -142,9 +153,19 @@ impl Service for Shop {
 
     fn query(&self, request: Request, context: &QueryContext) -> Self::Reply {
         match request {
-            Request::GetStock { item } => self.stock.get(&item).map(Reply::Stock).ok_or(Error::NotFound),
-            Request::GetOrder { id } => self.orders.get(&id).map(Reply::Order).ok_or(Error::NotFound),
-            Request::ReadOutbox(after) if context.is_operator() => Ok(Reply::Outbox(self.outbox.read(after))),
+            Request::GetStock { item } => self
+                .stock
+                .get(&item)
+                .map(Reply::Stock)
+                .ok_or(Error::NotFound),
+            Request::GetOrder { id } => self
+                .orders
+                .get(&id)
+                .map(Reply::Order)
+                .ok_or(Error::NotFound),
+            Request::ReadOutbox(after) if context.is_operator() => {
+                Ok(Reply::Outbox(self.outbox.read(after)))
+            }
             _ => Err(Error::Forbidden),
         }
     }
@@ -157,7 +178,11 @@ impl Service for Shop {
 
     fn metrics(&self, metrics: &mut Metrics) {
         metrics.counter("shop_orders_total", "Orders placed.", self.orders.len());
-        metrics.gauge("shop_webhooks_pending", "Webhooks that are not delivered yet.", self.outbox.len());
+        metrics.gauge(
+            "shop_webhooks_pending",
+            "Webhooks that are not delivered yet.",
+            self.outbox.len(),
+        );
     }
 }
 
@@ -177,12 +202,23 @@ impl Web {
             Some(key) => self.client.call_idempotent(key, &request).await,
             None => self.client.call(&request).await,
         };
-        ([(POSITION, self.client.position().to_string())], respond(result)).into_response()
+        (
+            [(POSITION, self.client.position().to_string())],
+            respond(result),
+        )
+            .into_response()
     }
 
     async fn read(&self, headers: &HeaderMap, request: Request) -> Response {
-        let position = header(headers, POSITION).and_then(|text| text.parse().ok()).unwrap_or_default();
-        match timeout(Duration::from_millis(200), self.node.read_stale_after(position, &request)).await {
+        let position = header(headers, POSITION)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or_default();
+        match timeout(
+            Duration::from_millis(200),
+            self.node.read_stale_after(position, &request),
+        )
+        .await
+        {
             Ok(Ok(reply)) => respond(Ok(reply)),
             // The other nodes can answer while this one restarts or catches up.
             _ => respond(self.client.call(&request).await),
@@ -203,7 +239,9 @@ fn respond(result: Result<Result<Reply, Error>, CallError>) -> Response {
         Err(error) => {
             tracing::warn!("a request has failed: {error}");
             match error.kind() {
-                CallErrorKind::InvalidIdempotencyKey | CallErrorKind::IdempotencyKeyReused => StatusCode::BAD_REQUEST,
+                CallErrorKind::InvalidIdempotencyKey | CallErrorKind::IdempotencyKeyReused => {
+                    StatusCode::BAD_REQUEST
+                }
                 _ if !error.is_transient() => StatusCode::INTERNAL_SERVER_ERROR,
                 _ if error.executed() == Executed::No => StatusCode::SERVICE_UNAVAILABLE,
                 // It may have been executed, so a retry needs the same idempotency key.
@@ -214,7 +252,11 @@ fn respond(result: Result<Result<Reply, Error>, CallError>) -> Response {
     status.into_response()
 }
 
-async fn get_stock(State(web): State<Web>, Path(item): Path<String>, headers: HeaderMap) -> Response {
+async fn get_stock(
+    State(web): State<Web>,
+    Path(item): Path<String>,
+    headers: HeaderMap,
+) -> Response {
     web.read(&headers, Request::GetStock { item }).await
 }
 
@@ -222,16 +264,33 @@ async fn get_order(State(web): State<Web>, Path(id): Path<u64>, headers: HeaderM
     web.read(&headers, Request::GetOrder { id }).await
 }
 
-async fn place_hold(State(web): State<Web>, Path(item): Path<String>, headers: HeaderMap) -> Response {
-    web.write(&headers, Request::Hold { item, seconds: web.hold_seconds }).await
+async fn place_hold(
+    State(web): State<Web>,
+    Path(item): Path<String>,
+    headers: HeaderMap,
+) -> Response {
+    web.write(
+        &headers,
+        Request::Hold {
+            item,
+            seconds: web.hold_seconds,
+        },
+    )
+    .await
 }
 
-async fn place_order(State(web): State<Web>, Path(hold): Path<u64>, headers: HeaderMap) -> Response {
+async fn place_order(
+    State(web): State<Web>,
+    Path(hold): Path<u64>,
+    headers: HeaderMap,
+) -> Response {
     web.write(&headers, Request::Order { hold }).await
 }
 
 async fn ready(State(web): State<Web>) -> Result<(), (StatusCode, String)> {
-    web.node.unready_reason().map_or(Ok(()), |reason| Err((StatusCode::SERVICE_UNAVAILABLE, reason)))
+    web.node.unready_reason().map_or(Ok(()), |reason| {
+        Err((StatusCode::SERVICE_UNAVAILABLE, reason))
+    })
 }
 
 /// Runs the outbox worker while this node is the leader, so that duplicate webhooks are rare.
@@ -248,14 +307,26 @@ async fn deliver_while_leader(node: Node<Shop>, client: AsyncClient<Shop>, url: 
 
 /// Posts each order at least once. After a crash, the next worker repeats the unacknowledged batch.
 async fn deliver(client: AsyncClient<Shop>, url: String) {
-    let http = ureq::Agent::config_builder().timeout_global(Some(Duration::from_secs(5))).build().new_agent();
-    let mut outbox = AsyncConsumer::new(client.clone(), Start::Outbox, Request::ReadOutbox, |reply| match reply {
-        Ok(Reply::Outbox(page)) => Some(page),
-        _ => None,
-    });
+    let http = ureq::Agent::config_builder()
+        .timeout_global(Some(Duration::from_secs(5)))
+        .build()
+        .new_agent();
+    let mut outbox = AsyncConsumer::new(
+        client.clone(),
+        Start::Outbox,
+        Request::ReadOutbox,
+        |reply| match reply {
+            Ok(Reply::Outbox(page)) => Some(page),
+            _ => None,
+        },
+    );
 
     while let Some(batch) = outbox.next().await {
-        let Ok(batch) = batch.inspect_err(|error| tracing::warn!("cannot read the outbox: {error}")) else { continue };
+        let Ok(batch) =
+            batch.inspect_err(|error| tracing::warn!("cannot read the outbox: {error}"))
+        else {
+            continue;
+        };
         for entry in &batch.entries {
             while let Err(error) = post_webhook(&http, &url, entry).await {
                 tracing::warn!("retrying the webhook of order {}: {error}", entry.event.id);
@@ -270,9 +341,17 @@ async fn deliver(client: AsyncClient<Shop>, url: String) {
 }
 
 async fn post_webhook(http: &ureq::Agent, url: &str, entry: &Entry<Order>) -> anyhow::Result<()> {
-    let request = http.post(url).header("idempotency-key", entry.cursor.to_string());
+    let request = http
+        .post(url)
+        .header("idempotency-key", entry.cursor.to_string());
     let body = serde_json::to_string(&entry.event)?;
-    spawn_blocking(move || request.content_type("application/json").send(body).map(drop)).await??;
+    spawn_blocking(move || {
+        request
+            .content_type("application/json")
+            .send(body)
+            .map(drop)
+    })
+    .await??;
     Ok(())
 }
 
@@ -308,24 +387,39 @@ struct Serve {
 async fn serve(args: Serve) -> anyhow::Result<()> {
     tracing_subscriber::fmt::init();
     let mut terminate = signal(SignalKind::terminate())?;
-    let text = std::fs::read_to_string(&args.config).with_context(|| format!("cannot read {:?}", args.config))?;
+    let text = std::fs::read_to_string(&args.config)
+        .with_context(|| format!("cannot read {:?}", args.config))?;
     let settings: Settings = toml::from_str(&text)?;
 
     let node = Node::spawn(&settings.hovercraft, NodeId(args.id), "shop", Shop::default)?;
     let operator = AsyncClient::connect(&settings.hovercraft.client_options())?;
-    tokio::spawn(deliver_while_leader(node.clone(), operator, settings.webhook));
+    tokio::spawn(deliver_while_leader(
+        node.clone(),
+        operator,
+        settings.webhook,
+    ));
 
     // Customers share a client with its own key, so no mistake in a handler can make them
     // operators.
-    let options = settings.hovercraft.client_options().with_key_file(settings.web_key);
-    let client = AsyncClient::connect(&ClientOptions { acts_for: ActsFor::Anyone, ..options })?;
+    let options = settings
+        .hovercraft
+        .client_options()
+        .with_key_file(settings.web_key);
+    let client = AsyncClient::connect(&ClientOptions {
+        acts_for: ActsFor::Anyone,
+        ..options
+    })?;
     let router = Router::new()
         .route("/items/{item}", get(get_stock))
         .route("/items/{item}/holds", post(place_hold))
         .route("/holds/{id}/order", post(place_order))
         .route("/orders/{id}", get(get_order))
         .route("/ready", get(ready))
-        .with_state(Web { node: node.clone(), client, hold_seconds: settings.hold_seconds });
+        .with_state(Web {
+            node: node.clone(),
+            client,
+            hold_seconds: settings.hold_seconds,
+        });
 
     let watched = node.clone();
     let stop = async move {
@@ -335,7 +429,9 @@ async fn serve(args: Serve) -> anyhow::Result<()> {
             _ = watched.stopped() => {}
         }
     };
-    axum::serve(TcpListener::bind(args.listen).await?, router).with_graceful_shutdown(stop).await?;
+    axum::serve(TcpListener::bind(args.listen).await?, router)
+        .with_graceful_shutdown(stop)
+        .await?;
 
     // All requests are answered. If a failure has stopped the node, this returns it.
     Ok(node.shutdown().await?)

@@ -9,13 +9,27 @@ use crate::{Error, Reply, Request, Shop};
 fn shop_with_tea(count: u32) -> Harness<Shop> {
     let mut shop = Harness::new(Shop::default);
     let operator = shop.connect_as(Caller::default().operator());
-    let reply = shop.call_from(operator, &Request::Restock { item: "tea".into(), count }).unwrap();
+    let reply = shop
+        .call_from(
+            operator,
+            &Request::Restock {
+                item: "tea".into(),
+                count,
+            },
+        )
+        .unwrap();
     assert_eq!(reply, Ok(Reply::Stock(count)));
     shop
 }
 
 fn hold_tea(shop: &mut Harness<Shop>) -> Result<u64, Error> {
-    match shop.call(&Request::Hold { item: "tea".into(), seconds: 60 }).unwrap()? {
+    match shop
+        .call(&Request::Hold {
+            item: "tea".into(),
+            seconds: 60,
+        })
+        .unwrap()?
+    {
         Reply::Hold(id) => Ok(id),
         other => panic!("unexpected reply: {other:?}"),
     }
@@ -27,13 +41,18 @@ fn a_hold_expires_unless_it_is_ordered() {
     let ordered = hold_tea(&mut shop).unwrap();
     let abandoned = hold_tea(&mut shop).unwrap();
     assert_eq!(hold_tea(&mut shop), Err(Error::SoldOut));
-    shop.call(&Request::Order { hold: ordered }).unwrap().unwrap();
+    shop.call(&Request::Order { hold: ordered })
+        .unwrap()
+        .unwrap();
 
     shop.restart();
     shop.advance(Duration::from_secs(60));
 
     assert_eq!(shop.state().stock.get("tea"), Some(1));
-    assert_eq!(shop.call(&Request::Order { hold: abandoned }).unwrap(), Err(Error::NotFound));
+    assert_eq!(
+        shop.call(&Request::Order { hold: abandoned }).unwrap(),
+        Err(Error::NotFound)
+    );
     assert_eq!(shop.state().outbox.len(), 1);
 }
 
@@ -46,13 +65,26 @@ fn only_operators_restock_and_use_the_outbox() {
     let head = shop.state().outbox.head();
 
     let web = shop.connect_as(Caller::default().anonymous());
-    let restock = Request::Restock { item: "tea".into(), count: 1 };
-    for request in [restock, Request::ReadOutbox(oldest), Request::AckOutbox(head)] {
-        assert_eq!(shop.call_from(web, &request).unwrap(), Err(Error::Forbidden));
+    let restock = Request::Restock {
+        item: "tea".into(),
+        count: 1,
+    };
+    for request in [
+        restock,
+        Request::ReadOutbox(oldest),
+        Request::AckOutbox(head),
+    ] {
+        assert_eq!(
+            shop.call_from(web, &request).unwrap(),
+            Err(Error::Forbidden)
+        );
     }
     assert_eq!(shop.state().outbox.len(), 1);
 
     let operator = shop.connect_as(Caller::default().operator());
-    assert_eq!(shop.call_from(operator, &Request::AckOutbox(head)).unwrap(), Ok(Reply::Acked(head)));
+    assert_eq!(
+        shop.call_from(operator, &Request::AckOutbox(head)).unwrap(),
+        Ok(Reply::Acked(head))
+    );
     assert!(shop.state().outbox.is_empty());
 }

@@ -33,7 +33,11 @@ impl Service for Book {
     const VERSION: u32 = 1;
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Show) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Show) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     /// Every node executes this for each write, in the same order. It may depend only on the state,
@@ -78,11 +82,29 @@ mod tests {
     fn nothing_is_taken_that_is_not_there() {
         let mut service = Harness::new(Book::default);
         let item = || "bolt".to_owned();
-        assert_eq!(service.call(&Request::Add { item: item(), count: 3 }), Ok(Reply::Left(3)));
-        assert_eq!(service.call(&Request::Take { item: item(), count: 4 }), Ok(Reply::NotEnough(3)));
+        assert_eq!(
+            service.call(&Request::Add {
+                item: item(),
+                count: 3
+            }),
+            Ok(Reply::Left(3))
+        );
+        assert_eq!(
+            service.call(&Request::Take {
+                item: item(),
+                count: 4
+            }),
+            Ok(Reply::NotEnough(3))
+        );
 
         service.restart();
-        assert_eq!(service.call(&Request::Take { item: item(), count: 3 }), Ok(Reply::Left(0)));
+        assert_eq!(
+            service.call(&Request::Take {
+                item: item(),
+                count: 3
+            }),
+            Ok(Reply::Left(0))
+        );
     }
 
     /// Simulates whole clusters with random faults, and checks every reply. If a run fails, the

@@ -14,7 +14,10 @@
 //! An aggregator receives an Append and one acknowledgement per follower, and sends one message for
 //! all of them. Its comparison *bare* forwards one of the same number of datagrams.
 
-#![expect(clippy::disallowed_methods, reason = "this benchmark uses sockets and threads")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "this benchmark uses sockets and threads"
+)]
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -43,9 +46,18 @@ fn main() {
     if let Err(error) = hovercraft_platform::require_linux("this benchmark") {
         return eprintln!("{error}");
     }
-    let requests = std::env::args().skip(1).find_map(|argument| argument.parse().ok()).unwrap_or(1_000_000_usize);
-    println!("{requests} requests of {BODY} B, batches of {BATCH}; processor time of the thread in between");
-    println!("{:<28} {:>14} {:>18} {:>10}", "", "ns per packet", "ns per request", "of bare");
+    let requests = std::env::args()
+        .skip(1)
+        .find_map(|argument| argument.parse().ok())
+        .unwrap_or(1_000_000_usize);
+    println!(
+        "{requests} requests of {BODY} B, batches of {BATCH}; processor time of the thread in \
+         between"
+    );
+    println!(
+        "{:<28} {:>14} {:>18} {:>10}",
+        "", "ns per packet", "ns per request", "of bare"
+    );
     // The minimum of several rounds, because other load on the machine can only add time.
     let mut least = [f64::INFINITY; 4];
     let mut folded = [f64::INFINITY; 2];
@@ -57,7 +69,10 @@ fn main() {
         folded[0] = folded[0].min(measure_folding(requests, false));
         folded[1] = folded[1].min(measure_folding(requests, true));
     }
-    for (name, per_request) in ["bare", "shell that copies", "gateway", "router"].into_iter().zip(least) {
+    for (name, per_request) in ["bare", "shell that copies", "gateway", "router"]
+        .into_iter()
+        .zip(least)
+    {
         // One packet in, one out, and a share of one FEEDBACK.
         println!(
             "{name:<28} {:>14.0} {per_request:>18.0} {:>9.2}x",
@@ -65,11 +80,21 @@ fn main() {
             per_request / least[0]
         );
     }
-    println!("\n{:<28} {:>14} {:>18} {:>10}", "", "ns per packet", "ns per Append", "of bare");
-    for (name, per_append) in ["bare, one of five", "aggregator of five"].into_iter().zip(folded) {
+    println!(
+        "\n{:<28} {:>14} {:>18} {:>10}",
+        "", "ns per packet", "ns per Append", "of bare"
+    );
+    for (name, per_append) in ["bare, one of five", "aggregator of five"]
+        .into_iter()
+        .zip(folded)
+    {
         // All packets in, and one out.
         let packets = (NODES + 1) as f64;
-        println!("{name:<28} {:>14.0} {per_append:>18.0} {:>9.2}x", per_append / packets, per_append / folded[0]);
+        println!(
+            "{name:<28} {:>14.0} {per_append:>18.0} {:>9.2}x",
+            per_append / packets,
+            per_append / folded[0]
+        );
     }
 }
 
@@ -92,7 +117,8 @@ impl Role for Copying {
 
     fn handle_packet(&mut self, _: Instant, from: Address, packet: &[u8]) {
         if from != self.from_server {
-            self.waiting.push_back(bytes::Bytes::copy_from_slice(packet));
+            self.waiting
+                .push_back(bytes::Bytes::copy_from_slice(packet));
         }
     }
 
@@ -100,7 +126,10 @@ impl Role for Copying {
 
     fn poll_output(&mut self, _: Instant) -> Output {
         match self.waiting.pop_front() {
-            Some(packet) => Output::Send { to: To::One(self.to), packet },
+            Some(packet) => Output::Send {
+                to: To::One(self.to),
+                packet,
+            },
             None => Output::Timeout(Instant::FAR_FUTURE),
         }
     }
@@ -112,37 +141,88 @@ impl Role for Copying {
 
 /// Returns the processor time per request in nanoseconds, for the threads that forward them.
 fn measure(requests: usize, kind: Option<Kind>) -> f64 {
-    let (client, server) = (bind(), bind());
+    let client = bind();
+    let server = bind();
     let to = at(&server);
-    let options = RoleOptions { spin: Duration::ZERO, socket: SocketOptions::default(), ..RoleOptions::default() };
+    let options = RoleOptions {
+        spin: Duration::ZERO,
+        socket: SocketOptions::default(),
+        ..RoleOptions::default()
+    };
     match kind {
         None => {
             let socket = bind();
             let address = at(&socket);
             let thread = std::thread::spawn(move || bare(&socket, to, 1));
             let cost = drive(requests, &client, &server, address, Policy::Replicated);
-            client.send_to(b"", address).expect("loopback accepts datagrams");
+            client
+                .send_to(b"", address)
+                .expect("loopback accepts datagrams");
             thread.join().expect("the thread does not panic");
             cost
         }
         Some(Kind::Copying) => {
-            let core = Copying { to, from_server: to, waiting: VecDeque::new() };
-            let role = start(core, Clock::new(), bind(), Vec::new(), options).expect("the role can start");
-            drive(requests, &client, &server, role.address(), Policy::Replicated)
+            let core = Copying {
+                to,
+                from_server: to,
+                waiting: VecDeque::new(),
+            };
+            let role =
+                start(core, Clock::new(), bind(), Vec::new(), options).expect("the role can start");
+            drive(
+                requests,
+                &client,
+                &server,
+                role.address(),
+                Policy::Replicated,
+            )
         }
         Some(Kind::Gateway) => {
-            let config = GatewayConfig { receivers: [to].into(), nodes: [to].into(), ..GatewayConfig::default() };
-            let role =
-                start(Gateway::new(config, 1), Clock::new(), bind(), Vec::new(), options).expect("the role can start");
-            drive(requests, &client, &server, role.address(), Policy::Replicated)
+            let config = GatewayConfig {
+                receivers: [to].into(),
+                nodes: [to].into(),
+                ..GatewayConfig::default()
+            };
+            let role = start(
+                Gateway::new(config, 1),
+                Clock::new(),
+                bind(),
+                Vec::new(),
+                options,
+            )
+            .expect("the role can start");
+            drive(
+                requests,
+                &client,
+                &server,
+                role.address(),
+                Policy::Replicated,
+            )
         }
         Some(Kind::Router) => {
-            let config =
-                RouterConfig { bound: 2 * BATCH, silence: Duration::from_secs(600), ..RouterConfig::default() };
-            let role =
-                start(Router::new(config, 1), Clock::new(), bind(), Vec::new(), options).expect("the role can start");
-            server.send_to(&Outbox::new(1).registration(false), role.address()).expect("loopback accepts datagrams");
-            drive(requests, &client, &server, role.address(), Policy::LoadBalanced)
+            let config = RouterConfig {
+                bound: 2 * BATCH,
+                silence: Duration::from_secs(600),
+                ..RouterConfig::default()
+            };
+            let role = start(
+                Router::new(config, 1),
+                Clock::new(),
+                bind(),
+                Vec::new(),
+                options,
+            )
+            .expect("the role can start");
+            server
+                .send_to(&Outbox::new(1).registration(false), role.address())
+                .expect("loopback accepts datagrams");
+            drive(
+                requests,
+                &client,
+                &server,
+                role.address(),
+                Policy::LoadBalanced,
+            )
         }
     }
 }
@@ -155,7 +235,8 @@ const APPENDS: usize = 8;
 /// Returns the processor time per Append in nanoseconds, for an aggregator or for a forwarder that
 /// sends one of the same number of datagrams.
 fn measure_folding(appends: usize, aggregates: bool) -> f64 {
-    let (nodes, listener) = ((0..NODES).map(|_| bind()).collect::<Vec<_>>(), bind());
+    let nodes = (0..NODES).map(|_| bind()).collect::<Vec<_>>();
+    let listener = bind();
     let to = at(&listener);
     let rounds = appends / APPENDS;
     if !aggregates {
@@ -163,18 +244,39 @@ fn measure_folding(appends: usize, aggregates: bool) -> f64 {
         let address = at(&socket);
         let thread = std::thread::spawn(move || bare(&socket, to, NODES));
         let cost = fold(rounds, &nodes, &listener, address, 0);
-        nodes[0].send_to(b"", address).expect("loopback accepts datagrams");
+        nodes[0]
+            .send_to(b"", address)
+            .expect("loopback accepts datagrams");
         thread.join().expect("the thread does not panic");
         return cost;
     }
-    let group = GroupConfig { group: GROUP, nodes: nodes.iter().map(at).collect(), multicast: Some(to) };
-    let options = RoleOptions { spin: Duration::ZERO, ..RoleOptions::default() };
+    let group = GroupConfig {
+        group: GROUP,
+        nodes: nodes.iter().map(at).collect(),
+        multicast: Some(to),
+    };
+    let options = RoleOptions {
+        spin: Duration::ZERO,
+        ..RoleOptions::default()
+    };
     let core = Aggregator::new(AggregatorConfig::new(1, vec![group]));
     let role = start(core, Clock::new(), bind(), Vec::new(), options).expect("the role can start");
-    let member = |(node, socket)| ArmMember { id: member(node), voter: true, boot_id: 1, address: at(socket) };
-    let arm =
-        Arm { request: 1, epoch: 1, first: 1, unicast: false, members: nodes.iter().enumerate().map(member).collect() };
-    nodes[0].send_to(&internal(0, kind::ARM, |to| arm.emit(to)), role.address()).expect("loopback accepts datagrams");
+    let member = |(node, socket)| ArmMember {
+        id: member(node),
+        voter: true,
+        boot_id: 1,
+        address: at(socket),
+    };
+    let arm = Arm {
+        request: 1,
+        epoch: 1,
+        first: 1,
+        unicast: false,
+        members: nodes.iter().enumerate().map(member).collect(),
+    };
+    nodes[0]
+        .send_to(&internal(0, kind::ARM, |to| arm.emit(to)), role.address())
+        .expect("loopback accepts datagrams");
     let mut buffer = [0; 2048];
     let len = nodes[0].recv(&mut buffer).expect("the aggregator answers");
     let mut armed = Reader::new(&buffer[HEADER_LEN..len]);
@@ -184,7 +286,13 @@ fn measure_folding(appends: usize, aggregates: bool) -> f64 {
 }
 
 /// Sends Appends and their acknowledgements to `through`, and waits for the results.
-fn fold(rounds: usize, nodes: &[UdpSocket], listener: &UdpSocket, through: Address, arm: u64) -> f64 {
+fn fold(
+    rounds: usize,
+    nodes: &[UdpSocket],
+    listener: &UdpSocket,
+    through: Address,
+    arm: u64,
+) -> f64 {
     let mut buffer = [0; 2048];
     let mut last = 1;
     let before = others();
@@ -204,11 +312,22 @@ fn fold(rounds: usize, nodes: &[UdpSocket], listener: &UdpSocket, through: Addre
                 head.emit(to);
                 to.bytes(&[0; 65]);
             });
-            nodes[0].send_to(&append, through).expect("loopback accepts datagrams");
+            nodes[0]
+                .send_to(&append, through)
+                .expect("loopback accepts datagrams");
             for (node, socket) in nodes.iter().enumerate().skip(1) {
-                let ack = AppendAck { matched: last, applied: last - 1, arm, epoch: 1, ..AppendAck::default() };
+                let ack = AppendAck {
+                    matched: last,
+                    applied: last - 1,
+                    arm,
+                    epoch: 1,
+                    ..AppendAck::default()
+                };
                 socket
-                    .send_to(&internal(node, kind::APPEND_ACK, |to| ack.emit(to)), through)
+                    .send_to(
+                        &internal(node, kind::APPEND_ACK, |to| ack.emit(to)),
+                        through,
+                    )
                     .expect("loopback accepts datagrams");
             }
         }
@@ -218,8 +337,15 @@ fn fold(rounds: usize, nodes: &[UdpSocket], listener: &UdpSocket, through: Addre
             let mut message = Reader::new(&buffer[HEADER_LEN..len]);
             let (_, kind) = Envelope::parse(&mut message).expect("the envelope is valid");
             let all = kind == kind::AGG_COMMIT
-                && AggCommit::parse(&mut message).expect("the message is valid").commit == last;
-            heard = if all { APPENDS } else { heard + usize::from(kind != kind::AGG_COMMIT) };
+                && AggCommit::parse(&mut message)
+                    .expect("the message is valid")
+                    .commit
+                    == last;
+            heard = if all {
+                APPENDS
+            } else {
+                heard + usize::from(kind != kind::AGG_COMMIT)
+            };
         }
     }
     (others() - before) as f64 / (rounds * APPENDS) as f64
@@ -236,12 +362,25 @@ fn internal(node: usize, kind: u8, write: impl FnOnce(&mut Writer)) -> bytes::By
     let mut message = Envelope::new(GROUP, member(node), 1, 1).emit(kind);
     write(&mut message);
     let extensions = Extensions::default();
-    let head = MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid: 1, extensions };
-    head.packets(&message.finish(), 1472).expect("the message fits into one packet").remove(0)
+    let head = MessageHead {
+        kind: MessageType::RaftMessage,
+        policy: Policy::Fixed,
+        rid: 1,
+        extensions,
+    };
+    head.packets(&message.finish(), 1472)
+        .expect("the message fits into one packet")
+        .remove(0)
 }
 
 /// Sends requests to `through`, receives the forwarded ones, and reports them as answered.
-fn drive(requests: usize, client: &UdpSocket, server: &UdpSocket, through: Address, policy: Policy) -> f64 {
+fn drive(
+    requests: usize,
+    client: &UdpSocket,
+    server: &UdpSocket,
+    through: Address,
+    policy: Policy,
+) -> f64 {
     let mut outbox = Outbox::new(1);
     let mut buffer = [0; 2048];
     let body = [7; BODY];
@@ -253,15 +392,24 @@ fn drive(requests: usize, client: &UdpSocket, server: &UdpSocket, through: Addre
             seq += 1;
             let rid = seq as u16;
             // Requests to a replicated group have a session, and requests to a router have none.
-            let session = (policy == Policy::Replicated).then_some(Session { client: 9, seq, first_unacked: seq });
+            let session = (policy == Policy::Replicated).then_some(Session {
+                client: 9,
+                seq,
+                first_unacked: seq,
+            });
             let head = MessageHead {
                 kind: MessageType::Request,
                 policy,
                 rid,
-                extensions: Extensions { session, ..Extensions::default() },
+                extensions: Extensions {
+                    session,
+                    ..Extensions::default()
+                },
             };
             write_packets(&head, &body, 1472, &mut |packet| {
-                client.send_to(&packet, through).expect("loopback accepts datagrams");
+                client
+                    .send_to(&packet, through)
+                    .expect("loopback accepts datagrams");
             })
             .expect("the message fits into one packet");
             outbox.answered(Feedback { rid, client: from });
@@ -270,7 +418,9 @@ fn drive(requests: usize, client: &UdpSocket, server: &UdpSocket, through: Addre
             server.recv(&mut buffer).expect("the request is forwarded");
         }
         outbox.flush(&mut |packet| {
-            server.send_to(&packet, through).expect("loopback accepts datagrams");
+            server
+                .send_to(&packet, through)
+                .expect("loopback accepts datagrams");
         });
     }
     (others() - before) as f64 / (requests / BATCH * BATCH) as f64
@@ -279,7 +429,10 @@ fn drive(requests: usize, client: &UdpSocket, server: &UdpSocket, through: Addre
 /// Returns the processor time in nanoseconds that all other threads have used.
 fn others() -> u64 {
     let read = |clock| {
-        let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+        let mut time = libc::timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
         // SAFETY: `time` is valid for writing, and both clocks exist.
         let result = unsafe { libc::clock_gettime(clock, &raw mut time) };
         assert_eq!(result, 0, "clocks can be read");
@@ -300,7 +453,10 @@ fn bare(socket: &UdpSocket, to: Address, every: usize) {
     let receiver = kernel(to);
     let mut parts: Vec<libc::iovec> = buffers
         .iter_mut()
-        .map(|buffer| libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() })
+        .map(|buffer| libc::iovec {
+            iov_base: buffer.as_mut_ptr().cast(),
+            iov_len: buffer.len(),
+        })
         .collect();
     // SAFETY: zeros are a valid `mmsghdr`.
     let mut messages = vec![unsafe { std::mem::zeroed::<libc::mmsghdr>() }; BUFFERS];
@@ -318,7 +474,13 @@ fn bare(socket: &UdpSocket, to: Address, every: usize) {
         // others that are available.
         let received = unsafe {
             let flags = libc::MSG_WAITFORONE as _;
-            libc::recvmmsg(socket.as_raw_fd(), messages.as_mut_ptr(), BUFFERS as _, flags, std::ptr::null_mut())
+            libc::recvmmsg(
+                socket.as_raw_fd(),
+                messages.as_mut_ptr(),
+                BUFFERS as _,
+                flags,
+                std::ptr::null_mut(),
+            )
         };
         let received = usize::try_from(received).expect("recvmmsg succeeds");
         let mut kept = 0;
@@ -340,8 +502,14 @@ fn bare(socket: &UdpSocket, to: Address, every: usize) {
         let mut sent = 0;
         while sent < kept {
             // SAFETY: the first `kept` messages point to the receiver's name and to filled parts.
-            let more =
-                unsafe { libc::sendmmsg(socket.as_raw_fd(), messages[sent..].as_mut_ptr(), (kept - sent) as _, 0) };
+            let more = unsafe {
+                libc::sendmmsg(
+                    socket.as_raw_fd(),
+                    messages[sent..].as_mut_ptr(),
+                    (kept - sent) as _,
+                    0,
+                )
+            };
             sent += usize::try_from(more).expect("sendmmsg succeeds");
         }
     }
@@ -357,14 +525,18 @@ fn kernel(address: Address) -> libc::sockaddr_in {
     libc::sockaddr_in {
         sin_family: libc::AF_INET as _,
         sin_port: address.port().to_be(),
-        sin_addr: libc::in_addr { s_addr: u32::from_ne_bytes(address.ipv4().expect("loopback has IPv4").octets()) },
+        sin_addr: libc::in_addr {
+            s_addr: u32::from_ne_bytes(address.ipv4().expect("loopback has IPv4").octets()),
+        },
         sin_zero: [0; 8],
     }
 }
 
 fn bind() -> UdpSocket {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound");
-    socket.set_read_timeout(Some(Duration::from_secs(60))).expect("the timeout is valid");
+    socket
+        .set_read_timeout(Some(Duration::from_secs(60)))
+        .expect("the timeout is valid");
     socket
 }
 

@@ -27,7 +27,11 @@ impl Format {
     /// number is not in 1 to 64. The range is limited because an acknowledgement encodes the
     /// version in six bits.
     pub const fn new(number: u8) -> Option<Self> {
-        if matches!(number, 1..=64) { Some(Self(number - 1)) } else { None }
+        if matches!(number, 1..=64) {
+            Some(Self(number - 1))
+        } else {
+            None
+        }
     }
 
     /// The number of the format, from 1.

@@ -108,7 +108,11 @@ impl ClusterId {
     /// they are zero. All other bits come from the random number `random`.
     #[must_use]
     pub const fn drawn(self, random: u64) -> Self {
-        let origin = if self.0 >> 32 == 0 { Self::of_origin((random >> 32) as u32) } else { self };
+        let origin = if self.0 >> 32 == 0 {
+            Self::of_origin((random >> 32) as u32)
+        } else {
+            self
+        };
         let lower = random as u32;
         Self(origin.0 >> 32 << 32 | if lower == 0 { 1 } else { lower } as u64)
     }
@@ -124,7 +128,10 @@ impl ClusterId {
     /// halves are compared.
     pub const fn agrees_with(self, other: Self) -> bool {
         let same_origin = self.0 >> 32 == other.0 >> 32;
-        self.0 == other.0 || self.0 == 0 || other.0 == 0 || same_origin && !(self.is_complete() && other.is_complete())
+        self.0 == other.0
+            || self.0 == 0
+            || other.0 == 0
+            || same_origin && !(self.is_complete() && other.is_complete())
     }
 }
 
@@ -149,15 +156,35 @@ mod tests {
         let fresh = ClusterId::UNKNOWN.drawn(0x0000_0005_0000_0006);
         let restored = ClusterId::of_origin(9);
         let [one, other] = [7, 8].map(|random| restored.drawn(random));
-        assert_eq!((fresh.0, one.0), (0x0000_0005_0000_0006, 0x0000_0009_0000_0007));
-        for (id, complete) in [(ClusterId::UNKNOWN, false), (restored, false), (fresh, true), (one, true)] {
+        assert_eq!(
+            (fresh.0, one.0),
+            (0x0000_0005_0000_0006, 0x0000_0009_0000_0007)
+        );
+        for (id, complete) in [
+            (ClusterId::UNKNOWN, false),
+            (restored, false),
+            (fresh, true),
+            (one, true),
+        ] {
             assert_eq!(id.is_complete(), complete);
-            assert!(id.agrees_with(id) && id.agrees_with(ClusterId::UNKNOWN) && ClusterId::UNKNOWN.agrees_with(id));
+            assert!(
+                id.agrees_with(id)
+                    && id.agrees_with(ClusterId::UNKNOWN)
+                    && ClusterId::UNKNOWN.agrees_with(id)
+            );
         }
         assert!(restored.agrees_with(one) && one.agrees_with(restored));
-        for (a, b) in [(fresh, one), (fresh, restored), (one, other), (restored, ClusterId::of_origin(8))] {
+        for (a, b) in [
+            (fresh, one),
+            (fresh, restored),
+            (one, other),
+            (restored, ClusterId::of_origin(8)),
+        ] {
             assert!(!a.agrees_with(b) && !b.agrees_with(a), "{a} {b}");
         }
-        assert!(ClusterId::UNKNOWN.drawn(0).is_complete(), "no random number leads to an incomplete id");
+        assert!(
+            ClusterId::UNKNOWN.drawn(0).is_complete(),
+            "no random number leads to an incomplete id"
+        );
     }
 }

@@ -14,7 +14,11 @@ extern crate r2p2;
 pub mod aggregator;
 pub mod credit;
 #[cfg(feature = "shell")]
-#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it opens sockets, and is no core")]
+#[allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "it opens sockets, and is no core"
+)]
 pub mod fan_out;
 mod format;
 pub mod gateway;

@@ -39,6 +39,10 @@ pub struct CounterValue {
 impl RoleStatus {
     /// Returns the counter or gauge with this name, or 0 if there is none.
     pub fn value(&self, name: &str) -> u64 {
-        self.counters.iter().chain(&self.gauges).find(|counter| counter.name == name).map_or(0, |counter| counter.value)
+        self.counters
+            .iter()
+            .chain(&self.gauges)
+            .find(|counter| counter.name == name)
+            .map_or(0, |counter| counter.value)
     }
 }

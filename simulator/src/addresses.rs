@@ -32,7 +32,10 @@ pub(crate) const PEER_GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), 
 
 /// Returns a client's address.
 pub fn client_address(number: usize) -> Address {
-    Address::v4(Ipv4Addr::new(10, 1, (number / 250) as u8, (number % 250 + 1) as u8), 5000)
+    Address::v4(
+        Ipv4Addr::new(10, 1, (number / 250) as u8, (number % 250 + 1) as u8),
+        5000,
+    )
 }
 
 /// Returns the address of the gateway or router.
@@ -45,7 +48,11 @@ pub(crate) const GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), REQUE
 
 /// Returns all addresses of a node.
 pub fn addresses(id: u16) -> Addresses {
-    Addresses { peers: peer_address(id), requests: request_address(id), group_requests: None }
+    Addresses {
+        peers: peer_address(id),
+        requests: request_address(id),
+        group_requests: None,
+    }
 }
 
 /// Returns what `address` of a node becomes after its host has moved `moves` times.

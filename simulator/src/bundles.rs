@@ -10,15 +10,33 @@ use r2p2::wire::{Extensions, Header, Items, MessageType, Packet, Session};
 ///
 /// A packet that is not a valid bundle counts as one operation. A malformed packet yields nothing.
 pub fn operations(packet: &[u8]) -> impl Iterator<Item = (Header, &[u8])> {
-    let parsed = Packet::new_checked(packet).and_then(|packet| Ok((Header::parse(&packet)?, packet.payload())));
+    let parsed = Packet::new_checked(packet)
+        .and_then(|packet| Ok((Header::parse(&packet)?, packet.payload())));
     parsed.into_iter().flat_map(|(header, payload)| {
         let items = Items::of_packet(&header, payload);
         let whole = items.is_none().then_some((header, payload));
-        whole.into_iter().chain(items.into_iter().flatten().map(move |item| {
-            let session = header.extensions.session.map(|of| Session { seq: of.seq + u64::from(item.offset), ..of });
-            let extensions = Extensions { session, status: item.status, bundle: None, ..header.extensions };
-            (Header { rid: item.rid, extensions, ..header }, &payload[item.body])
-        }))
+        whole
+            .into_iter()
+            .chain(items.into_iter().flatten().map(move |item| {
+                let session = header.extensions.session.map(|of| Session {
+                    seq: of.seq + u64::from(item.offset),
+                    ..of
+                });
+                let extensions = Extensions {
+                    session,
+                    status: item.status,
+                    bundle: None,
+                    ..header.extensions
+                };
+                (
+                    Header {
+                        rid: item.rid,
+                        extensions,
+                        ..header
+                    },
+                    &payload[item.body],
+                )
+            }))
     })
 }
 
@@ -28,9 +46,27 @@ pub fn packets(packet: Bytes) -> Vec<Bytes> {
         return vec![packet];
     }
     let mut all = Vec::new();
-    for (Header { kind, policy, rid, extensions, .. }, body) in operations(&packet) {
-        let head = MessageHead { kind, policy, rid, extensions };
-        write_packets(&head, body, usize::from(u16::MAX), &mut |alone| all.push(alone)).expect("it had one packet");
+    for (
+        Header {
+            kind,
+            policy,
+            rid,
+            extensions,
+            ..
+        },
+        body,
+    ) in operations(&packet)
+    {
+        let head = MessageHead {
+            kind,
+            policy,
+            rid,
+            extensions,
+        };
+        write_packets(&head, body, usize::from(u16::MAX), &mut |alone| {
+            all.push(alone)
+        })
+        .expect("it had one packet");
     }
     all
 }
@@ -42,7 +78,9 @@ pub(crate) fn has_replies(packet: &[u8]) -> bool {
 }
 
 fn header(packet: &[u8]) -> Option<Header> {
-    Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)).ok()
+    Packet::new_checked(packet)
+        .and_then(|packet| Header::parse(&packet))
+        .ok()
 }
 
 #[cfg(test)]
@@ -55,12 +93,31 @@ mod tests {
 
     #[test]
     fn a_shared_answer_becomes_the_packets_of_single_answers() {
-        let (mut shared, mut together, mut alone) = (SharedResponse::new(1400), Vec::new(), Vec::new());
+        let mut shared = SharedResponse::new(1400);
+        let mut together = Vec::new();
+        let mut alone = Vec::new();
         for (seq, status) in [(3, Some(ReplyStatus::ServiceError)), (5, None)] {
-            let session = Some(Session { client: 7, seq, first_unacked: 2 });
-            let extensions = Extensions { session, status, entry_index: Some(9), ..Extensions::default() };
-            assert!(shared.push((Address::NONE, seq as u16), &extensions, b"reply", &mut |_, _| ()));
-            write_response(seq as u16, extensions, b"reply", 1400, &mut |packet| alone.push(packet)).unwrap();
+            let session = Some(Session {
+                client: 7,
+                seq,
+                first_unacked: 2,
+            });
+            let extensions = Extensions {
+                session,
+                status,
+                entry_index: Some(9),
+                ..Extensions::default()
+            };
+            assert!(shared.push(
+                (Address::NONE, seq as u16),
+                &extensions,
+                b"reply",
+                &mut |_, _| ()
+            ));
+            write_response(seq as u16, extensions, b"reply", 1400, &mut |packet| {
+                alone.push(packet)
+            })
+            .unwrap();
         }
         shared.flush(&mut |_, packet| together.push(packet));
         assert_eq!((together.len(), packets(together[0].clone())), (1, alone));

@@ -95,7 +95,11 @@ pub fn check<S, Kind>(new: impl Fn() -> S + Send + Sync + 'static) -> Check<S, K
 where
     S: Subject<Kind>,
 {
-    Check { plan: Plan::of::<S, Kind>(new), seed: 1, kind: PhantomData }
+    Check {
+        plan: Plan::of::<S, Kind>(new),
+        seed: 1,
+        kind: PhantomData,
+    }
 }
 
 /// A test of a service in simulated clusters, see [`check`].
@@ -137,7 +141,10 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     /// placed. `new` gets the number of a client, and returns the function that draws its requests.
     pub fn clients(
         self,
-        new: impl Fn(usize) -> Box<dyn FnMut(&mut SmallRng, &SimulatedClient) -> S::Request> + Send + Sync + 'static,
+        new: impl Fn(usize) -> Box<dyn FnMut(&mut SmallRng, &SimulatedClient) -> S::Request>
+        + Send
+        + Sync
+        + 'static,
     ) -> Self {
         let mut check = self.generators(move |_, number| {
             let mut draw = new(number);
@@ -151,7 +158,10 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     /// of the run and the client's number. These generators must produce the oversized requests
     /// themselves.
     #[doc(hidden)]
-    pub fn generators(mut self, new: impl Fn(&Options, usize) -> Generator + Send + Sync + 'static) -> Self {
+    pub fn generators(
+        mut self,
+        new: impl Fn(&Options, usize) -> Generator + Send + Sync + 'static,
+    ) -> Self {
         self.plan.new.clients = Some(Arc::new(new));
         self.plan.has_oversized = false;
         self
@@ -210,7 +220,10 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     /// # Panics
     /// Like `upgrade_from`.
     #[track_caller]
-    pub fn upgrade_from_check<Old: Subject<OldKind>, OldKind>(mut self, old: Check<Old, OldKind>) -> Self {
+    pub fn upgrade_from_check<Old: Subject<OldKind>, OldKind>(
+        mut self,
+        old: Check<Old, OldKind>,
+    ) -> Self {
         let old = old.plan.new;
         if let Err(incompatibility) = self.plan.new.versions().check(old.versions().own()) {
             panic!("the new program cannot take over from the old one: {incompatibility}");
@@ -245,9 +258,11 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         let read = move |operation: &Operation| split(S::request(&operation.request)?);
         let answer = move |bytes: &Bytes| reply(S::reply(bytes)?);
         self.plan.has_sessionless_writes = false;
-        self.plan.models.push(Arc::new(move |operations, indices, budget| {
-            compare::<M, Part>(operations, indices, budget, &read, &answer)
-        }));
+        self.plan
+            .models
+            .push(Arc::new(move |operations, indices, budget| {
+                compare::<M, Part>(operations, indices, budget, &read, &answer)
+            }));
         self
     }
 
@@ -323,7 +338,9 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
 
 impl<S: Subject<Kind>, Kind> fmt::Debug for Check<S, Kind> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Check").field("seed", &self.seed).finish_non_exhaustive()
+        f.debug_struct("Check")
+            .field("seed", &self.seed)
+            .finish_non_exhaustive()
     }
 }
 
@@ -349,8 +366,14 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
     answer: &impl Fn(&Bytes) -> Option<M::Ret>,
 ) -> Verdict {
     let mut parts = BTreeMap::<Part, (History<M::Op, M::Ret>, Vec<_>)>::new();
-    for (operation, index) in operations.iter().zip(indices).filter(|(operation, _)| !operation.is_refused()) {
-        let Some((part, op)) = read(operation) else { continue };
+    for (operation, index) in operations
+        .iter()
+        .zip(indices)
+        .filter(|(operation, _)| !operation.is_refused())
+    {
+        let Some((part, op)) = read(operation) else {
+            continue;
+        };
         let (history, order) = parts.entry(part).or_default();
         let ticket = history.call(operation.client as u64, operation.call, op);
         match &operation.end {
@@ -358,7 +381,9 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
                 Some(reply) => history.ret(ticket, *at, reply),
                 None => history.executed(ticket, *at),
             },
-            Some((at, Outcome::ReplyGone | Outcome::ServiceError(_))) => history.executed(ticket, *at),
+            Some((at, Outcome::ReplyGone | Outcome::ServiceError(_))) => {
+                history.executed(ticket, *at)
+            }
             // The outcome is unknown. Also if the session has expired, an earlier copy may have
             // been executed before.
             _ => {}
@@ -380,7 +405,9 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
                     verdict: verdict.to_string(),
                 });
             }
-            Linearizability::Undecided(_) => undecided = Verdict::Undecided(format!("part {part:?}: {verdict}")),
+            Linearizability::Undecided(_) => {
+                undecided = Verdict::Undecided(format!("part {part:?}: {verdict}"))
+            }
         }
     }
     undecided
@@ -434,23 +461,42 @@ mod tests {
         let mut operations = vec![operation(0, 0, b"", Outcome::Ok(Bytes::new()))];
         let mut indices = vec![Some(0)];
         for number in 1..=6 {
-            operations.push(operation(number.into(), 10, &[number], Outcome::Ok(Bytes::new())));
+            operations.push(operation(
+                number.into(),
+                10,
+                &[number],
+                Outcome::Ok(Bytes::new()),
+            ));
             indices.push(Some(7 - u64::from(number)));
         }
-        operations.push(operation(0, 20, b"", Outcome::Ok(Bytes::from_static(&[6, 5, 4, 3, 2, 1]))));
+        operations.push(operation(
+            0,
+            20,
+            b"",
+            Outcome::Ok(Bytes::from_static(&[6, 5, 4, 3, 2, 1])),
+        ));
         indices.push(Some(6));
 
         // The reply to a sessionless read names no index.
-        operations.push(operation(0, 30, b"", Outcome::Ok(Bytes::from_static(&[6, 5, 4, 3, 2, 1]))));
+        operations.push(operation(
+            0,
+            30,
+            b"",
+            Outcome::Ok(Bytes::from_static(&[6, 5, 4, 3, 2, 1])),
+        ));
         operations.push(operation(0, 40, b"", Outcome::Unknown));
         indices.extend([None, None]);
 
         let read = |operation: &Operation| Some(((), operation.request.clone()));
         let answer = |reply: &Bytes| Some(reply.clone());
-        let verdict = |indices: &[Option<u64>]| compare::<List, ()>(&operations, indices, 0, &read, &answer);
+        let verdict =
+            |indices: &[Option<u64>]| compare::<List, ()>(&operations, indices, 0, &read, &answer);
         assert_eq!(verdict(&indices), Verdict::Clean);
 
         let without_order = verdict(&vec![None; operations.len()]);
-        assert!(matches!(without_order, Verdict::Undecided(_)), "the search has no budget: {without_order:?}");
+        assert!(
+            matches!(without_order, Verdict::Undecided(_)),
+            "the search has no budget: {without_order:?}"
+        );
     }
 }

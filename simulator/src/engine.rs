@@ -12,7 +12,9 @@ use std::sync::{Arc, Mutex};
 use bytes::{Buf, BufMut, Bytes};
 use hovercraft_core::file_system::{Access, File, Files};
 use hovercraft_core::storage::{StorageError, io_error};
-use hovercraft_core::table::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version, Visit};
+use hovercraft_core::table::{
+    Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version, Visit,
+};
 use hovercraft_storage::space::check_growth;
 use hovercraft_storage::tables::TableFiles;
 
@@ -42,9 +44,16 @@ impl ReadFault {
 }
 
 /// Returns the files of simulated engines in a directory.
-pub(crate) fn table_files(files: &Files, directory: &Path, fault: &ReadFault) -> Box<dyn EngineFiles> {
-    let (own, fault) = (Arc::clone(files), fault.clone());
-    TableFiles::new(files, directory, move |path| Ok(Arc::new(SimulatedEngine::open(&own, path, &fault)?)))
+pub(crate) fn table_files(
+    files: &Files,
+    directory: &Path,
+    fault: &ReadFault,
+) -> Box<dyn EngineFiles> {
+    let own = Arc::clone(files);
+    let fault = fault.clone();
+    TableFiles::new(files, directory, move |path| {
+        Ok(Arc::new(SimulatedEngine::open(&own, path, &fault)?))
+    })
 }
 
 #[derive(Debug)]
@@ -75,39 +84,75 @@ impl SimulatedEngine {
         let (file, mut bytes) = read().map_err(io_error)?;
         bytes.resize(bytes.len().max(HEADER_LEN), 0);
         let mut rest = Bytes::from(bytes);
-        let (len, sum) = (rest.get_u64(), rest.get_u64());
+        let len = rest.get_u64();
+        let sum = rest.get_u64();
         rest.truncate(len as usize);
         if rest.len() as u64 != len || u64::from(crc32fast::hash(&rest)) != sum {
-            return Err(StorageError::Damaged(format!("{} does not match its checksum", path.display())));
+            return Err(StorageError::Damaged(format!(
+                "{} does not match its checksum",
+                path.display()
+            )));
         }
         let mut pairs = MemoryVersion::default();
         let mut has_checkpoint = false;
         while rest.has_remaining() {
             let table = rest.get_u64();
-            let mut part = || Some(rest.get_u32()).filter(|len| *len != NONE).map(|len| rest.split_to(len as usize));
+            let mut part = || {
+                Some(rest.get_u32())
+                    .filter(|len| *len != NONE)
+                    .map(|len| rest.split_to(len as usize))
+            };
             match (part(), part()) {
-                (Some(key), value) => pairs.write(table, &mut std::iter::once((key.into(), value)))?,
+                (Some(key), value) => {
+                    pairs.write(table, &mut std::iter::once((key.into(), value)))?
+                }
                 (None, ids) => {
                     has_checkpoint = true;
-                    let size = |mut id: &[u8]| TableSize { id: id.get_u64(), len: 0, bytes: 0 };
-                    pairs.retain(&Vec::from_iter(ids.unwrap_or_default().chunks(size_of::<TableId>()).map(size)));
+                    let size = |mut id: &[u8]| TableSize {
+                        id: id.get_u64(),
+                        len: 0,
+                        bytes: 0,
+                    };
+                    pairs.retain(&Vec::from_iter(
+                        ids.unwrap_or_default()
+                            .chunks(size_of::<TableId>())
+                            .map(size),
+                    ));
                 }
             }
         }
-        let contents = Mutex::new(Arc::new(Contents { pairs, has_checkpoint, fault: fault.clone() }));
-        Ok(Self { file: Mutex::new((file, len, sum as u32)), contents, place: (Arc::clone(files), path.to_owned()) })
+        let contents = Mutex::new(Arc::new(Contents {
+            pairs,
+            has_checkpoint,
+            fault: fault.clone(),
+        }));
+        Ok(Self {
+            file: Mutex::new((file, len, sum as u32)),
+            contents,
+            place: (Arc::clone(files), path.to_owned()),
+        })
     }
 }
 
 impl Engine for SimulatedEngine {
     fn version(&self) -> Arc<dyn Version> {
-        self.contents.lock().expect("no panic holds the lock").clone()
+        self.contents
+            .lock()
+            .expect("no panic holds the lock")
+            .clone()
     }
 
-    fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<(), StorageError> {
+    fn commit(
+        &self,
+        write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
         let contents = Contents::clone(&self.contents.lock().expect("no panic holds the lock"));
         let had_checkpoint = contents.has_checkpoint;
-        let mut batch = Changes { contents, encoded: Vec::new(), last: None };
+        let mut batch = Changes {
+            contents,
+            encoded: Vec::new(),
+            last: None,
+        };
         write(&mut batch)?;
         let (file, len, sum) = &mut *self.file.lock().expect("no panic holds the lock");
         let (files, path) = &self.place;
@@ -115,9 +160,14 @@ impl Engine for SimulatedEngine {
         let is_checkpoint = had_checkpoint || batch.contents.has_checkpoint && *len == 0;
         if !is_checkpoint {
             check_growth(files, path, HEADER_LEN as u64 + bytes)?;
-        } else if files.space(path).is_some_and(|space| space.available < space.floor() / 2 + bytes) {
+        } else if files
+            .space(path)
+            .is_some_and(|space| space.available < space.floor() / 2 + bytes)
+        {
             // The other half of the floor stands for the working space of a merge.
-            return Err(StorageError::Full("there is no space for the tables".into()));
+            return Err(StorageError::Full(
+                "there is no space for the tables".into(),
+            ));
         }
         let mut hasher = crc32fast::Hasher::new_with_initial(*sum);
         hasher.update(&batch.encoded);
@@ -125,11 +175,15 @@ impl Engine for SimulatedEngine {
         let append = || {
             file.write_all_at(&batch.encoded, HEADER_LEN as u64 + *len)?;
             file.sync_data()?;
-            file.write_all_at([next.0, next.1.into()].map(u64::to_be_bytes).as_flattened(), 0)
+            file.write_all_at(
+                [next.0, next.1.into()].map(u64::to_be_bytes).as_flattened(),
+                0,
+            )
         };
         append().map_err(io_error)?;
         // The header is visible by now, so the commit must not be repeated.
-        file.sync_data().map_err(|error| StorageError::Io(error.to_string().into()))?;
+        file.sync_data()
+            .map_err(|error| StorageError::Io(error.to_string().into()))?;
         (*len, *sum) = next;
         *self.contents.lock().expect("no panic holds the lock") = Arc::new(batch.contents);
         Ok(())
@@ -137,19 +191,30 @@ impl Engine for SimulatedEngine {
 
     fn is_unfinished_import(&self) -> bool {
         let (_, len, _) = *self.file.lock().expect("no panic holds the lock");
-        len > 0 && !self.contents.lock().expect("no panic holds the lock").has_checkpoint
+        len > 0
+            && !self
+                .contents
+                .lock()
+                .expect("no panic holds the lock")
+                .has_checkpoint
     }
 
     fn scrub(&self) -> Result<bool, StorageError> {
-        self.contents.lock().expect("no panic holds the lock").fault.check()?;
+        self.contents
+            .lock()
+            .expect("no panic holds the lock")
+            .fault
+            .check()?;
         let (file, len, sum) = &*self.file.lock().expect("no panic holds the lock");
         let mut bytes = vec![0; HEADER_LEN + *len as usize];
         file.bypass_cache(0..bytes.len() as u64);
         file.read_exact_at(&mut bytes, 0).map_err(io_error)?;
         let (header, changes) = bytes.split_at(HEADER_LEN);
-        let is_intact =
-            header == [*len, (*sum).into()].map(u64::to_be_bytes).as_flattened() && crc32fast::hash(changes) == *sum;
-        is_intact.then_some(true).ok_or_else(|| StorageError::Damaged("it does not match its checksum".to_owned()))
+        let is_intact = header == [*len, (*sum).into()].map(u64::to_be_bytes).as_flattened()
+            && crc32fast::hash(changes) == *sum;
+        is_intact
+            .then_some(true)
+            .ok_or_else(|| StorageError::Damaged("it does not match its checksum".to_owned()))
     }
 
     /// Always returns true, so that the simulator exercises the services' prefetch code as often as
@@ -164,7 +229,12 @@ impl Version for Contents {
         self.fault.check().and_then(|()| self.pairs.get(table, key))
     }
 
-    fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut Visit<'_>) -> Result<(), StorageError> {
+    fn scan(
+        &self,
+        table: TableId,
+        scan: Scan<'_>,
+        each: &mut Visit<'_>,
+    ) -> Result<(), StorageError> {
         self.pairs.scan(table, scan, each)
     }
 }
@@ -190,7 +260,10 @@ impl Batch for Changes {
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError> {
         let mut changes = changes.inspect(|(key, value)| {
-            assert!(self.last.replace((table, key.clone())) < self.last, "the tables and keys of a commit ascend");
+            assert!(
+                self.last.replace((table, key.clone())) < self.last,
+                "the tables and keys of a commit ascend"
+            );
             encode(&mut self.encoded, table, [Some(key), value.as_deref()]);
         });
         self.contents.pairs.write(table, &mut changes)

@@ -42,7 +42,11 @@ impl Fate {
     pub fn at(self) -> Option<Instant> {
         match self {
             Self::InFlight => None,
-            Self::Delivered(at) | Self::Lost(at) | Self::Cut(at) | Self::Unheard(at) | Self::Overflowed(at) => Some(at),
+            Self::Delivered(at)
+            | Self::Lost(at)
+            | Self::Cut(at)
+            | Self::Unheard(at)
+            | Self::Overflowed(at) => Some(at),
         }
     }
 
@@ -73,14 +77,25 @@ pub struct Event {
 #[allow(missing_docs)] // The fields describe a datagram and its number, or name a node.
 pub enum EventKind {
     /// A datagram arrives, or is lost.
-    Datagram { id: u64, from: Party, to: Party, what: &'static str, len: usize, fate: Fate },
+    Datagram {
+        id: u64,
+        from: Party,
+        to: Party,
+        what: &'static str,
+        len: usize,
+        fate: Fate,
+    },
     /// A node starts.
     Started(u16),
     /// A step in the startup of a node's process, before the node runs: the node id and a
     /// description.
     Start(u16, &'static str),
     /// The host of node `id` gets the program `number`, whose service has the version `version`.
-    Installed { id: u16, number: usize, version: u32 },
+    Installed {
+        id: u16,
+        number: usize,
+        version: u32,
+    },
     /// A node is killed.
     Killed(u16),
     /// A node stops by itself.
@@ -96,7 +111,13 @@ pub enum EventKind {
     /// The gateway or router changes its state.
     Gateway(&'static str),
     /// A node changes its role or its term.
-    Role { id: u16, role: Role, term: Term, commit: LogIndex, applied: LogIndex },
+    Role {
+        id: u16,
+        role: Role,
+        term: Term,
+        commit: LogIndex,
+        applied: LogIndex,
+    },
     /// A clock jumps ahead.
     ClockJumped { party: Party, by: Duration },
     /// All clocks jump ahead together.
@@ -113,9 +134,17 @@ pub enum EventKind {
     /// A client submits an operation.
     Invoked { client: usize, ticket: Ticket },
     /// An operation ends.
-    Ended { client: usize, ticket: Ticket, outcome: &'static str },
+    Ended {
+        client: usize,
+        ticket: Ticket,
+        outcome: &'static str,
+    },
     /// An operator starts the command of this name, perhaps for one node.
-    Command { client: usize, name: &'static str, node: Option<u16> },
+    Command {
+        client: usize,
+        name: &'static str,
+        node: Option<u16>,
+    },
     /// An invariant is violated.
     Violated,
     /// The disk of the node with this id becomes full or breaks, or (`None`) works again.
@@ -124,14 +153,26 @@ pub enum EventKind {
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:>14.6} ms  {}", self.at.as_nanos() as f64 / 1e6, self.what)
+        write!(
+            f,
+            "{:>14.6} ms  {}",
+            self.at.as_nanos() as f64 / 1e6,
+            self.what
+        )
     }
 }
 
 impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Self::Datagram { from, to, what, len, fate, .. } => {
+            Self::Datagram {
+                from,
+                to,
+                what,
+                len,
+                fate,
+                ..
+            } => {
                 let (arrow, why) = match fate {
                     Fate::InFlight | Fate::Delivered(_) => ("->", ""),
                     Fate::Lost(_) => ("-x", " lost"),
@@ -143,37 +184,72 @@ impl fmt::Display for EventKind {
             }
             Self::Started(id) => write!(f, "n{id} starts"),
             Self::Start(id, what) => write!(f, "n{id} {what}"),
-            Self::Installed { id, number, version } => write!(f, "n{id} gets program {number} (version {version})"),
+            Self::Installed {
+                id,
+                number,
+                version,
+            } => write!(f, "n{id} gets program {number} (version {version})"),
             Self::Killed(id) => write!(f, "n{id} is killed"),
             Self::Stopped(id) => write!(f, "n{id} stops"),
             Self::Paused(id) => write!(f, "n{id} is paused"),
             Self::Resumed(id) => write!(f, "n{id} resumes"),
-            Self::ToldOfEnd { to, about } => write!(f, "n{to} is told that the process of n{about} has ended"),
+            Self::ToldOfEnd { to, about } => {
+                write!(f, "n{to} is told that the process of n{about} has ended")
+            }
             Self::Aggregator(number, what) => write!(f, "a{number} {what}"),
             Self::Gateway(what) => write!(f, "the gateway {what}"),
-            Self::Role { id, role, term, commit, applied } => {
+            Self::Role {
+                id,
+                role,
+                term,
+                commit,
+                applied,
+            } => {
                 let what = match role {
                     Role::Leader => "leads",
                     Role::Candidate => "is candidate in",
                     Role::Follower => "is follower in",
                 };
-                write!(f, "n{id} {what} term {term} (commit {commit}, applied {applied})")
+                write!(
+                    f,
+                    "n{id} {what} term {term} (commit {commit}, applied {applied})"
+                )
             }
             Self::Blocked { from, to, more: 0 } => write!(f, "{from} is cut off from {to}"),
-            Self::Blocked { from, to, more: 1 } => write!(f, "{from} is cut off from {to} (and 1 more pair)"),
-            Self::Blocked { from, to, more } => write!(f, "{from} is cut off from {to} (and {more} more pairs)"),
+            Self::Blocked { from, to, more: 1 } => {
+                write!(f, "{from} is cut off from {to} (and 1 more pair)")
+            }
+            Self::Blocked { from, to, more } => {
+                write!(f, "{from} is cut off from {to} (and {more} more pairs)")
+            }
             Self::Disk(id, Some(DiskFault::Full)) => write!(f, "the disk of n{id} is full"),
             Self::Disk(id, Some(DiskFault::Broken)) => write!(f, "the disk of n{id} fails"),
             Self::Disk(id, None) => write!(f, "the disk of n{id} works again"),
             Self::ClockJumped { party, by } => write!(f, "{party}'s clock jumps ahead by {by:?}"),
             Self::Leap { by } => write!(f, "{by:?} pass"),
-            Self::ClockStalled { party, by } => write!(f, "{party}'s clock is set back by {by:?} and stands still"),
+            Self::ClockStalled { party, by } => {
+                write!(f, "{party}'s clock is set back by {by:?} and stands still")
+            }
             Self::Healed => write!(f, "all partitions and loss rules end"),
             Self::NetworkChanged => write!(f, "the network configuration changes"),
-            Self::Invoked { client, ticket } => write!(f, "c{client} submits operation {}", ticket.0),
-            Self::Ended { client, ticket, outcome } => write!(f, "c{client} operation {} ends: {outcome}", ticket.0),
-            Self::Command { client, name, node: None } => write!(f, "c{client} runs `cluster {name}`"),
-            Self::Command { client, name, node: Some(id) } => write!(f, "c{client} runs `cluster {name}` for n{id}"),
+            Self::Invoked { client, ticket } => {
+                write!(f, "c{client} submits operation {}", ticket.0)
+            }
+            Self::Ended {
+                client,
+                ticket,
+                outcome,
+            } => write!(f, "c{client} operation {} ends: {outcome}", ticket.0),
+            Self::Command {
+                client,
+                name,
+                node: None,
+            } => write!(f, "c{client} runs `cluster {name}`"),
+            Self::Command {
+                client,
+                name,
+                node: Some(id),
+            } => write!(f, "c{client} runs `cluster {name}` for n{id}"),
             Self::Violated => write!(f, "an invariant is violated"),
         }
     }

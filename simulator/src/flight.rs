@@ -131,7 +131,13 @@ pub fn message(datagram: &Bytes) -> Option<(Envelope, Message)> {
         .flatten()
 }
 
-pub(crate) fn describe<'a>(at: Instant, from: Party, to: Party, via: Via, packet: &'a Bytes) -> Flight<'a> {
+pub(crate) fn describe<'a>(
+    at: Instant,
+    from: Party,
+    to: Party,
+    via: Via,
+    packet: &'a Bytes,
+) -> Flight<'a> {
     let header = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet));
     let what = match header.map(|header| header.kind) {
         Err(_) => "garbage",
@@ -141,26 +147,48 @@ pub(crate) fn describe<'a>(at: Instant, from: Party, to: Party, via: Via, packet
         Ok(MessageType::Ack) => "ack",
         Ok(MessageType::Drop) => "drop",
         Ok(MessageType::Event) => "event",
-        Ok(MessageType::RaftRequest | MessageType::RaftReply | MessageType::RaftMessage) => internal(packet),
+        Ok(MessageType::RaftRequest | MessageType::RaftReply | MessageType::RaftMessage) => {
+            internal(packet)
+        }
     };
-    Flight { at, from, to, via, what, packet, wire: packet }
+    Flight {
+        at,
+        from,
+        to,
+        via,
+        what,
+        packet,
+        wire: packet,
+    }
 }
 
 /// Name of an internal message's kind, read from the one byte that holds it. Most rules need
 /// nothing else, so the message is not parsed.
 pub(crate) fn internal(packet: &Bytes) -> &'static str {
-    let Ok(view) = Packet::new_checked(&packet[..]) else { return "garbage" };
+    let Ok(view) = Packet::new_checked(&packet[..]) else {
+        return "garbage";
+    };
     if !view.is_first() {
         return "fragment";
     }
-    let Some(code) = view.payload().get(1) else { return "fragment" };
-    KINDS.iter().find(|(_, codes)| codes.contains(code)).map_or("fragment", |(name, _)| name)
+    let Some(code) = view.payload().get(1) else {
+        return "fragment";
+    };
+    KINDS
+        .iter()
+        .find(|(_, codes)| codes.contains(code))
+        .map_or("fragment", |(name, _)| name)
 }
 
 /// Splits an encoded internal message into datagrams, for tests that forge messages.
 pub(crate) fn internal_packets(body: &[u8]) -> Vec<Bytes> {
     let extensions = Extensions::default();
-    let head = MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid: 1, extensions };
+    let head = MessageHead {
+        kind: MessageType::RaftMessage,
+        policy: Policy::Fixed,
+        rid: 1,
+        extensions,
+    };
     // A message that cannot be written has no datagrams.
     head.packets(body, 1472).unwrap_or_default()
 }

@@ -16,8 +16,12 @@ pub fn catch<T>(f: impl FnOnce() -> T) -> Result<T, String> {
     HOOK.call_once(|| {
         let previous = take_hook();
         set_hook(Box::new(move |info| {
-            let running =
-                CAUGHT.with_borrow_mut(|caught| caught.as_mut().map(|caught| *caught = describe(info)).is_some());
+            let running = CAUGHT.with_borrow_mut(|caught| {
+                caught
+                    .as_mut()
+                    .map(|caught| *caught = describe(info))
+                    .is_some()
+            });
             if !running {
                 previous(info);
             }
@@ -38,7 +42,9 @@ pub(crate) fn last() -> String {
 fn describe(info: &PanicHookInfo<'_>) -> String {
     let payload = info.payload();
     let text = payload.downcast_ref::<&str>().copied().map(str::to_owned);
-    let text = text.or_else(|| payload.downcast_ref::<String>().cloned()).unwrap_or_default();
+    let text = text
+        .or_else(|| payload.downcast_ref::<String>().cloned())
+        .unwrap_or_default();
     match info.location() {
         Some(place) => format!("{text} ({}:{})", place.file(), place.line()),
         None => text,
@@ -53,13 +59,20 @@ mod tests {
     fn a_panic_is_reported_with_its_location() {
         assert_eq!(catch(|| 7), Ok(7));
         let told = catch(|| panic!("test panic")).unwrap_err();
-        assert!(told.starts_with("test panic (") && told.contains("panics.rs"), "{told}");
+        assert!(
+            told.starts_with("test panic (") && told.contains("panics.rs"),
+            "{told}"
+        );
     }
 
     #[test]
     fn a_panic_inside_another_call_is_reported_by_that_call() {
         let told = catch(|| {
-            assert!(catch(|| panic!("inner panic")).unwrap_err().starts_with("inner panic"));
+            assert!(
+                catch(|| panic!("inner panic"))
+                    .unwrap_err()
+                    .starts_with("inner panic")
+            );
             assert_eq!(last(), "");
             panic!("outer panic")
         });

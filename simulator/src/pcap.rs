@@ -35,13 +35,21 @@ const UDP: u8 = 17;
 pub fn pcap(recording: &Recording) -> Vec<u8> {
     let mut file = Vec::new();
     file.extend(MAGIC.to_le_bytes());
-    VERSION.iter().for_each(|part| file.extend(part.to_le_bytes()));
+    VERSION
+        .iter()
+        .for_each(|part| file.extend(part.to_le_bytes()));
     // Time zone and accuracy: always 0.
-    [0, 0, SNAPLEN, LINKTYPE_RAW].iter().for_each(|word: &u32| file.extend(word.to_le_bytes()));
+    [0, 0, SNAPLEN, LINKTYPE_RAW]
+        .iter()
+        .for_each(|word: &u32| file.extend(word.to_le_bytes()));
     // The multicast written last. Its copies for the other receivers follow directly and are
     // skipped.
     let mut last: Option<(Instant, Address, &Bytes)> = None;
-    for (number, datagram) in recording.datagrams().filter(|datagram| datagram.copy_of.is_none()).enumerate() {
+    for (number, datagram) in recording
+        .datagrams()
+        .filter(|datagram| datagram.copy_of.is_none())
+        .enumerate()
+    {
         let is_group = datagram.via == Via::Group && !datagram.corrupted;
         if is_group {
             let this = (datagram.sent, datagram.source, &datagram.packet);
@@ -60,14 +68,27 @@ pub fn pcap(recording: &Recording) -> Vec<u8> {
 }
 
 fn write(file: &mut Vec<u8>, datagram: &Datagram, destination: Address, identification: u16) {
-    let packet = ip_packet(datagram.source, destination, identification, &datagram.packet);
-    let (seconds, nanos) = (datagram.sent.as_nanos() / 1_000_000_000, datagram.sent.as_nanos() % 1_000_000_000);
+    let packet = ip_packet(
+        datagram.source,
+        destination,
+        identification,
+        &datagram.packet,
+    );
+    let seconds = datagram.sent.as_nanos() / 1_000_000_000;
+    let nanos = datagram.sent.as_nanos() % 1_000_000_000;
     let len = packet.len() as u32;
-    [seconds as u32, nanos as u32, len, len].iter().for_each(|word| file.extend(word.to_le_bytes()));
+    [seconds as u32, nanos as u32, len, len]
+        .iter()
+        .for_each(|word| file.extend(word.to_le_bytes()));
     file.extend(packet);
 }
 
-fn ip_packet(source: Address, destination: Address, identification: u16, payload: &[u8]) -> Vec<u8> {
+fn ip_packet(
+    source: Address,
+    destination: Address,
+    identification: u16,
+    payload: &[u8],
+) -> Vec<u8> {
     // A UDP payload has at most 65507 bytes, so both lengths fit into 16 bits.
     let udp_len = (UDP_LEN + payload.len()) as u16;
     let mut packet = Vec::with_capacity(IP_LEN + usize::from(udp_len));
@@ -100,7 +121,9 @@ fn ip_packet(source: Address, destination: Address, identification: u16, payload
 
 /// The Internet checksum (RFC 1071).
 fn checksum(bytes: &[u8]) -> u16 {
-    let words = bytes.chunks(2).map(|pair| u64::from(pair[0]) << 8 | u64::from(pair.get(1).copied().unwrap_or(0)));
+    let words = bytes
+        .chunks(2)
+        .map(|pair| u64::from(pair[0]) << 8 | u64::from(pair.get(1).copied().unwrap_or(0)));
     let mut sum: u64 = words.sum();
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
@@ -115,8 +138,15 @@ mod tests {
     /// The example of RFC 1071, §3.
     #[test]
     fn checksum_matches_the_example_of_the_rfc() {
-        assert_eq!(checksum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]), !0xddf2);
-        assert_eq!(checksum(&[0x01]), !0x0100, "an odd last byte is the upper half of a word");
+        assert_eq!(
+            checksum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]),
+            !0xddf2
+        );
+        assert_eq!(
+            checksum(&[0x01]),
+            !0x0100,
+            "an odd last byte is the upper half of a word"
+        );
     }
 
     /// The sum over data that includes its own checksum is zero.
@@ -131,7 +161,10 @@ mod tests {
             pseudo.extend((packet.len() as u16 - IP_LEN as u16).to_be_bytes());
             pseudo.extend(&packet[IP_LEN..]);
             assert_eq!(checksum(&pseudo), 0);
-            assert_eq!(usize::from(u16::from_be_bytes([packet[2], packet[3]])), packet.len());
+            assert_eq!(
+                usize::from(u16::from_be_bytes([packet[2], packet[3]])),
+                packet.len()
+            );
             assert_eq!(&packet[IP_LEN + UDP_LEN..], payload);
         }
     }

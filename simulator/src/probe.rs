@@ -20,7 +20,10 @@ pub(crate) struct Probe {
 
 impl Probe {
     /// The probe for a service that records nothing, and that no fault damages.
-    pub(crate) const NONE: Self = Self { take_calls: |_| None, is_damaged: |_| false };
+    pub(crate) const NONE: Self = Self {
+        take_calls: |_| None,
+        is_damaged: |_| false,
+    };
 }
 
 /// A call of the service that one replica has executed, with its result.
@@ -67,9 +70,15 @@ impl Action {
             Self::Read(request) => machine.query(request, context, reply),
             Self::Timer(id) => machine.timer(*id, context),
             Self::SessionOpened(client) => machine.session_opened(*client, context),
-            Self::SessionClosed(client, reason) => machine.session_closed(*client, *reason, context),
+            Self::SessionClosed(client, reason) => {
+                machine.session_closed(*client, *reason, context)
+            }
         }
-        if matches!(self, Self::Write(_) | Self::Read(_)) { CallResult::of(reply) } else { CallResult::None }
+        if matches!(self, Self::Write(_) | Self::Read(_)) {
+            CallResult::of(reply)
+        } else {
+            CallResult::None
+        }
     }
 }
 
@@ -105,6 +114,10 @@ impl CallResult {
         if reply.refused() {
             return Self::Refused(bytes);
         }
-        if reply.failed() { Self::Error(bytes) } else { Self::Reply(bytes) }
+        if reply.failed() {
+            Self::Error(bytes)
+        } else {
+            Self::Reply(bytes)
+        }
     }
 }

@@ -36,7 +36,11 @@ impl Request {
 
     /// Decodes a request. Further bytes are ignored, so that tests can make requests of any length.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let word = |at: usize| Some(u64::from_be_bytes(bytes.get(at * 8..at * 8 + 8)?.try_into().ok()?));
+        let word = |at: usize| {
+            Some(u64::from_be_bytes(
+                bytes.get(at * 8..at * 8 + 8)?.try_into().ok()?,
+            ))
+        };
         Some(match word(0)? {
             0 => Self::Get(word(1)?),
             1 => Self::Set(word(1)?, word(2)?),
@@ -60,7 +64,10 @@ pub fn describe_request(bytes: &[u8]) -> String {
 
 /// Describes an encoded reply in words.
 pub fn describe_reply(bytes: &[u8]) -> String {
-    decode_reply(bytes).map_or_else(|| format!("malformed ({} B)", bytes.len()), |value| value.to_string())
+    decode_reply(bytes).map_or_else(
+        || format!("malformed ({} B)", bytes.len()),
+        |value| value.to_string(),
+    )
 }
 
 /// A test service with numbered `u64` registers, which supports get, set, compare-and-set and add.
@@ -85,8 +92,10 @@ impl Registers {
 
     fn set(&mut self, key: u64, value: u64) {
         let old = self.values.insert(key, value);
-        self.hash =
-            self.hash.wrapping_sub(old.map_or(0, |old| pair_hash(key, old))).wrapping_add(pair_hash(key, value));
+        self.hash = self
+            .hash
+            .wrapping_sub(old.map_or(0, |old| pair_hash(key, old)))
+            .wrapping_add(pair_hash(key, value));
     }
 }
 
@@ -104,8 +113,13 @@ impl StateMachine for Registers {
     }
 
     fn apply(&mut self, request: &Bytes, _context: &mut Context<'_>, reply: &mut Reply) {
-        let Some(request) = Request::decode(request) else { return };
-        let (Request::Get(key) | Request::Set(key, _) | Request::Cas(key, ..) | Request::Add(key, _)) = request;
+        let Some(request) = Request::decode(request) else {
+            return;
+        };
+        let (Request::Get(key)
+        | Request::Set(key, _)
+        | Request::Cas(key, ..)
+        | Request::Add(key, _)) = request;
         let before = self.value(key);
         match request {
             Request::Set(_, value) => self.set(key, value),
@@ -113,7 +127,11 @@ impl StateMachine for Registers {
             Request::Add(_, amount) => self.set(key, before.wrapping_add(amount)),
             Request::Get(_) | Request::Cas(..) => {}
         }
-        let answer = if matches!(request, Request::Add(..)) { self.value(key) } else { before };
+        let answer = if matches!(request, Request::Add(..)) {
+            self.value(key)
+        } else {
+            before
+        };
         reply.write(&answer.to_be_bytes());
     }
 
@@ -121,7 +139,12 @@ impl StateMachine for Registers {
         self.queries.fetch_add(1, Ordering::Relaxed);
         if let Some(Request::Get(key)) = Request::decode(request) {
             reply.write(&self.value(key).to_be_bytes());
-            reply.write(&vec![0; ((key >> 32) as usize).saturating_sub(8).min(reply.remaining())]);
+            reply.write(&vec![
+                0;
+                ((key >> 32) as usize)
+                    .saturating_sub(8)
+                    .min(reply.remaining())
+            ]);
         }
     }
 
@@ -130,14 +153,22 @@ impl StateMachine for Registers {
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        let pairs: Vec<_> = self.values.iter().map(|(key, value)| [key.to_be_bytes(), value.to_be_bytes()]).collect();
+        let pairs: Vec<_> = self
+            .values
+            .iter()
+            .map(|(key, value)| [key.to_be_bytes(), value.to_be_bytes()])
+            .collect();
         pairs.into_flattened().into_flattened()
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         let pairs = snapshot.chunks_exact(16);
         if !pairs.remainder().is_empty() {
-            return Err(format!("malformed snapshot: {} bytes are not a multiple of 16", snapshot.len()).into());
+            return Err(format!(
+                "malformed snapshot: {} bytes are not a multiple of 16",
+                snapshot.len()
+            )
+            .into());
         }
         *self = Self::default();
         for pair in pairs {
@@ -149,6 +180,9 @@ impl StateMachine for Registers {
 }
 
 fn pair_hash(key: u64, value: u64) -> u64 {
-    let mixed = (key ^ value.rotate_left(32)).wrapping_add(0x9e37_79b9_7f4a_7c15).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    (mixed ^ mixed >> 31).wrapping_mul(0x94d0_49bb_1331_11eb) ^ key.wrapping_mul(31).wrapping_add(value)
+    let mixed = (key ^ value.rotate_left(32))
+        .wrapping_add(0x9e37_79b9_7f4a_7c15)
+        .wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    (mixed ^ mixed >> 31).wrapping_mul(0x94d0_49bb_1331_11eb)
+        ^ key.wrapping_mul(31).wrapping_add(value)
 }

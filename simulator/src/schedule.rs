@@ -28,7 +28,12 @@ struct Due {
 
 impl<E> Default for Schedule<E> {
     fn default() -> Self {
-        Self { due: BinaryHeap::new(), events: Vec::new(), free: Vec::new(), added: 0 }
+        Self {
+            due: BinaryHeap::new(),
+            events: Vec::new(),
+            free: Vec::new(),
+            added: 0,
+        }
     }
 }
 
@@ -44,7 +49,11 @@ impl<E> Schedule<E> {
         });
         self.events[slot as usize] = Some(event);
         self.added += 1;
-        self.due.push(Reverse(Due { at, number: self.added, slot }));
+        self.due.push(Reverse(Due {
+            at,
+            number: self.added,
+            slot,
+        }));
     }
 
     /// Time at which the next event is due.
@@ -64,14 +73,19 @@ impl<E> Schedule<E> {
 
     /// All pending events with their times, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (Instant, &E)> {
-        self.due.iter().filter_map(|Reverse(due)| Some((due.at, self.events[due.slot as usize].as_ref()?)))
+        self.due
+            .iter()
+            .filter_map(|Reverse(due)| Some((due.at, self.events[due.slot as usize].as_ref()?)))
     }
 
     /// Makes the selected events due at `latest`, unless they are due earlier.
     pub fn bring_forward(&mut self, latest: Instant, is_selected: impl Fn(&E) -> bool) {
         let mut all = std::mem::take(&mut self.due).into_vec();
         for Reverse(due) in &mut all {
-            if self.events[due.slot as usize].as_ref().is_some_and(&is_selected) {
+            if self.events[due.slot as usize]
+                .as_ref()
+                .is_some_and(&is_selected)
+            {
                 due.at = due.at.min(latest);
             }
         }

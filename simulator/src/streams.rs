@@ -9,9 +9,9 @@ use rand::rngs::SmallRng;
 /// Creates the random stream with this name and number.
 pub fn stream(seed: u64, name: &str, number: u64) -> SmallRng {
     // FNV-1a, followed by a finalizer, so that similar names and numbers give unrelated streams.
-    let name = name
-        .bytes()
-        .fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
+    let name = name.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    });
     SmallRng::seed_from_u64(scramble(scramble(seed ^ name).wrapping_add(number)))
 }
 
@@ -32,7 +32,12 @@ mod tests {
     fn a_stream_depends_on_seed_name_and_number() {
         let first = |seed, name, number| stream(seed, name, number).random::<u64>();
         assert_eq!(first(1, "loss", 0), first(1, "loss", 0));
-        let mut all = vec![first(1, "loss", 0), first(2, "loss", 0), first(1, "kill", 0), first(1, "loss", 1)];
+        let mut all = vec![
+            first(1, "loss", 0),
+            first(2, "loss", 0),
+            first(1, "kill", 0),
+            first(1, "loss", 1),
+        ];
         all.sort_unstable();
         all.dedup();
         assert_eq!(all.len(), 4);

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use hovercraft_core::NodeId;
 use hovercraft_core::applier::{
-    Applier, ApplierConfig, ApplyPanic, Job, LocalAnswer, LocalReadId, LocalReply, Route, StateDigest, Step, Work,
+    Applier, ApplierConfig, ApplyPanic, Job, LocalAnswer, LocalReadId, LocalReply, Route,
+    StateDigest, Step, Work,
 };
 use hovercraft_core::service::Machine;
 use r2p2::Address;
@@ -61,9 +62,19 @@ impl Twin {
             difference: None,
             early: None,
         };
-        let (workers, haste) = (config.workers, [0.05, 0.3, 0.7][rng.random_range(0..3)]);
+        let workers = config.workers;
+        let haste = [0.05, 0.3, 0.7][rng.random_range(0..3)];
         let diligence = [0.5, 0.1][rng.random_range(0..2)];
-        Self { applier: Applier::new(service, config), backlog, jobs, workers, rng, haste, diligence, expected }
+        Self {
+            applier: Applier::new(service, config),
+            backlog,
+            jobs,
+            workers,
+            rng,
+            haste,
+            diligence,
+            expected,
+        }
     }
 
     /// The applier with workers.
@@ -127,18 +138,29 @@ impl Twin {
     pub fn catch_up(&mut self, original: &Applier) -> Result {
         self.advance(1.0);
         if !self.backlog.is_empty() || !self.applier.is_idle() {
-            self.expected.differs(format!("it is stuck after entry {}", self.applier.applied()));
+            self.expected.differs(format!(
+                "it is stuck after entry {}",
+                self.applier.applied()
+            ));
         } else if original.halt().is_some() && self.applier.halt() != original.halt() {
-            self.expected.differs(format!("it halts at {:?} instead of {:?}", self.applier.halt(), original.halt()));
+            self.expected.differs(format!(
+                "it halts at {:?} instead of {:?}",
+                self.applier.halt(),
+                original.halt()
+            ));
         } else if self.applier.halted().is_none() {
             if let Some(((to, packet), _)) = self.expected.packets.pop_first() {
-                self.expected.differs(format!("it has not sent {packet:?} to {to}"));
+                self.expected
+                    .differs(format!("it has not sent {packet:?} to {to}"));
             }
             if let Some((id, _)) = self.expected.local_replies.pop_first() {
                 self.expected.differs(format!("it has not answered {id:?}"));
             }
             if self.applier.snapshot() != original.snapshot() {
-                self.expected.differs(format!("it has another state after entry {}", original.applied()));
+                self.expected.differs(format!(
+                    "it has another state after entry {}",
+                    original.applied()
+                ));
             }
         }
         self.expected.verdict(self.workers)
@@ -149,7 +171,9 @@ impl Twin {
     /// # Panics
     /// If the service cannot restore its snapshot.
     pub fn install(&mut self, original: &Applier) {
-        self.applier.restore(&mut &original.snapshot()[..]).expect("a frozen state can be restored");
+        self.applier
+            .restore(&mut &original.snapshot()[..])
+            .expect("a frozen state can be restored");
     }
 
     fn advance(&mut self, haste: f64) {
@@ -164,15 +188,26 @@ impl Twin {
             if let Some(found) = self.applier.take_digest()
                 && self.expected.digests.pop_front() != Some(found)
             {
-                self.expected.differs(format!("it has another hash after entry {}", found.index));
+                self.expected
+                    .differs(format!("it has another hash after entry {}", found.index));
             }
             self.applier.take_executed_reads();
-            self.applier.take_local_replies().for_each(|reply| self.expected.answered_locally(&reply));
-            if !self.jobs.is_empty() && self.rng.random_bool(if has_moved { self.haste / 8.0 } else { haste }) {
+            self.applier
+                .take_local_replies()
+                .for_each(|reply| self.expected.answered_locally(&reply));
+            if !self.jobs.is_empty()
+                && self
+                    .rng
+                    .random_bool(if has_moved { self.haste / 8.0 } else { haste })
+            {
                 let position = self.rng.random_range(0..self.jobs.len().min(self.workers));
-                let mut job = self.jobs.remove(position).expect("the position is in the queue");
+                let mut job = self
+                    .jobs
+                    .remove(position)
+                    .expect("the position is in the queue");
                 job.run();
-                self.applier.complete(job, &mut |to, packet| self.expected.sent(to, packet));
+                self.applier
+                    .complete(job, &mut |to, packet| self.expected.sent(to, packet));
             } else if !has_moved {
                 return self.applier.flush(&mut |to, packet| {
                     if bundles::has_replies(&packet) {
@@ -188,11 +223,19 @@ impl Twin {
         let send = &mut |to, packet| self.expected.sent(to, packet);
         self.applier.look_ahead(&self.backlog);
         let route = self.applier.route(self.backlog.iter());
-        match (route, (route != Route::Wait).then(|| self.backlog.pop_front()).flatten()) {
+        match (
+            route,
+            (route != Route::Wait)
+                .then(|| self.backlog.pop_front())
+                .flatten(),
+        ) {
             (Route::Schedule(plan), Some(work)) => _ = self.applier.schedule(work, plan),
             (Route::Split, Some(Work::Apply(bundle))) => {
                 let operations: Vec<_> = bundle.split().map(Work::Apply).collect();
-                operations.into_iter().rev().for_each(|operation| self.backlog.push_front(operation));
+                operations
+                    .into_iter()
+                    .rev()
+                    .for_each(|operation| self.backlog.push_front(operation));
             }
             (_, Some(pull @ Work::Pull { .. })) => _ = self.applier.handle(pull, &mut |_, _| ())?,
             (_, Some(work)) => _ = self.applier.handle(work, send)?,
@@ -208,7 +251,9 @@ impl Twin {
 
 impl Expected {
     fn sent(&mut self, to: Address, packet: Bytes) {
-        bundles::packets(packet).into_iter().for_each(|alone| self.sent_alone(to, alone));
+        bundles::packets(packet)
+            .into_iter()
+            .for_each(|alone| self.sent_alone(to, alone));
     }
 
     fn sent_alone(&mut self, to: Address, packet: Bytes) {
@@ -237,6 +282,12 @@ impl Expected {
     }
 
     fn verdict(&mut self, workers: usize) -> Result {
-        self.difference.take().map_or(Ok(()), |what| Err(Violation::WorkersDiffer { node: self.node, workers, what }))
+        self.difference.take().map_or(Ok(()), |what| {
+            Err(Violation::WorkersDiffer {
+                node: self.node,
+                workers,
+                what,
+            })
+        })
     }
 }

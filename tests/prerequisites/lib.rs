@@ -57,14 +57,23 @@ pub fn check<T>(name: &str, trial: Result<T, impl Display>) -> Option<T> {
         Err(why) => why.to_string().replace('\n', " "),
     };
     let list = env::var(MAY_SKIP).ok();
-    assert!(may_skip(name, list.as_deref()), "this test needs {name}, which is not in {MAY_SKIP}: {why}");
-    show(&format!("{SKIPPED}{}: needs {name}: {why}", thread::current().name().unwrap_or("a test")));
+    assert!(
+        may_skip(name, list.as_deref()),
+        "this test needs {name}, which is not in {MAY_SKIP}: {why}"
+    );
+    show(&format!(
+        "{SKIPPED}{}: needs {name}: {why}",
+        thread::current().name().unwrap_or("a test")
+    ));
     None
 }
 
 /// Shows the reports of skipped tests in the standard error of a test that ran as a child process.
 pub fn show_skips_in(stderr: &str) {
-    stderr.lines().filter(|line| line.starts_with(SKIPPED)).for_each(show);
+    stderr
+        .lines()
+        .filter(|line| line.starts_with(SKIPPED))
+        .for_each(show);
 }
 
 fn may_skip(name: &str, list: Option<&str>) -> bool {
@@ -90,9 +99,15 @@ pub fn holds(condition: bool, why: &str) -> Result<(), &str> {
 /// The reason, if the command cannot be started or fails.
 pub fn runs(command: &str) -> Result<(), String> {
     let mut words = command.split(' ');
-    match Command::new(words.next().unwrap_or_default()).args(words).output() {
+    match Command::new(words.next().unwrap_or_default())
+        .args(words)
+        .output()
+    {
         Ok(output) if output.status.success() => Ok(()),
-        Ok(output) => Err(format!("`{command}` fails: {}", String::from_utf8_lossy(&output.stderr).trim())),
+        Ok(output) => Err(format!(
+            "`{command}` fails: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        )),
         Err(error) => Err(format!("`{command}` cannot be started: {error}")),
     }
 }
@@ -104,7 +119,8 @@ pub fn runs(command: &str) -> Result<(), String> {
 pub fn chromium() -> Result<PathBuf, &'static str> {
     let path = env::var_os("PATH").unwrap_or_default();
     let names = ["chromium", "chromium-browser", "google-chrome"];
-    let mut candidates = env::split_paths(&path).flat_map(|folder| names.map(|name| folder.join(name)));
+    let mut candidates =
+        env::split_paths(&path).flat_map(|folder| names.map(|name| folder.join(name)));
     let given = env::var_os("HOVERCRAFT_CHROMIUM").map(PathBuf::from);
     given
         .or_else(|| candidates.find(|candidate| candidate.is_file()))
@@ -125,13 +141,29 @@ mod tests {
             panic!("a skipped test does not go on");
         }
         let name = thread::current().name().unwrap().to_owned();
-        for (list, passes) in [(None, true), (Some("root tool"), true), (Some("tools"), false), (Some(""), false)] {
+        for (list, passes) in [
+            (None, true),
+            (Some("root tool"), true),
+            (Some("tools"), false),
+            (Some(""), false),
+        ] {
             let mut child = Command::new(env::current_exe().unwrap());
-            child.args(["--exact", &name]).env(AS_CHILD, "1").env_remove(MAY_SKIP);
-            let output = child.envs(list.map(|list| (MAY_SKIP, list))).output().unwrap();
-            let line = format!("SKIPPED {name}: needs tool: `no-such-tool --version` cannot be started");
+            child
+                .args(["--exact", &name])
+                .env(AS_CHILD, "1")
+                .env_remove(MAY_SKIP);
+            let output = child
+                .envs(list.map(|list| (MAY_SKIP, list)))
+                .output()
+                .unwrap();
+            let line =
+                format!("SKIPPED {name}: needs tool: `no-such-tool --version` cannot be started");
             let is_listed = String::from_utf8_lossy(&output.stderr).contains(&line);
-            assert_eq!((output.status.success(), is_listed), (passes, passes), "{list:?}: {output:?}");
+            assert_eq!(
+                (output.status.success(), is_listed),
+                (passes, passes),
+                "{list:?}: {output:?}"
+            );
         }
     }
 }

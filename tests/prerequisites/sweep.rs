@@ -34,7 +34,11 @@ fn spread<T>(cases: Vec<T>, count: usize) -> impl Iterator<Item = T> {
     let gaps = count.saturating_sub(1).max(1);
     let chosen: Vec<usize> = (0..count).map(|step| step * last / gaps).collect();
 
-    cases.into_iter().enumerate().filter(move |(index, _)| chosen.contains(index)).map(|(_, case)| case)
+    cases
+        .into_iter()
+        .enumerate()
+        .filter(move |(index, _)| chosen.contains(index))
+        .map(|(_, case)| case)
 }
 
 #[cfg(test)]

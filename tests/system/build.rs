@@ -14,7 +14,10 @@ fn main() -> io::Result<()> {
     find_pages(&root.join("docs"), &mut pages)?;
     pages.sort();
     println!("cargo::rerun-if-changed={}", root.join("docs").display());
-    println!("cargo::rerun-if-changed={}", root.join("README.md").display());
+    println!(
+        "cargo::rerun-if-changed={}",
+        root.join("README.md").display()
+    );
 
     let mut code = String::new();
     for (number, page) in pages.iter().enumerate() {
@@ -22,7 +25,10 @@ fn main() -> io::Result<()> {
         if blocks.is_empty() {
             continue;
         }
-        _ = writeln!(code, "fn page_{number}() -> Result<(), Box<dyn std::error::Error>> {{");
+        _ = writeln!(
+            code,
+            "fn page_{number}() -> Result<(), Box<dyn std::error::Error>> {{"
+        );
         for (line, block) in &blocks {
             let name = page.file_name().unwrap_or_default().to_string_lossy();
             _ = writeln!(code, "{{\n// {name}, line {line}\n{block};");
@@ -51,9 +57,14 @@ fn rust_blocks(page: &str) -> Vec<(usize, String)> {
     let mut blocks = Vec::new();
     let mut lines = page.lines().enumerate();
     while let Some((number, line)) = lines.next() {
-        let Some(language) = line.strip_prefix("```") else { continue };
-        let block: Vec<&str> =
-            lines.by_ref().map(|(_, line)| line).take_while(|line| !line.starts_with("```")).collect();
+        let Some(language) = line.strip_prefix("```") else {
+            continue;
+        };
+        let block: Vec<&str> = lines
+            .by_ref()
+            .map(|(_, line)| line)
+            .take_while(|line| !line.starts_with("```"))
+            .collect();
         if language == "rust" {
             blocks.push((number + 2, block.join("\n")));
         }

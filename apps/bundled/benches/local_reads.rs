@@ -35,7 +35,11 @@ impl Service for Store {
     type Event = ();
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Get(_)) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Get(_)) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, _: &mut Context<'_>) -> Option<String> {
@@ -46,7 +50,9 @@ impl Service for Store {
     }
 
     fn query(&self, request: Request, _: &QueryContext) -> Option<String> {
-        let Request::Get(key) = request else { return None };
+        let Request::Get(key) = request else {
+            return None;
+        };
         self.0.get(&key)
     }
 }
@@ -88,12 +94,15 @@ fn compare(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     let mut local = Histogram::new(3)?;
     let mut linearizable = Histogram::new(3)?;
     for _ in 0..ROUNDS {
-        measure(&mut local, |request| node.blocking_read_stale_after(position, request))?;
+        measure(&mut local, |request| {
+            node.blocking_read_stale_after(position, request)
+        })?;
         measure(&mut linearizable, |request| client.call(request))?;
     }
 
     for (name, nanos) in [("local", local), ("linearizable", linearizable)] {
-        let [median, p99] = [0.5, 0.99].map(|quantile| nanos.value_at_quantile(quantile) as f64 / 1e3);
+        let [median, p99] =
+            [0.5, 0.99].map(|quantile| nanos.value_at_quantile(quantile) as f64 / 1e3);
         println!("{name:>12} read of a cached row: median {median:.1} µs, p99 {p99:.1} µs");
     }
     Ok(())

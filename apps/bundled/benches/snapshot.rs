@@ -43,11 +43,17 @@ const BEFORE: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let megabytes = env::args().find_map(|argument| argument.parse().ok()).unwrap_or(1000_u64);
+    let megabytes = env::args()
+        .find_map(|argument| argument.parse().ok())
+        .unwrap_or(1000_u64);
     for durability in [Durability::Os, Durability::Sync] {
         let directory = env::temp_dir().join(format!("hovercraft-bench-{}", std::process::id()));
         let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
-        config.fan_out = if config.fan_out_works().is_ok() { config.fan_out } else { FanOut::Unicast };
+        config.fan_out = if config.fan_out_works().is_ok() {
+            config.fan_out
+        } else {
+            FanOut::Unicast
+        };
         config.durability = Some(durability);
         config.data_dir = Some(directory.clone());
         // Nodes take snapshots only on request.
@@ -67,11 +73,16 @@ fn run(config: &ClusterConfig, megabytes: u64) -> Result<(), Box<dyn Error>> {
     let mut client = PipelinedClient::<Bytes>::connect(&config.client_options())?;
     let mut operator = Operator::connect(&config.client_options())?;
     let pairs = megabytes * 1_000_000 / VALUE as u64;
-    println!("{} durability, {pairs} pairs of {VALUE} B", config.durability().name());
+    println!(
+        "{} durability, {pairs} pairs of {VALUE} B",
+        config.durability().name()
+    );
     fill(&mut client, pairs)?;
     let mut rng = SmallRng::seed_from_u64(1);
     // The first measurement is discarded: filling the store still affects it.
-    measure(&mut client, &mut rng, pairs, |elapsed| elapsed >= BEFORE / 2)?;
+    measure(&mut client, &mut rng, pairs, |elapsed| {
+        elapsed >= BEFORE / 2
+    })?;
     let before = measure(&mut client, &mut rng, pairs, |elapsed| elapsed >= BEFORE)?;
     let status = statuses(&mut operator, config)?;
     for entry in &config.nodes {
@@ -83,28 +94,43 @@ fn run(config: &ClusterConfig, megabytes: u64) -> Result<(), Box<dyn Error>> {
         let config = config.clone();
         let mut operator = Operator::connect(&config.client_options())?;
         thread::spawn(move || {
-            while !statuses(&mut operator, &config).is_ok_and(|all| all.iter().all(|status| taken(status) > 0)) {
+            while !statuses(&mut operator, &config)
+                .is_ok_and(|all| all.iter().all(|status| taken(status) > 0))
+            {
                 thread::park_timeout(Duration::from_millis(200));
             }
             all_taken.store(true, Ordering::Relaxed);
         })
     };
     let began = client.now();
-    let during = measure(&mut client, &mut rng, pairs, |_| all_taken.load(Ordering::Relaxed))?;
+    let during = measure(&mut client, &mut rng, pairs, |_| {
+        all_taken.load(Ordering::Relaxed)
+    })?;
     let took = client.now().since(began);
     watcher.join().expect("the watcher thread does not panic");
     let after = statuses(&mut operator, config)?;
     println!("  three snapshots took {:.1} s", took.as_secs_f64());
-    let ms = |histogram: &Histogram<u64>, quantile| histogram.value_at_quantile(quantile) as f64 / 1e6;
+    let ms =
+        |histogram: &Histogram<u64>, quantile| histogram.value_at_quantile(quantile) as f64 / 1e6;
     for (name, quantile) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999)] {
         let before = ms(&before, quantile);
         let during = ms(&during, quantile);
-        println!("  {name:>6}: {before:.2} ms before, {during:.2} ms during, ratio {:.2}", during / before);
+        println!(
+            "  {name:>6}: {before:.2} ms before, {during:.2} ms during, ratio {:.2}",
+            during / before
+        );
     }
     let longest = |histogram: &Histogram<u64>| histogram.max() as f64 / 1e6;
-    println!("  longest: {:.1} ms before, {:.1} ms during", longest(&before), longest(&during));
+    println!(
+        "  longest: {:.1} ms before, {:.1} ms during",
+        longest(&before),
+        longest(&during)
+    );
     let term = |all: &[StatusReport]| all.iter().map(|status| status.term).max().unwrap_or(0);
-    println!("  elections during the snapshots: {}", term(&after) - term(&status));
+    println!(
+        "  elections during the snapshots: {}",
+        term(&after) - term(&status)
+    );
     drop(nodes);
     Ok(())
 }
@@ -118,7 +144,11 @@ fn fill(client: &mut PipelinedClient, pairs: u64) -> Result<(), Box<dyn Error>> 
         }
         for completion in client.wait(TIMEOUT)? {
             if completion.result.is_err() {
-                return Err(format!("a write failed while the store was filled: {:?}", completion.result).into());
+                return Err(format!(
+                    "a write failed while the store was filled: {:?}",
+                    completion.result
+                )
+                .into());
             }
         }
     }
@@ -148,7 +178,11 @@ fn measure(
             next += Duration::from_secs(1) / RATE;
         }
         let is_full = client.outstanding() >= OUTSTANDING_MAX;
-        let timeout = if is_done || is_full { TIMEOUT } else { next.since(client.now()) };
+        let timeout = if is_done || is_full {
+            TIMEOUT
+        } else {
+            next.since(client.now())
+        };
         for completion in client.wait(timeout)? {
             if let Some(due) = due.remove(&completion.ticket) {
                 latencies.record(client.now().since(due).as_nanos() as u64)?;
@@ -159,18 +193,32 @@ fn measure(
 }
 
 fn set(number: u64) -> Bytes {
-    Request::Set { key: key_of(number), value: vec![number as u8; VALUE].into() }.encode()
+    Request::Set {
+        key: key_of(number),
+        value: vec![number as u8; VALUE].into(),
+    }
+    .encode()
 }
 
 fn key_of(number: u64) -> Bytes {
     format!("key-{number:010}").into()
 }
 
-fn statuses(operator: &mut Operator, config: &ClusterConfig) -> Result<Vec<StatusReport>, Box<dyn Error>> {
-    Ok(config.nodes.iter().map(|entry| operator.status(entry.requests, TIMEOUT)).collect::<Result<_, _>>()?)
+fn statuses(
+    operator: &mut Operator,
+    config: &ClusterConfig,
+) -> Result<Vec<StatusReport>, Box<dyn Error>> {
+    Ok(config
+        .nodes
+        .iter()
+        .map(|entry| operator.status(entry.requests, TIMEOUT))
+        .collect::<Result<_, _>>()?)
 }
 
 fn taken(status: &StatusReport) -> u64 {
-    let taken = status.counters.iter().find(|counter| counter.name == "snapshot_store.snapshots_taken");
+    let taken = status
+        .counters
+        .iter()
+        .find(|counter| counter.name == "snapshot_store.snapshots_taken");
     taken.map_or(0, |counter| counter.value)
 }

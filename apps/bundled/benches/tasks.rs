@@ -50,8 +50,16 @@ impl Service for Store {
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let tasks = env::args().find_map(|argument| argument.parse().ok()).unwrap_or(1000_u64);
-    let set = |key: String| Request::Set { key: key.into(), value: VALUE.into() }.encode();
+    let tasks = env::args()
+        .find_map(|argument| argument.parse().ok())
+        .unwrap_or(1000_u64);
+    let set = |key: String| {
+        Request::Set {
+            key: key.into(),
+            value: VALUE.into(),
+        }
+        .encode()
+    };
     measure::<_, Kv, Bytes, _>("kv", set, tasks)?;
     measure::<_, Store, Store, _>("typed", |key| (key, VALUE.to_owned()), tasks)
 }
@@ -70,17 +78,26 @@ fn measure<
 ) -> Result<(), Box<dyn Error>> {
     let directory = env::temp_dir().join(format!("hovercraft-bench-{}", std::process::id()));
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
-    config.fan_out = if config.fan_out_works().is_ok() { config.fan_out } else { FanOut::Unicast };
+    config.fan_out = if config.fan_out_works().is_ok() {
+        config.fan_out
+    } else {
+        FanOut::Unicast
+    };
     let key = directory.join("cluster.key");
     fs::create_dir(&directory)?;
     keys::create_cluster(&key)?;
     (config.key_file, config.runtime_dir) = (Some(key), Some(directory.clone()));
-    let nodes: Result<Vec<_>, _> =
-        (1..=3).map(|id| hovercraft::Node::spawn(&config, NodeId(id), name, S::default)).collect();
-    let rates = nodes.map_err(Box::from).and_then(|_nodes| median_rates::<I, R>(&config, set, tasks));
+    let nodes: Result<Vec<_>, _> = (1..=3)
+        .map(|id| hovercraft::Node::spawn(&config, NodeId(id), name, S::default))
+        .collect();
+    let rates = nodes
+        .map_err(Box::from)
+        .and_then(|_nodes| median_rates::<I, R>(&config, set, tasks));
     fs::remove_dir_all(&directory)?;
     let [with, without] = rates?;
-    println!("{name}, {tasks} tasks, writes of 24 B per second: {with} with bundles, {without} without");
+    println!(
+        "{name}, {tasks} tasks, writes of 24 B per second: {with} with bundles, {without} without"
+    );
     Ok(())
 }
 
@@ -91,12 +108,17 @@ fn median_rates<I: Interface<Reply: Send> + 'static, R: Borrow<I::Request> + 'st
     tasks: u64,
 ) -> Result<[u64; 2], Box<dyn Error>> {
     hovercraft::init(config, Duration::from_secs(10))?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let mut rates = [Vec::new(), Vec::new()];
     for round in 1..=ROUNDS {
         for (rates, bundles) in rates.iter_mut().zip([true, false]) {
             rates.push(runtime.block_on(rate::<I, R>(
-                &ClientOptions { bundles, ..config.client_options() },
+                &ClientOptions {
+                    bundles,
+                    ..config.client_options()
+                },
                 set,
                 tasks,
             ))?);
@@ -126,7 +148,10 @@ async fn rate<I: Interface<Reply: Send> + 'static, R: Borrow<I::Request> + 'stat
         Ok::<_, CallError>(written)
     };
     let mut written = 0;
-    for task in (0..tasks).map(|task| tokio::spawn(write(task, client.clone()))).collect::<Vec<_>>() {
+    for task in (0..tasks)
+        .map(|task| tokio::spawn(write(task, client.clone())))
+        .collect::<Vec<_>>()
+    {
         written += task.await??;
     }
     Ok((written as f64 / began.elapsed().as_secs_f64()) as u64)

@@ -22,7 +22,11 @@ impl Service for Counter {
     type Event = ();
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Get) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Get) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, _: &mut Context<'_>) -> u64 {
@@ -49,7 +53,10 @@ mod tests {
         assert_eq!(counter.call(&Request::Add(5)), Ok(5));
         assert_eq!(counter.call(&Request::Get), Ok(5));
         assert_eq!(
-            (Counter::classify(&Request::Get), Counter::classify(&Request::Add(0))),
+            (
+                Counter::classify(&Request::Get),
+                Counter::classify(&Request::Add(0))
+            ),
             (Class::Read, Class::Write)
         );
         assert_eq!(counter.call(&Request::Add(u64::MAX)), Ok(u64::MAX));

@@ -32,7 +32,9 @@ pub const REDIS: &str = "redis";
 
 /// Adds all services to `program`. The key-value store comes first, so it is the default.
 pub fn add_to(program: Program) -> Program {
-    [add_kv, add_locks, add_counter, add_synthetic, add_redis].iter().fold(program, |program, add| add(program))
+    [add_kv, add_locks, add_counter, add_synthetic, add_redis]
+        .iter()
+        .fold(program, |program, add| add(program))
 }
 
 fn add_kv(program: Program) -> Program {
@@ -45,7 +47,9 @@ fn add_kv(program: Program) -> Program {
     #[cfg(feature = "sim")]
     let app = app.simulation(simulations::kv::simulation());
     #[cfg(feature = "bench")]
-    let app = workloads::kv::KvLoad::all().into_iter().fold(app, App::workload);
+    let app = workloads::kv::KvLoad::all()
+        .into_iter()
+        .fold(app, App::workload);
     program.app(app)
 }
 
@@ -59,7 +63,8 @@ fn add_locks(program: Program) -> Program {
 }
 
 fn add_counter(program: Program) -> Program {
-    let app = App::new("counter", Counter::default).about("A single counter: the example in the README");
+    let app =
+        App::new("counter", Counter::default).about("A single counter: the example in the README");
     #[cfg(feature = "sim")]
     let app = app.simulation(simulations::counter::simulation());
     program.app(app)
@@ -124,7 +129,11 @@ fn counter_in_kv(name: &str) -> CounterRequests {
         _ => None,
     };
     CounterRequests {
-        increment: Request::Incr { key: key.clone(), delta: 1 }.encode(),
+        increment: Request::Incr {
+            key: key.clone(),
+            delta: 1,
+        }
+        .encode(),
         read: Request::Get { key }.encode(),
         value,
     }

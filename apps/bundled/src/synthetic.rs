@@ -4,7 +4,9 @@
 use std::ops::Sub;
 use std::time::{Duration, Instant};
 
-use hovercraft::service::{BoxError, Bytes, Bytewise, Needs, Parallel, ParallelMachine, Reply, StateMachine};
+use hovercraft::service::{
+    BoxError, Bytes, Bytewise, Needs, Parallel, ParallelMachine, Reply, StateMachine,
+};
 use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
 
 /// A request. Padding after it makes requests of any size.
@@ -40,7 +42,12 @@ impl Request {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let &[first, a, b, c, d, e, f, g, h] = bytes.first_chunk::<REQUEST_LEN>()?;
         let cpu_ns = u32::from_be_bytes([a, b, c, d]).min(CPU_NS_MAX);
-        Some(Self { write: first & 1 == 1, partition: first >> 1, cpu_ns, reply_len: u32::from_be_bytes([e, f, g, h]) })
+        Some(Self {
+            write: first & 1 == 1,
+            partition: first >> 1,
+            cpu_ns,
+            reply_len: u32::from_be_bytes([e, f, g, h]),
+        })
     }
 }
 
@@ -85,7 +92,10 @@ impl Partition {
             reply.write(b"a synthetic request has at least 9 bytes");
             return;
         };
-        #[expect(clippy::disallowed_methods, reason = "the clock affects neither the state nor the reply")]
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the clock affects neither the state nor the reply"
+        )]
         spin(Duration::from_nanos(request.cpu_ns.into()), Instant::now);
         // The node limits the size of replies; below the limit, the request decides.
         let len = (request.reply_len as usize).min(reply.remaining());
@@ -139,7 +149,11 @@ impl StateMachine for Partition {
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        self.writes = u64::from_be_bytes(snapshot.try_into().map_err(|_| "a synthetic state is 8 bytes")?);
+        self.writes = u64::from_be_bytes(
+            snapshot
+                .try_into()
+                .map_err(|_| "a synthetic state is 8 bytes")?,
+        );
         Ok(())
     }
 }
@@ -150,7 +164,12 @@ mod tests {
 
     #[test]
     fn a_request_defines_its_class_and_reply_size() {
-        let request = Request { write: true, partition: 63, cpu_ns: 10, reply_len: 100 };
+        let request = Request {
+            write: true,
+            partition: 63,
+            cpu_ns: 10,
+            reply_len: 100,
+        };
         let bytes = request.encode(24);
         assert_eq!(bytes.len(), 24);
         assert_eq!(Request::decode(&bytes), Some(request));
@@ -172,7 +191,13 @@ mod tests {
     fn a_reply_is_truncated_at_the_limit() {
         let mut reply = Reply::new(10);
         Partition::execute(
-            &Request { write: false, partition: 63, cpu_ns: 0, reply_len: u32::MAX }.encode(0),
+            &Request {
+                write: false,
+                partition: 63,
+                cpu_ns: 0,
+                reply_len: u32::MAX,
+            }
+            .encode(0),
             &mut reply,
         );
         assert_eq!(reply.as_bytes().len(), 10);
@@ -204,18 +229,30 @@ mod tests {
         let cpu_time = Duration::from_micros(100);
         let reading = Duration::from_nanos(20);
         let pause = Duration::from_millis(9);
-        let elapsed = time_to_spin(cpu_time, |number| if number == 10 { pause } else { reading });
+        let elapsed = time_to_spin(
+            cpu_time,
+            |number| if number == 10 { pause } else { reading },
+        );
         assert_eq!(elapsed - pause, reading + cpu_time - INTERVAL_MAX);
     }
 
     #[test]
     fn a_request_without_cpu_time_reads_no_clock() {
-        assert_eq!(time_to_spin(Duration::ZERO, |_| Duration::from_nanos(20)), Duration::ZERO);
+        assert_eq!(
+            time_to_spin(Duration::ZERO, |_| Duration::from_nanos(20)),
+            Duration::ZERO
+        );
     }
 
     #[test]
     fn the_computing_time_is_bounded() {
-        let bytes = Request { write: false, partition: 63, cpu_ns: u32::MAX, reply_len: 0 }.encode(0);
+        let bytes = Request {
+            write: false,
+            partition: 63,
+            cpu_ns: u32::MAX,
+            reply_len: 0,
+        }
+        .encode(0);
         assert_eq!(Request::decode(&bytes).unwrap().cpu_ns, CPU_NS_MAX);
     }
 }

@@ -9,7 +9,9 @@ use bytes::Bytes;
 use clap::Subcommand;
 use hovercraft::Class;
 use hovercraft::client::{Event, LastError};
-use hovercraft::command::{ClientArgs, Connection, Failure, from_hex, read_stdin, say, tell, to_hex};
+use hovercraft::command::{
+    ClientArgs, Connection, Failure, from_hex, read_stdin, say, tell, to_hex,
+};
 use hovercraft_commands::command::{EXIT_FAILED, has_stdout_failed, say_value, set_quota};
 use hovercraft_core::applier::MESSAGE_BYTES_MAX;
 use hovercraft_kv::{Change, CodecError, Request, Response};
@@ -24,18 +26,15 @@ use serde_json::{Value, json};
 /// in time, the outcome is unknown, and the command says so.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit codes: 0 success, 1 the key has no value, or the command failed or has an unknown outcome, 2 invalid arguments.\n\n\
-    Examples:\n  \
-        hovercraft kv set greeting hello\n  \
-        hovercraft kv get greeting\n  \
-        hovercraft kv cas greeting hello 'good day'    only if the value is hello\n  \
-        hovercraft kv cas --absent greeting hello      only if the key has no value\n  \
-        hovercraft kv incr visits\n  \
-        hovercraft kv scan --prefix gr\n  \
-        hovercraft kv set --ttl 60 session/7 active    deleted after a minute\n  \
-        hovercraft kv watch session/                   print every change of these keys\n  \
-        hovercraft kv set icon - < icon.png\n  \
-        hovercraft kv get icon > copy.png"
+    after_help = "Exit codes: 0 success, 1 the key has no value, or the command failed or has an \
+                  unknown outcome, 2 invalid arguments.\n\nExamples:\n  hovercraft kv set \
+                  greeting hello\n  hovercraft kv get greeting\n  hovercraft kv cas greeting \
+                  hello 'good day'    only if the value is hello\n  hovercraft kv cas --absent \
+                  greeting hello      only if the key has no value\n  hovercraft kv incr visits\n  \
+                  hovercraft kv scan --prefix gr\n  hovercraft kv set --ttl 60 session/7 active    \
+                  deleted after a minute\n  hovercraft kv watch session/                   print \
+                  every change of these keys\n  hovercraft kv set icon - < icon.png\n  hovercraft \
+                  kv get icon > copy.png"
 )]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -137,12 +136,22 @@ enum KvCommand {
 const WATCH_EXPIRY: Duration = Duration::from_secs(60);
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    seconds.filter(|ttl| *ttl >= Duration::from_millis(1)).ok_or_else(|| "expected seconds, at least 0.001".to_owned())
+    let seconds = text
+        .parse()
+        .ok()
+        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    seconds
+        .filter(|ttl| *ttl >= Duration::from_millis(1))
+        .ok_or_else(|| "expected seconds, at least 0.001".to_owned())
 }
 
 pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
-    let Args { client, hex, json, command } = args;
+    let Args {
+        client,
+        hex,
+        json,
+        command,
+    } = args;
     // Invalid arguments are reported before the cluster is contacted.
     let mut request = command.into_request(hex)?;
     if let Request::Quota { bytes } = &mut request
@@ -171,40 +180,97 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
 impl KvCommand {
     fn into_request(self, hex: bool) -> Result<Request, Failure> {
         let bytes = |text: OsString| -> Result<Bytes, Failure> {
-            if hex { from_hex(&text.to_string_lossy()).map(Bytes::from) } else { Ok(text.into_vec().into()) }
+            if hex {
+                from_hex(&text.to_string_lossy()).map(Bytes::from)
+            } else {
+                Ok(text.into_vec().into())
+            }
         };
-        let value =
-            |text: OsString| -> Result<Bytes, Failure> { if text == "-" { read_value(hex) } else { bytes(text) } };
+        let value = |text: OsString| -> Result<Bytes, Failure> {
+            if text == "-" {
+                read_value(hex)
+            } else {
+                bytes(text)
+            }
+        };
         Ok(match self {
             Self::Get { key } => Request::Get { key: bytes(key)? },
-            Self::Set { key, value: text, ttl: None } => Request::Set { key: bytes(key)?, value: value(text)? },
-            Self::Set { key, value: text, ttl: Some(ttl) } => {
-                Request::SetFor { key: bytes(key)?, value: value(text)?, ttl }
-            }
+            Self::Set {
+                key,
+                value: text,
+                ttl: None,
+            } => Request::Set {
+                key: bytes(key)?,
+                value: value(text)?,
+            },
+            Self::Set {
+                key,
+                value: text,
+                ttl: Some(ttl),
+            } => Request::SetFor {
+                key: bytes(key)?,
+                value: value(text)?,
+                ttl,
+            },
             Self::Del { key } => Request::Del { key: bytes(key)? },
-            Self::Cas { key, expected, new, absent } => {
+            Self::Cas {
+                key,
+                expected,
+                new,
+                absent,
+            } => {
                 let (expect, new) = match (absent, expected, new) {
                     (true, Some(new), None) => (None, new),
                     (false, Some(expected), Some(new)) => (Some(bytes(expected)?), new),
-                    (true, _, _) => return Err(Failure::usage("with --absent, cas takes two arguments: KEY NEW")),
+                    (true, _, _) => {
+                        return Err(Failure::usage(
+                            "with --absent, cas takes two arguments: KEY NEW",
+                        ));
+                    }
                     (false, _, _) => {
-                        return Err(Failure::usage("cas takes three arguments: KEY EXPECTED NEW"));
+                        return Err(Failure::usage(
+                            "cas takes three arguments: KEY EXPECTED NEW",
+                        ));
                     }
                 };
-                Request::Cas { key: bytes(key)?, expect, new: value(new)? }
+                Request::Cas {
+                    key: bytes(key)?,
+                    expect,
+                    new: value(new)?,
+                }
             }
-            Self::Incr { key, by } => Request::Incr { key: bytes(key)?, delta: by },
-            Self::Scan { prefix: Some(prefix), limit, .. } => {
+            Self::Incr { key, by } => Request::Incr {
+                key: bytes(key)?,
+                delta: by,
+            },
+            Self::Scan {
+                prefix: Some(prefix),
+                limit,
+                ..
+            } => {
                 let start = bytes(prefix)?;
                 let end = after_prefix(&start);
                 Request::Scan { start, end, limit }
             }
-            Self::Scan { prefix: None, from, to, limit } => {
+            Self::Scan {
+                prefix: None,
+                from,
+                to,
+                limit,
+            } => {
                 let start = from.map(bytes).transpose()?.unwrap_or_default();
-                Request::Scan { start, end: to.map(bytes).transpose()?, limit }
+                Request::Scan {
+                    start,
+                    end: to.map(bytes).transpose()?,
+                    limit,
+                }
             }
-            Self::Watch { prefix } => Request::Watch { prefix: bytes(prefix)? },
-            Self::Quota { mebibytes } => Request::Quota { bytes: mebibytes.map(|count| u64::from(count) << 20) },
+            Self::Watch { prefix } => Request::Watch {
+                prefix: bytes(prefix)?,
+            },
+            Self::Quota { mebibytes } => Request::Quota {
+                bytes: mebibytes.map(|count| u64::from(count) << 20),
+            },
         })
     }
 }
@@ -250,10 +316,15 @@ impl OutputFormat {
             Response::Swapped => self.done("ok", json!({ "swapped": true })),
             Response::Number(sum) => self.done(&sum.to_string(), json!({ "value": sum })),
             Response::Usage { used, quota } => {
-                self.done(&format!("{used} of {quota} bytes"), json!({ "used": used, "quota": quota }));
+                self.done(
+                    &format!("{used} of {quota} bytes"),
+                    json!({ "used": used, "quota": quota }),
+                );
             }
             Response::Deleted(true) => self.done("ok", json!({ "deleted": true })),
-            Response::Deleted(false) => return Ok(self.not_done("the key has no value", json!({ "deleted": false }))),
+            Response::Deleted(false) => {
+                return Ok(self.not_done("the key has no value", json!({ "deleted": false })));
+            }
             Response::Mismatch(found) => {
                 let why = match &found {
                     Some(found) => format!("not swapped: the value is {}", self.text(found)),
@@ -262,7 +333,9 @@ impl OutputFormat {
                 let found = found.map(|found| self.value(&found));
                 return Ok(self.not_done(&why, json!({ "swapped": false, "found": found })));
             }
-            Response::Value(None) => return Ok(self.not_done("the key has no value", json!({ "value": null }))),
+            Response::Value(None) => {
+                return Ok(self.not_done("the key has no value", json!({ "value": null })));
+            }
             Response::Value(Some(value)) if self.json || self.hex => {
                 self.done(&self.text(&value), json!({ "value": self.value(&value) }));
             }
@@ -283,7 +356,9 @@ impl OutputFormat {
             let value = value.map(|value| self.value(&value));
             say(json!({ "change": what, "key": self.value(&key), "value": value }));
         } else {
-            let value = value.map(|value| format!("\t{}", self.text(&value))).unwrap_or_default();
+            let value = value
+                .map(|value| format!("\t{}", self.text(&value)))
+                .unwrap_or_default();
             say(format_args!("{what}\t{}{value}", self.text(&key)));
         }
     }
@@ -309,7 +384,11 @@ struct Store {
 
 impl Store {
     fn ask(&mut self, request: &Request) -> Result<Response, Failure> {
-        let class = if request.is_read() { Class::Read } else { Class::Write };
+        let class = if request.is_read() {
+            Class::Read
+        } else {
+            Class::Write
+        };
         match Response::decode(&self.connection.call_as(class, &request.encode())?) {
             Ok(Response::Error(why)) => Err(Failure::new(why).means("Nothing was changed.")),
             Ok(response) => Ok(response),
@@ -319,42 +398,56 @@ impl Store {
 
     /// Prints every change of the watched keys.
     fn watch(&mut self, request: &Request) -> Result<ExitCode, Failure> {
-        const SCAN: &str = "Read the present values with `hovercraft kv scan`, and watch the keys again.";
-        let Response::Watching = self.ask(request)? else { return Err(unexpected_reply()) };
+        const SCAN: &str =
+            "Read the present values with `hovercraft kv scan`, and watch the keys again.";
+        let Response::Watching = self.ask(request)? else {
+            return Err(unexpected_reply());
+        };
         tell("watching; stop with Ctrl-C");
         while !has_stdout_failed() {
             match self.connection.next_event(WATCH_EXPIRY)? {
                 Some(Event::Message { body, .. }) => {
-                    self.format.print_change(Change::decode(&body).map_err(|_| unexpected_reply())?);
+                    self.format
+                        .print_change(Change::decode(&body).map_err(|_| unexpected_reply())?);
                 }
                 Some(Event::Unreadable { .. }) => return Err(unexpected_reply()),
                 Some(Event::Missed { count }) => {
-                    return Err(Failure::new(format!("changes are missing (at least {count})"))
-                        .means(format!(
-                            "The cluster no longer had them. It keeps the newest {} MiB of the changes that its \
-                             watchers have not confirmed, and no change that is longer than `limits.reply_max`.",
-                            MESSAGE_BYTES_MAX >> 20
-                        ))
-                        .todo(SCAN));
+                    return Err(
+                        Failure::new(format!("changes are missing (at least {count})"))
+                            .means(format!(
+                                "The cluster no longer had them. It keeps the newest {} MiB of \
+                                 the changes that its watchers have not confirmed, and no change \
+                                 that is longer than `limits.reply_max`.",
+                                MESSAGE_BYTES_MAX >> 20
+                            ))
+                            .todo(SCAN),
+                    );
                 }
                 Some(Event::ContactLost { silence }) => {
                     return Err(Failure::new(format!(
                         "the watch has lost the cluster: {}",
                         self.connection.last_error()
                     ))
-                    .means(format!("No node has confirmed it for {} s, so changes may be missing.", silence.as_secs()))
+                    .means(format!(
+                        "No node has confirmed it for {} s, so changes may be missing.",
+                        silence.as_secs()
+                    ))
                     .todo(SCAN));
                 }
                 Some(Event::SessionEnded) => {
                     if let LastError::Key(refusal) = self.connection.last_error() {
-                        return Err(Failure::new(refusal).means("The watch has ended, and later changes are missing."));
+                        return Err(Failure::new(refusal)
+                            .means("The watch has ended, and later changes are missing."));
                     }
-                    return Err(Failure::new("the cluster has ended the watch, and later changes are missing")
-                        .means(format!(
-                            "The session of this process has ended. That happens if the cluster cannot reach it for \
-                             {WATCH_EXPIRY:?}, has too many clients, or was restored or recovered."
-                        ))
-                        .todo(SCAN));
+                    return Err(Failure::new(
+                        "the cluster has ended the watch, and later changes are missing",
+                    )
+                    .means(format!(
+                        "The session of this process has ended. That happens if the cluster \
+                         cannot reach it for {WATCH_EXPIRY:?}, has too many clients, or was \
+                         restored or recovered."
+                    ))
+                    .todo(SCAN));
                 }
                 Some(_) | None => {}
             }
@@ -363,20 +456,35 @@ impl Store {
     }
 
     /// Prints the pairs page by page, because the size of a reply is limited.
-    fn scan(&mut self, mut start: Bytes, end: Option<Bytes>, limit: u64) -> Result<ExitCode, Failure> {
+    fn scan(
+        &mut self,
+        mut start: Bytes,
+        end: Option<Bytes>,
+        limit: u64,
+    ) -> Result<ExitCode, Failure> {
         let format = self.format;
         let mut pairs = Vec::new();
         let mut left = limit;
         let mut more = true;
         while more && left > 0 {
-            let request = Request::Scan { start: start.clone(), end: end.clone(), limit: left };
-            let Response::Page(page) = self.ask(&request)? else { return Err(unexpected_reply()) };
+            let request = Request::Scan {
+                start: start.clone(),
+                end: end.clone(),
+                limit: left,
+            };
+            let Response::Page(page) = self.ask(&request)? else {
+                return Err(unexpected_reply());
+            };
             left = left.saturating_sub(page.pairs.len() as u64);
             for (key, value) in page.pairs {
                 if format.json {
                     pairs.push(json!([format.value(&key), format.value(&value)]));
                 } else {
-                    say(format_args!("{}\t{}", format.text(&key), format.text(&value)));
+                    say(format_args!(
+                        "{}\t{}",
+                        format.text(&key),
+                        format.text(&value)
+                    ));
                 }
             }
             more = page.next.is_some();
@@ -386,7 +494,9 @@ impl Store {
             say(json!({ "pairs": pairs, "more": more }));
         } else if more {
             let next = format.text(&start);
-            tell(format_args!("stopped after {limit} pairs: continue with --from {next}, or raise --limit"));
+            tell(format_args!(
+                "stopped after {limit} pairs: continue with --from {next}, or raise --limit"
+            ));
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -407,7 +517,11 @@ fn unexpected_reply() -> Failure {
 
 fn read_value(hex: bool) -> Result<Bytes, Failure> {
     let input = read_stdin()?;
-    if hex { from_hex(&String::from_utf8_lossy(&input)).map(Bytes::from) } else { Ok(input.into()) }
+    if hex {
+        from_hex(&String::from_utf8_lossy(&input)).map(Bytes::from)
+    } else {
+        Ok(input.into())
+    }
 }
 
 #[cfg(test)]
@@ -424,7 +538,10 @@ mod tests {
 
     #[test]
     fn bytes_are_printed_as_text_if_possible() {
-        let plain = OutputFormat { hex: false, json: false };
+        let plain = OutputFormat {
+            hex: false,
+            json: false,
+        };
         assert_eq!(plain.text("größe".as_bytes()), "größe");
         assert_eq!(plain.text(b"a\tb\xff"), "a\\tb\\xff");
         assert_eq!(OutputFormat { hex: true, ..plain }.text(b"\x00"), "00");

@@ -20,8 +20,8 @@ use hovercraft_commands::{Command, Section};
 const ABOUT: &str = "\
 Replicated, linearizable, fault-tolerant services over UDP
 
-Start with `hovercraft demo`: it runs three nodes on this machine, kills the leader under load, and checks that nothing \
-was lost.";
+Start with `hovercraft demo`: it runs three nodes on this machine, kills the leader under load, \
+                     and checks that nothing was lost.";
 
 /// Runs the command that the arguments of this process name.
 pub fn main() -> ExitCode {
@@ -32,7 +32,11 @@ pub fn main() -> ExitCode {
 pub fn program(name: &str) -> Program {
     let program = hovercraft_bundled::add_to(Program::new(name))
         .about(ABOUT)
-        .version(concat!(env!("CARGO_PKG_VERSION"), ", commit ", env!("HOVERCRAFT_COMMIT")))
+        .version(concat!(
+            env!("CARGO_PKG_VERSION"),
+            ", commit ",
+            env!("HOVERCRAFT_COMMIT")
+        ))
         .example("demo", "kill the leader under load and check the results")
         .example("up", "run 3 nodes on this machine until Ctrl-C")
         .example("kv set greeting hello", "in a second terminal")
@@ -57,5 +61,7 @@ fn with_redis(program: Program) -> Program {
         #[arg(hide = true, allow_hyphen_values = true)]
         words: Vec<std::ffi::OsString>,
     }
-    program.command("redis", |_: Ignored| Err(Failure::usage(hovercraft_bundled::why_no_redis())))
+    program.command("redis", |_: Ignored| {
+        Err(Failure::usage(hovercraft_bundled::why_no_redis()))
+    })
 }

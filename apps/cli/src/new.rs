@@ -13,9 +13,10 @@ use hovercraft_template::{FILES, MAIN};
 /// The project has a service with typed requests, its tests, and a program with all commands that
 /// `hovercraft` has. It depends on the version of HovercRaft that this program has.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  \
-        hovercraft new book\n  \
-        hovercraft new book --from-path ../hovercraft")]
+#[command(
+    after_help = "Examples:\n  hovercraft new book\n  hovercraft new book --from-path \
+                  ../hovercraft"
+)]
 pub(super) struct Args {
     /// Name of the project and of its program: lower-case letters, digits, `-` and `_`.
     #[arg(value_parser = parse_name)]
@@ -31,18 +32,26 @@ pub(super) struct Args {
 pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
     let dependency = dependency(args.from_path.as_deref())?;
     let path = args.path.unwrap_or_else(|| args.name.clone().into());
-    let cannot = |what: &Path, error: std::io::Error| Failure::new(format!("cannot write {}: {error}", what.display()));
+    let cannot = |what: &Path, error: std::io::Error| {
+        Failure::new(format!("cannot write {}: {error}", what.display()))
+    };
     if fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some()) {
-        return Err(Failure::usage(format!("{} exists and is not empty", path.display()))
-            .todo("Choose another name, or another directory with --path DIRECTORY."));
+        return Err(
+            Failure::usage(format!("{} exists and is not empty", path.display()))
+                .todo("Choose another name, or another directory with --path DIRECTORY."),
+        );
     }
     for (name, text) in FILES {
         let file = path.join(name);
         let directory = file.parent().unwrap_or(&path);
         trusted::create_directory(directory).map_err(|error| cannot(directory, error))?;
-        trusted::write(&file, fill(text, &args.name, &dependency)).map_err(|error| cannot(&file, error))?;
+        trusted::write(&file, fill(text, &args.name, &dependency))
+            .map_err(|error| cannot(&file, error))?;
     }
-    say(format_args!("{}", next_steps(&path, args.from_path.as_deref())));
+    say(format_args!(
+        "{}",
+        next_steps(&path, args.from_path.as_deref())
+    ));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -54,30 +63,39 @@ fn next_steps(path: &Path, checkout: Option<&Path>) -> String {
         return format!("created {path}; start with:\n\n{commands}");
     }
     format!(
-        "created {path}\n\n\
-         HovercRaft is not published yet, so Cargo cannot download it, and the project does not build as it is.\n\
-         Create it with --from-path CHECKOUT instead, or change the dependency in {path}/Cargo.toml to:\n\n  \
-         hovercraft = {{ path = \"CHECKOUT/framework/hovercraft\" }}\n\n\
-         Then start with:\n\n{commands}"
+        "created {path}\n\nHovercRaft is not published yet, so Cargo cannot download it, and the \
+         project does not build as it is.\nCreate it with --from-path CHECKOUT instead, or change \
+         the dependency in {path}/Cargo.toml to:\n\n  hovercraft = {{ path = \
+         \"CHECKOUT/framework/hovercraft\" }}\n\nThen start with:\n\n{commands}"
     )
 }
 
 /// The value of the dependency `hovercraft` in the manifest: a version, or a path in `checkout`.
 fn dependency(checkout: Option<&Path>) -> Result<String, Failure> {
-    let Some(checkout) = checkout else { return Ok(concat!('"', env!("CARGO_PKG_VERSION"), '"').to_owned()) };
+    let Some(checkout) = checkout else {
+        return Ok(concat!('"', env!("CARGO_PKG_VERSION"), '"').to_owned());
+    };
     let path = checkout.join("framework/hovercraft");
-    let found = path.canonicalize().ok().filter(|path| path.join("Cargo.toml").is_file());
+    let found = path
+        .canonicalize()
+        .ok()
+        .filter(|path| path.join("Cargo.toml").is_file());
     let found = found.as_deref().and_then(Path::to_str).ok_or_else(|| {
         Failure::usage(format!("there is no HovercRaft at {}", path.display()))
             .todo("Give --from-path the root directory of a checkout.")
     })?;
-    Ok(format!("{{ path = \"{}\" }}", found.replace('\\', "\\\\").replace('"', "\\\"")))
+    Ok(format!(
+        "{{ path = \"{}\" }}",
+        found.replace('\\', "\\\\").replace('"', "\\\"")
+    ))
 }
 
 /// Returns the template `text` with its placeholders filled in: `name` for the project's name, and
 /// `dependency` for the Cargo dependency on HovercRaft.
 fn fill(text: &str, name: &str, dependency: &str) -> String {
-    text.replace("book", name).replace("Book", &type_name(name)).replace("{hovercraft}", dependency)
+    text.replace("book", name)
+        .replace("Book", &type_name(name))
+        .replace("{hovercraft}", dependency)
 }
 
 /// Name of the service's type: `order-book` becomes `OrderBook`.
@@ -94,14 +112,23 @@ const RESERVED: [&str; 5] = ["alloc", "core", "proc-macro", "std", "test"];
 
 fn parse_name(text: &str) -> Result<String, String> {
     let is_valid = text.starts_with(|c: char| c.is_ascii_lowercase())
-        && text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_'));
+        && text
+            .chars()
+            .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_'));
     if !is_valid {
-        return Err("expected a lower-case letter, then lower-case letters, digits, `-` or `_`".to_owned());
+        return Err(
+            "expected a lower-case letter, then lower-case letters, digits, `-` or `_`".to_owned(),
+        );
     }
     let type_name = type_name(text);
-    let is_taken = MAIN.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == type_name && word != "Book");
+    let is_taken = MAIN
+        .split(|c: char| !c.is_ascii_alphanumeric())
+        .any(|word| word == type_name && word != "Book");
     if is_taken || RESERVED.contains(&text.replace('_', "-").as_str()) {
-        return Err("the project uses this name for something else; choose one such as my-service".to_owned());
+        return Err(
+            "the project uses this name for something else; choose one such as my-service"
+                .to_owned(),
+        );
     }
     Ok(text.to_owned())
 }
@@ -114,10 +141,17 @@ mod tests {
     fn the_project_has_the_name_everywhere() {
         for (_, text) in FILES {
             let filled = fill(text, "order-shelf", "\"0.1.0\"");
-            assert!(!filled.to_lowercase().contains("book") && !filled.contains("{hovercraft}"), "{filled}");
+            assert!(
+                !filled.to_lowercase().contains("book") && !filled.contains("{hovercraft}"),
+                "{filled}"
+            );
         }
         let (name, main) = FILES[2];
-        assert_eq!((name, main.matches("book").count()), ("src/main.rs", 1), "a name with a hyphen is no identifier");
+        assert_eq!(
+            (name, main.matches("book").count()),
+            ("src/main.rs", 1),
+            "a name with a hyphen is no identifier"
+        );
         let main = fill(main, "order-shelf", "");
         assert!(
             main.contains("struct OrderShelf(")
@@ -137,7 +171,17 @@ mod tests {
         for right in ["book", "order-book", "x2", "a_b"] {
             assert_eq!(parse_name(right).as_deref(), Ok(right));
         }
-        for wrong in ["", "2x", "Book", "my book", "../x", "service", "query_context", "string", "core"] {
+        for wrong in [
+            "",
+            "2x",
+            "Book",
+            "my book",
+            "../x",
+            "service",
+            "query_context",
+            "string",
+            "core",
+        ] {
             assert!(parse_name(wrong).is_err(), "{wrong}");
         }
         assert_eq!(type_name("order-book_2"), "OrderBook2");

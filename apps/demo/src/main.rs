@@ -17,8 +17,18 @@ fn main() -> ExitCode {
     kv.checked = Some(Box::new(|in_flight| Box::new(Load::new(in_flight))));
     // Options alone are those of `demo`.
     let mut arguments: Vec<_> = std::env::args_os().collect();
-    if arguments.get(1).is_none_or(|first| first.as_encoded_bytes().starts_with(b"-")) {
+    if arguments
+        .get(1)
+        .is_none_or(|first| first.as_encoded_bytes().starts_with(b"-"))
+    {
         arguments.insert(1, "demo".into());
     }
-    hovercraft_commands::run("hovercraft", Catalog { apps: vec![kv], ..Catalog::default() }, arguments)
+    hovercraft_commands::run(
+        "hovercraft",
+        Catalog {
+            apps: vec![kv],
+            ..Catalog::default()
+        },
+        arguments,
+    )
 }

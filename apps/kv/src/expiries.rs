@@ -81,7 +81,8 @@ impl Expiries {
     /// Whether `key` has expired, but the expiry timer has not removed it yet.
     #[inline]
     pub(super) fn is_overdue(&self, key: &[u8], context: &QueryContext) -> bool {
-        let has_passed = |deadline: Bytes| context.has_passed(Instant::from_nanos(deadline_in(&deadline)));
+        let has_passed =
+            |deadline: Bytes| context.has_passed(Instant::from_nanos(deadline_in(&deadline)));
         self.may_be_overdue(context) && self.deadlines.get(key).is_some_and(has_passed)
     }
 
@@ -115,7 +116,11 @@ impl Expiries {
 
         if let Some(deadline) = next {
             self.earliest = deadline;
-            let pause = if self.may_be_overdue(context) { BATCH_PAUSE } else { COLLECTED_FOR };
+            let pause = if self.may_be_overdue(context) {
+                BATCH_PAUSE
+            } else {
+                COLLECTED_FOR
+            };
             set_timer(Instant::from_nanos(deadline).max(now + pause), context);
         }
         batch
@@ -130,7 +135,11 @@ impl Expiries {
     /// Returns a read-only copy for a long-running read. `None` if the tables cannot be copied
     /// cheaply.
     pub(super) fn read_view(&self) -> Option<Self> {
-        Some(Self { deadlines: self.deadlines.read_view()?, queue: self.queue.read_view()?, ..*self })
+        Some(Self {
+            deadlines: self.deadlines.read_view()?,
+            queue: self.queue.read_view()?,
+            ..*self
+        })
     }
 
     /// Bytes that count against the quota.
@@ -144,9 +153,15 @@ impl Expiries {
 }
 
 fn deadline_in(entry: &[u8]) -> u64 {
-    u64::from_be_bytes(*entry.first_chunk().expect("each entry starts with its deadline"))
+    u64::from_be_bytes(
+        *entry
+            .first_chunk()
+            .expect("each entry starts with its deadline"),
+    )
 }
 
 fn set_timer(at: Instant, context: &mut Context<'_>) {
-    context.set_timer(TIMER, at).expect("a partition has only this timer");
+    context
+        .set_timer(TIMER, at)
+        .expect("a partition has only this timer");
 }

@@ -29,9 +29,15 @@ pub enum Reply {
     Swapped,
     Mismatch(Option<Text>),
     Number(i64),
-    Page { pairs: Vec<(Text, Text)>, next: Option<Text> },
+    Page {
+        pairs: Vec<(Text, Text)>,
+        next: Option<Text>,
+    },
     Watching,
-    Usage { used: u64, quota: u64 },
+    Usage {
+        used: u64,
+        quota: u64,
+    },
     Error(String),
 }
 
@@ -52,33 +58,45 @@ impl JsonForm for Json {
     fn encode(request: Request<Text>) -> Result<Bytes, String> {
         let encoded = collect(|to| request.write(to));
         // Only decoding checks the lengths of keys and values.
-        Request::decode(&encoded).map(|_| encoded).map_err(|error| error.to_string())
+        Request::decode(&encoded)
+            .map(|_| encoded)
+            .map_err(|error| error.to_string())
     }
 
     fn decode_reply(reply: &Bytes) -> Result<Reply, String> {
-        Ok(match Response::decode(reply).map_err(|error| error.to_string())? {
-            Response::Value(value) => Reply::Value(value.map(Text)),
-            Response::Stored => Reply::Stored,
-            Response::Deleted(existed) => Reply::Deleted(existed),
-            Response::Swapped => Reply::Swapped,
-            Response::Mismatch(found) => Reply::Mismatch(found.map(Text)),
-            Response::Number(sum) => Reply::Number(sum),
-            Response::Page(codec::Page { pairs, next }) => Reply::Page {
-                pairs: pairs.into_iter().map(|(key, value)| (Text(key), Text(value))).collect(),
-                next: next.map(Text),
+        Ok(
+            match Response::decode(reply).map_err(|error| error.to_string())? {
+                Response::Value(value) => Reply::Value(value.map(Text)),
+                Response::Stored => Reply::Stored,
+                Response::Deleted(existed) => Reply::Deleted(existed),
+                Response::Swapped => Reply::Swapped,
+                Response::Mismatch(found) => Reply::Mismatch(found.map(Text)),
+                Response::Number(sum) => Reply::Number(sum),
+                Response::Page(codec::Page { pairs, next }) => Reply::Page {
+                    pairs: pairs
+                        .into_iter()
+                        .map(|(key, value)| (Text(key), Text(value)))
+                        .collect(),
+                    next: next.map(Text),
+                },
+                Response::Watching => Reply::Watching,
+                Response::Usage { used, quota } => Reply::Usage { used, quota },
+                Response::Error(why) => Reply::Error(why),
             },
-            Response::Watching => Reply::Watching,
-            Response::Usage { used, quota } => Reply::Usage { used, quota },
-            Response::Error(why) => Reply::Error(why),
-        })
+        )
     }
 
     fn decode_event(event: &Bytes) -> Result<Event, String> {
-        Ok(match Change::decode(event).map_err(|error| error.to_string())? {
-            Change::Set { key, value } => Event::Set { key: Text(key), value: Text(value) },
-            Change::Deleted(key) => Event::Deleted(Text(key)),
-            Change::Expired(key) => Event::Expired(Text(key)),
-        })
+        Ok(
+            match Change::decode(event).map_err(|error| error.to_string())? {
+                Change::Set { key, value } => Event::Set {
+                    key: Text(key),
+                    value: Text(value),
+                },
+                Change::Deleted(key) => Event::Deleted(Text(key)),
+                Change::Expired(key) => Event::Expired(Text(key)),
+            },
+        )
     }
 
     fn audit_request(request: &Bytes) -> Option<impl Serialize> {
@@ -143,7 +161,9 @@ impl<'de> Visitor<'de> for TextVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut bytes: A) -> Result<Text, A::Error> {
-        std::iter::from_fn(|| bytes.next_element::<u8>().transpose()).collect::<Result<_, _>>().map(Text)
+        std::iter::from_fn(|| bytes.next_element::<u8>().transpose())
+            .collect::<Result<_, _>>()
+            .map(Text)
     }
 }
 
@@ -161,7 +181,10 @@ mod tests {
             r#"{"Del":{"key":"a"}}"#,
         ] {
             let request = Json::encode(serde_json::from_str(text).unwrap()).unwrap();
-            assert_eq!(serde_json::to_string(&Json::audit_request(&request)).unwrap(), text);
+            assert_eq!(
+                serde_json::to_string(&Json::audit_request(&request)).unwrap(),
+                text
+            );
             assert!(Json::audit_request(&request.slice(..request.len() - 1)).is_none());
         }
     }

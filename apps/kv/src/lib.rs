@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::service::{
-    BoxError, Bytewise, Needs, Parallel, ParallelMachine, Parts, Reply, StateMachine, decode, encode, partition_of,
+    BoxError, Bytewise, Needs, Parallel, ParallelMachine, Parts, Reply, StateMachine, decode,
+    encode, partition_of,
 };
 use hovercraft_core::table::ByteTable;
 use hovercraft_core::{Class, ClientId, Context, QueryContext, SessionEnd};
@@ -59,7 +60,11 @@ impl Default for Partition {
 impl Partition {
     /// Executes a write. On an error, the write has changed nothing and the message gives the
     /// reason.
-    fn change(&mut self, request: Request<&[u8]>, context: &mut Context<'_>) -> Result<Response, String> {
+    fn change(
+        &mut self,
+        request: Request<&[u8]>,
+        context: &mut Context<'_>,
+    ) -> Result<Response, String> {
         Ok(match request {
             Request::Set { key, value } => {
                 self.set(key, value, context);
@@ -89,12 +94,17 @@ impl Partition {
             },
             Request::Incr { key, delta } => Response::Number(self.incr(key, delta, context)?),
             Request::Watch { prefix } => {
-                let client = context.client().ok_or("only clients with a session can watch keys")?;
+                let client = context
+                    .client()
+                    .ok_or("only clients with a session can watch keys")?;
                 self.watches.insert(client, Bytes::copy_from_slice(prefix));
                 Response::Watching
             }
             Request::Quota { bytes: Some(_) } => {
-                return Err("the quota is a setting of the cluster; change it with `cluster quota`".to_owned());
+                return Err(
+                    "the quota is a setting of the cluster; change it with `cluster quota`"
+                        .to_owned(),
+                );
             }
             Request::Get { .. } | Request::Scan { .. } | Request::Quota { .. } => {
                 return Err("a read was ordered as a write".to_owned());
@@ -105,9 +115,14 @@ impl Partition {
     /// Adds `delta` to the number stored at `key`, and returns the sum. The key's expiry is
     /// unchanged.
     fn incr(&mut self, key: &[u8], delta: i64, context: &mut Context<'_>) -> Result<i64, String> {
-        let number = self.pairs.get_pinned(key).map_or(Some(0), |value| number(&value));
+        let number = self
+            .pairs
+            .get_pinned(key)
+            .map_or(Some(0), |value| number(&value));
         let number = number.ok_or("the value is not a decimal number of 64 bits")?;
-        let sum = number.checked_add(delta).ok_or_else(|| format!("{number} + {delta} does not fit 64 bits"))?;
+        let sum = number
+            .checked_add(delta)
+            .ok_or_else(|| format!("{number} + {delta} does not fit 64 bits"))?;
         self.set(key, sum.to_string().as_bytes(), context);
         Ok(sum)
     }
@@ -116,7 +131,14 @@ impl Partition {
     fn set(&mut self, key: &[u8], value: &[u8], context: &mut Context<'_>) {
         if !self.watches.is_empty() {
             let [own_key, value] = [key, value].map(Bytes::copy_from_slice);
-            self.notify(key, &Change::Set { key: own_key, value }, context);
+            self.notify(
+                key,
+                &Change::Set {
+                    key: own_key,
+                    value,
+                },
+                context,
+            );
         }
         self.pairs.set(key, value);
     }
@@ -146,9 +168,19 @@ impl Partition {
     }
 
     /// Iterates over the rows in `start..end` that have not expired.
-    fn range(&self, start: &[u8], end: Option<&[u8]>, context: &QueryContext) -> impl Iterator<Item = (Bytes, Bytes)> {
-        let keys = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
-        self.pairs.range(keys).filter(move |(key, _)| !self.expiries.is_overdue(key, context))
+    fn range(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        context: &QueryContext,
+    ) -> impl Iterator<Item = (Bytes, Bytes)> {
+        let keys = (
+            Bound::Included(start),
+            end.map_or(Bound::Unbounded, Bound::Excluded),
+        );
+        self.pairs
+            .range(keys)
+            .filter(move |(key, _)| !self.expiries.is_overdue(key, context))
     }
 
     /// Number of bytes that count against the quota.
@@ -175,7 +207,11 @@ impl ParallelMachine for Partition {
     }
 
     fn session_needs(_: ClientId, end: Option<SessionEnd>) -> Needs {
-        if end.is_some() { Needs::ALL } else { Needs::NONE }
+        if end.is_some() {
+            Needs::ALL
+        } else {
+            Needs::NONE
+        }
     }
 
     fn read_view(&self) -> Option<Self> {
@@ -188,22 +224,35 @@ impl ParallelMachine for Partition {
     }
 
     /// Registers a watch in every partition. All of them give the same reply.
-    fn apply_across(parts: &mut Parts<Self>, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+    fn apply_across(
+        parts: &mut Parts<Self>,
+        request: &Bytes,
+        context: &mut Context<'_>,
+        reply: &mut Reply,
+    ) {
         for partition in parts.iter_mut() {
             reply.clear();
             partition.apply(request, context, reply);
         }
     }
 
-    fn query_across(parts: &Parts<Self>, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+    fn query_across(
+        parts: &Parts<Self>,
+        request: &Bytes,
+        context: &QueryContext,
+        reply: &mut Reply,
+    ) {
         let response = match Request::decode(request) {
             Ok(Request::Scan { start, end, limit }) => {
-                let ranges = parts.iter().map(|partition| partition.range(&start, end.as_deref(), context));
+                let ranges = parts
+                    .iter()
+                    .map(|partition| partition.range(&start, end.as_deref(), context));
                 scan::scan(ranges, limit, reply.remaining())
             }
-            Ok(Request::Quota { bytes: None }) => {
-                Response::Usage { used: parts.iter().map(Self::usage).sum(), quota: context.quota() }
-            }
+            Ok(Request::Quota { bytes: None }) => Response::Usage {
+                used: parts.iter().map(Self::usage).sum(),
+                quota: context.quota(),
+            },
             _ => return parts[0].query(request, context, reply),
         };
         response.write(|bytes| reply.write(bytes));
@@ -214,22 +263,32 @@ impl StateMachine for Partition {
     /// Classifies a request as a read or a write. A malformed request counts as a write, so that
     /// its rejection is cached like the reply to any write.
     fn classify(request: &[u8]) -> Class {
-        if Request::is_valid_read(request) { Class::Read } else { Class::Write }
+        if Request::is_valid_read(request) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn allow_over_quota(request: &[u8]) -> bool {
-        matches!(Request::read(request), Ok(Request::Del { .. } | Request::Watch { .. }))
+        matches!(
+            Request::read(request),
+            Ok(Request::Del { .. } | Request::Watch { .. })
+        )
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         if self.expiries.may_be_overdue(context)
-            && let Some(key) = Request::key_in(request).filter(|key| self.expiries.is_overdue(key, context))
+            && let Some(key) =
+                Request::key_in(request).filter(|key| self.expiries.is_overdue(key, context))
         {
             self.expiries.remove(key, context);
             self.del(key, Change::Expired, context);
         }
         let response = match Request::read(&request[..]) {
-            Ok(request) => self.change(request, context).unwrap_or_else(Response::Error),
+            Ok(request) => self
+                .change(request, context)
+                .unwrap_or_else(Response::Error),
             Err(error) => return refuse(&error, reply),
         };
         response.write(|bytes| reply.write(bytes));
@@ -238,10 +297,14 @@ impl StateMachine for Partition {
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         match Request::read(&request[..]) {
             Ok(Request::Get { key }) => {
-                let value = self.pairs.get_pinned(key).filter(|_| !self.expiries.is_overdue(key, context));
+                let value = self
+                    .pairs
+                    .get_pinned(key)
+                    .filter(|_| !self.expiries.is_overdue(key, context));
                 Response::write_value(value.as_deref(), |bytes| reply.write(bytes));
             }
-            Ok(_) => Response::Error("a write was ordered as a read".to_owned()).write(|bytes| reply.write(bytes)),
+            Ok(_) => Response::Error("a write was ordered as a read".to_owned())
+                .write(|bytes| reply.write(bytes)),
             Err(error) => refuse(&error, reply),
         }
     }
@@ -262,26 +325,47 @@ impl StateMachine for Partition {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        let parts = [self.pairs.state_hash(), self.expiries.hash(), self.watches.hash(), self.reserved];
-        Some(parts.into_iter().fold(0, |hash: u64, part| hash.rotate_left(16) ^ part))
+        let parts = [
+            self.pairs.state_hash(),
+            self.expiries.hash(),
+            self.watches.hash(),
+            self.reserved,
+        ];
+        Some(
+            parts
+                .into_iter()
+                .fold(0, |hash: u64, part| hash.rotate_left(16) ^ part),
+        )
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        [&SNAPSHOT_MAGIC[..], &SNAPSHOT_VERSION.to_be_bytes(), &encode(self)].concat()
+        [
+            &SNAPSHOT_MAGIC[..],
+            &SNAPSHOT_VERSION.to_be_bytes(),
+            &encode(self),
+        ]
+        .concat()
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        let parts = snapshot.strip_prefix(SNAPSHOT_MAGIC).and_then(<[u8]>::split_first_chunk);
+        let parts = snapshot
+            .strip_prefix(SNAPSHOT_MAGIC)
+            .and_then(<[u8]>::split_first_chunk);
         let (version, state) = parts.ok_or("this is not a snapshot of the key-value store")?;
         match u32::from_be_bytes(*version) {
             SNAPSHOT_VERSION => Ok(decode(state).map(|restored| *self = restored)?),
-            version => Err(format!("the snapshot has version {version}, this program reads {SNAPSHOT_VERSION}").into()),
+            version => Err(format!(
+                "the snapshot has version {version}, this program reads {SNAPSHOT_VERSION}"
+            )
+            .into()),
         }
     }
 }
 
 fn refuse(error: &CodecError, reply: &mut Reply) {
-    reply.refuse(&format!("this is no request of the key-value store: {error}"));
+    reply.refuse(&format!(
+        "this is no request of the key-value store: {error}"
+    ));
 }
 
 /// Parses a value in the form that an increment writes: no plus sign, no leading zeros.

@@ -32,8 +32,8 @@ pub(super) fn scan(
         if len + pair_len + next_len > bytes_max && page.pairs.is_empty() {
             // An empty page would make the client repeat the same request forever.
             return Response::Error(format!(
-                "a pair of {pair_len} bytes does not fit into a reply of {bytes_max} bytes: get it by its key, or raise \
-                 `limits.reply_max`"
+                "a pair of {pair_len} bytes does not fit into a reply of {bytes_max} bytes: get \
+                 it by its key, or raise `limits.reply_max`"
             ));
         }
         if len + pair_len + next_len > bytes_max {

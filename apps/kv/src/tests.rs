@@ -16,8 +16,14 @@ fn set_get_del() {
     assert_eq!(ask(&mut kv, get("a")), Response::Value(None));
     assert_eq!(ask(&mut kv, set("a", "1")), Response::Stored);
     assert_eq!(ask(&mut kv, get("a")), Response::Value(Some("1".into())));
-    assert_eq!(ask(&mut kv, Request::Del { key: "a".into() }), Response::Deleted(true));
-    assert_eq!(ask(&mut kv, Request::Del { key: "a".into() }), Response::Deleted(false));
+    assert_eq!(
+        ask(&mut kv, Request::Del { key: "a".into() }),
+        Response::Deleted(true)
+    );
+    assert_eq!(
+        ask(&mut kv, Request::Del { key: "a".into() }),
+        Response::Deleted(false)
+    );
     assert!(pairs(&kv).is_empty());
 }
 
@@ -31,7 +37,10 @@ fn cas_replaces_only_the_expected_value() {
     };
     assert_eq!(ask(&mut kv, cas(Some("1"), "2")), Response::Mismatch(None));
     assert_eq!(ask(&mut kv, cas(None, "1")), Response::Swapped);
-    assert_eq!(ask(&mut kv, cas(None, "9")), Response::Mismatch(Some("1".into())));
+    assert_eq!(
+        ask(&mut kv, cas(None, "9")),
+        Response::Mismatch(Some("1".into()))
+    );
     assert_eq!(ask(&mut kv, cas(Some("1"), "2")), Response::Swapped);
     assert_eq!(ask(&mut kv, get("a")), Response::Value(Some("2".into())));
 }
@@ -39,7 +48,10 @@ fn cas_replaces_only_the_expected_value() {
 #[test]
 fn incr_adds_and_rejects_text_and_overflow() {
     let mut kv = Kv::default();
-    let incr = |key: &'static str, delta| Request::Incr { key: key.into(), delta };
+    let incr = |key: &'static str, delta| Request::Incr {
+        key: key.into(),
+        delta,
+    };
     assert_eq!(ask(&mut kv, incr("n", 5)), Response::Number(5));
     assert_eq!(ask(&mut kv, incr("n", -7)), Response::Number(-2));
     assert_eq!(ask(&mut kv, get("n")), Response::Value(Some("-2".into())));
@@ -47,7 +59,10 @@ fn incr_adds_and_rejects_text_and_overflow() {
     assert!(matches!(ask(&mut kv, incr("text", 1)), Response::Error(_)));
     ask(&mut kv, incr("max", i64::MAX));
     assert!(matches!(ask(&mut kv, incr("max", 1)), Response::Error(_)));
-    assert_eq!(ask(&mut kv, get("max")), Response::Value(Some(i64::MAX.to_string().into())));
+    assert_eq!(
+        ask(&mut kv, get("max")),
+        Response::Value(Some(i64::MAX.to_string().into()))
+    );
 }
 
 #[test]
@@ -59,8 +74,14 @@ fn a_scan_continues_at_the_end_of_a_page() {
     let mut start = Bytes::from("k010");
     let mut seen = Vec::new();
     loop {
-        let scan = Request::Scan { start, end: Some("k050".into()), limit: 7 };
-        let Response::Page(page) = ask(&mut kv, scan) else { panic!("a scan is answered with a page") };
+        let scan = Request::Scan {
+            start,
+            end: Some("k050".into()),
+            limit: 7,
+        };
+        let Response::Page(page) = ask(&mut kv, scan) else {
+            panic!("a scan is answered with a page")
+        };
         assert!(page.pairs.len() <= 7);
         seen.extend(page.pairs.into_iter().map(|(key, _)| key));
         match page.next {
@@ -75,10 +96,27 @@ fn a_scan_continues_at_the_end_of_a_page() {
 #[test]
 fn incr_accepts_only_canonical_numbers() {
     let mut kv = Kv::default();
-    for (text, is_number) in [("-7", true), ("0", true), ("+7", false), ("007", false), ("-0", false), ("", false)] {
+    for (text, is_number) in [
+        ("-7", true),
+        ("0", true),
+        ("+7", false),
+        ("007", false),
+        ("-0", false),
+        ("", false),
+    ] {
         ask(&mut kv, set("a", text));
-        let response = ask(&mut kv, Request::Incr { key: "a".into(), delta: 1 });
-        assert_eq!(matches!(response, Response::Number(_)), is_number, "{text}: {response:?}");
+        let response = ask(
+            &mut kv,
+            Request::Incr {
+                key: "a".into(),
+                delta: 1,
+            },
+        );
+        assert_eq!(
+            matches!(response, Response::Number(_)),
+            is_number,
+            "{text}: {response:?}"
+        );
     }
 }
 
@@ -90,16 +128,28 @@ fn a_scan_never_exceeds_the_limit_of_a_reply() {
     }
     let scan = |start: &Bytes, limit| {
         let mut reply = Reply::new(limit);
-        kv.query(&Request::Scan { start: start.clone(), end: None, limit: 1000 }.encode(), &CONTEXT, &mut reply);
+        kv.query(
+            &Request::Scan {
+                start: start.clone(),
+                end: None,
+                limit: 1000,
+            }
+            .encode(),
+            &CONTEXT,
+            &mut reply,
+        );
         assert!(!reply.overflowed(), "{limit}");
         Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).expect("the response is valid")
     };
     // Exactly enough for one pair and the next key; with one byte less, the scan fails.
     let room = Page::EMPTY_LEN + Page::pair_len(b"k00", &[0; 5000]) + Page::next_len(b"k01");
     for limit in [room, 2 * room, 64 << 10, 1 << 20] {
-        let (mut start, mut seen) = (Bytes::new(), 0);
+        let mut start = Bytes::new();
+        let mut seen = 0;
         loop {
-            let Response::Page(page) = scan(&start, limit) else { panic!("a scan is answered with a page") };
+            let Response::Page(page) = scan(&start, limit) else {
+                panic!("a scan is answered with a page")
+            };
             assert!(!page.pairs.is_empty());
             seen += page.pairs.len();
             match page.next {
@@ -109,13 +159,19 @@ fn a_scan_never_exceeds_the_limit_of_a_reply() {
         }
         assert_eq!(seen, 20);
     }
-    let Response::Error(why) = scan(&Bytes::new(), room - 1) else { panic!("the pair must not fit") };
+    let Response::Error(why) = scan(&Bytes::new(), room - 1) else {
+        panic!("the pair must not fit")
+    };
     assert!(why.contains("reply_max"), "{why}");
 }
 
 #[test]
 fn a_scan_with_limit_0_is_rejected() {
-    let scan = Request::Scan { start: Bytes::new(), end: None, limit: 0 };
+    let scan = Request::Scan {
+        start: Bytes::new(),
+        end: None,
+        limit: 0,
+    };
     assert!(matches!(ask(&mut Kv::default(), scan), Response::Error(_)));
 }
 
@@ -128,7 +184,10 @@ fn malformed_requests_are_refused_as_writes_and_change_nothing() {
         let request = Bytes::copy_from_slice(garbage);
         let mut reply = Reply::new(1000);
         execute(&mut kv, &request, &mut reply);
-        assert!(reply.refused() && Kv::classify(garbage) == Class::Write, "{garbage:?}: {reply:?}");
+        assert!(
+            reply.refused() && Kv::classify(garbage) == Class::Write,
+            "{garbage:?}: {reply:?}"
+        );
     }
     assert_eq!(kv.state_hash(), hash);
 }
@@ -136,11 +195,17 @@ fn malformed_requests_are_refused_as_writes_and_change_nothing() {
 #[test]
 fn the_error_for_a_long_value_names_the_limit() {
     let mut kv = Kv::default();
-    let request = Request::Set { key: "a".into(), value: vec![0; VALUE_MAX + 1].into() };
+    let request = Request::Set {
+        key: "a".into(),
+        value: vec![0; VALUE_MAX + 1].into(),
+    };
     let mut reply = Reply::new(1000);
     execute(&mut kv, &request.encode(), &mut reply);
     let why = String::from_utf8_lossy(reply.as_bytes());
-    assert!(reply.refused() && why.contains(&VALUE_MAX.to_string()), "{why}");
+    assert!(
+        reply.refused() && why.contains(&VALUE_MAX.to_string()),
+        "{why}"
+    );
     assert!(pairs(&kv).is_empty());
 }
 
@@ -149,7 +214,11 @@ fn the_error_for_a_newer_snapshot_names_its_version() {
     let mut kv = Kv::default();
     ask(&mut kv, set("a", "1"));
     let mut newer = kv.snapshot();
-    let at = newer.windows(8).position(|bytes| bytes == SNAPSHOT_MAGIC).unwrap() + 8;
+    let at = newer
+        .windows(8)
+        .position(|bytes| bytes == SNAPSHOT_MAGIC)
+        .unwrap()
+        + 8;
     newer[at..at + 4].copy_from_slice(&4_u32.to_be_bytes());
     let error = kv.restore(&newer).unwrap_err().to_string();
     assert!(error.contains("version 4, this program reads 3"), "{error}");
@@ -161,7 +230,12 @@ fn invalid_snapshots_are_rejected() {
     let mut kv = Kv::default();
     ask(&mut kv, set("a", "1"));
     let good = kv.snapshot();
-    for bad in [&good[..good.len() - 1], &good[..4], b"something else entirely", &[&good[..], b"x"].concat()] {
+    for bad in [
+        &good[..good.len() - 1],
+        &good[..4],
+        b"something else entirely",
+        &[&good[..], b"x"].concat(),
+    ] {
         assert!(kv.restore(bad).is_err());
         assert_eq!(pairs(&kv).len(), 1, "a rejected snapshot changes nothing");
     }
@@ -177,14 +251,22 @@ fn a_view_never_changes_and_equal_states_have_equal_snapshots() {
     let view = kv.view();
     for n in 50..150 {
         ask(&mut kv, set(&format!("{n:03}"), "2"));
-        ask(&mut kv, Request::Del { key: format!("{:03}", n - 50).into() });
+        ask(
+            &mut kv,
+            Request::Del {
+                key: format!("{:03}", n - 50).into(),
+            },
+        );
     }
     let mut other = Kv::default();
     other.restore(&kv.snapshot()).unwrap();
     let mut written = Vec::new();
     view.write(&mut written).unwrap();
     assert_eq!(written, before);
-    assert_eq!((other.snapshot(), other.state_hash(), pairs(&other).len()), (kv.snapshot(), kv.state_hash(), 50));
+    assert_eq!(
+        (other.snapshot(), other.state_hash(), pairs(&other).len()),
+        (kv.snapshot(), kv.state_hash(), 50)
+    );
 }
 
 #[test]
@@ -194,17 +276,35 @@ fn a_value_expires_unless_it_is_replaced() {
         assert_eq!(group.ask(set_for(key, "1", 10)), Response::Stored);
     }
     group.ask(set("kept", "1"));
-    group.ask(Request::Cas { key: "swapped".into(), expect: Some("1".into()), new: "2".into() });
-    group.ask(Request::Cas { key: "gone".into(), expect: Some("2".into()), new: "3".into() });
-    group.ask(Request::Del { key: "deleted".into() });
+    group.ask(Request::Cas {
+        key: "swapped".into(),
+        expect: Some("1".into()),
+        new: "2".into(),
+    });
+    group.ask(Request::Cas {
+        key: "gone".into(),
+        expect: Some("2".into()),
+        new: "3".into(),
+    });
+    group.ask(Request::Del {
+        key: "deleted".into(),
+    });
     group.ask(set("deleted", "again"));
     group.ask(set_for("renewed", "1", 20));
-    group.ask(Request::Incr { key: "counter".into(), delta: 1 });
+    group.ask(Request::Incr {
+        key: "counter".into(),
+        delta: 1,
+    });
 
     group.sleep(Duration::from_millis(9999));
     assert_eq!(pairs(&group.kv).len(), 6);
     group.sleep(Duration::from_millis(1));
-    let keys = |kv: &Kv| pairs(kv).into_iter().map(|(key, _)| key).collect::<Vec<_>>();
+    let keys = |kv: &Kv| {
+        pairs(kv)
+            .into_iter()
+            .map(|(key, _)| key)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(keys(&group.kv), ["deleted", "kept", "renewed", "swapped"]);
     group.sleep(Duration::from_secs(10));
     assert_eq!(pairs(&group.kv).len(), 3);
@@ -215,17 +315,47 @@ fn a_value_expires_unless_it_is_replaced() {
 fn a_watching_client_receives_each_change_once() {
     let mut group = Group::default();
     group.ask(set("a/0", "before"));
-    assert_eq!(group.ask_as(1, Request::Watch { prefix: "a/".into() }), Response::Watching);
-    assert!(matches!(group.ask(Request::Watch { prefix: "a/".into() }), Response::Error(_)), "it has no session");
+    assert_eq!(
+        group.ask_as(
+            1,
+            Request::Watch {
+                prefix: "a/".into()
+            }
+        ),
+        Response::Watching
+    );
+    assert!(
+        matches!(
+            group.ask(Request::Watch {
+                prefix: "a/".into()
+            }),
+            Response::Error(_)
+        ),
+        "it has no session"
+    );
     group.ask(set("b", "elsewhere"));
     group.ask(set_for("a/1", "x", 10));
-    group.ask(Request::Incr { key: "a/n".into(), delta: 2 });
-    group.ask(Request::Cas { key: "a/n".into(), expect: Some("1".into()), new: "3".into() });
-    group.ask(Request::Cas { key: "a/n".into(), expect: Some("2".into()), new: "3".into() });
+    group.ask(Request::Incr {
+        key: "a/n".into(),
+        delta: 2,
+    });
+    group.ask(Request::Cas {
+        key: "a/n".into(),
+        expect: Some("1".into()),
+        new: "3".into(),
+    });
+    group.ask(Request::Cas {
+        key: "a/n".into(),
+        expect: Some("2".into()),
+        new: "3".into(),
+    });
     group.ask(Request::Del { key: "a/n".into() });
     group.ask(Request::Del { key: "a/n".into() });
     group.sleep(Duration::from_secs(10));
-    let set = |key: &'static str, value: &'static str| Change::Set { key: key.into(), value: value.into() };
+    let set = |key: &'static str, value: &'static str| Change::Set {
+        key: key.into(),
+        value: value.into(),
+    };
     let expected = [
         set("a/1", "x"),
         set("a/n", "2"),
@@ -239,7 +369,11 @@ fn a_watching_client_receives_each_change_once() {
     group.ask_as(2, Request::Watch { prefix: "".into() });
     assert_ne!(group.kv.state_hash(), hash);
     let context = QueryContext::at(100);
-    group.kv.session_closed(ClientId(2), SessionEnd::Expired, &mut Context::new(context, &mut group.effects));
+    group.kv.session_closed(
+        ClientId(2),
+        SessionEnd::Expired,
+        &mut Context::new(context, &mut group.effects),
+    );
     assert_eq!(group.kv.state_hash(), hash);
     group.ask(self::set("a/0", "after"));
     assert_eq!(group.changes(2), []);
@@ -268,13 +402,37 @@ fn many_equal_deadlines_take_several_entries_but_no_request_sees_an_expired_valu
     assert_eq!(left.len(), count - Partition::PARTITIONS * BATCH_MAX);
     let read = |request: Request| {
         let mut reply = Reply::new(1000);
-        group.kv.query(&request.encode(), &CONTEXT.with_time(group.now), &mut reply);
+        group
+            .kv
+            .query(&request.encode(), &CONTEXT.with_time(group.now), &mut reply);
         Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).unwrap()
     };
-    assert_eq!(read(Request::Get { key: left[0].0.clone() }), Response::Value(None));
-    assert_eq!(read(Request::Scan { start: Bytes::new(), end: None, limit: 1 }), Response::Page(Page::default()));
-    assert_eq!(group.ask(Request::Incr { key: left[0].0.clone(), delta: 1 }), Response::Number(1));
-    assert_eq!(group.sleep(BATCH_PAUSE / 2), 0, "the next batch waits for its pause");
+    assert_eq!(
+        read(Request::Get {
+            key: left[0].0.clone()
+        }),
+        Response::Value(None)
+    );
+    assert_eq!(
+        read(Request::Scan {
+            start: Bytes::new(),
+            end: None,
+            limit: 1
+        }),
+        Response::Page(Page::default())
+    );
+    assert_eq!(
+        group.ask(Request::Incr {
+            key: left[0].0.clone(),
+            delta: 1
+        }),
+        Response::Number(1)
+    );
+    assert_eq!(
+        group.sleep(BATCH_PAUSE / 2),
+        0,
+        "the next batch waits for its pause"
+    );
     (0..20).for_each(|_| _ = group.sleep(BATCH_PAUSE));
     assert_eq!((pairs(&group.kv).len(), group.effects.timers.len()), (1, 0));
 }
@@ -284,7 +442,11 @@ fn expiry_keeps_up_with_writes_that_are_faster_than_its_timer() {
     // A million writes per second, whose values live for a millisecond.
     let mut group = Group::default();
     for number in 0..20_000 {
-        group.ask(Request::SetFor { key: number.to_string().into(), value: "v".into(), ttl: Duration::from_millis(1) });
+        group.ask(Request::SetFor {
+            key: number.to_string().into(),
+            value: "v".into(),
+            ttl: Duration::from_millis(1),
+        });
         group.sleep(Duration::from_micros(1));
         let stored: u64 = group.kv.iter().map(|partition| partition.pairs.len()).sum();
         assert!(stored < 1200, "{stored} values after {number} writes");
@@ -294,8 +456,17 @@ fn expiry_keeps_up_with_writes_that_are_faster_than_its_timer() {
 #[test]
 fn only_deletes_and_watches_are_allowed_over_the_quota() {
     let is_allowed = |request: Request| Kv::allow_over_quota(&request.encode());
-    assert!(is_allowed(Request::Del { key: "a".into() }) && is_allowed(Request::Watch { prefix: "a".into() }));
-    assert!(!is_allowed(set("a", "")) && !is_allowed(Request::Incr { key: "a".into(), delta: 1 }));
+    assert!(
+        is_allowed(Request::Del { key: "a".into() })
+            && is_allowed(Request::Watch { prefix: "a".into() })
+    );
+    assert!(
+        !is_allowed(set("a", ""))
+            && !is_allowed(Request::Incr {
+                key: "a".into(),
+                delta: 1
+            })
+    );
 }
 
 #[test]
@@ -304,7 +475,10 @@ fn the_usage_includes_deadlines_and_the_overhead_of_rows() {
     group.ask(set_for("a", "1", 10));
     assert_eq!(
         ask(&mut group.kv, Request::Quota { bytes: None }),
-        Response::Usage { used: 20 + 3 * 32, quota: u64::MAX }
+        Response::Usage {
+            used: 20 + 3 * 32,
+            quota: u64::MAX
+        }
     );
 }
 
@@ -315,7 +489,10 @@ fn a_snapshot_contains_expiries_and_watches() {
     group.ask_as(7, Request::Watch { prefix: "a".into() });
     let mut kv = Kv::default();
     kv.restore(&group.kv.snapshot()).unwrap();
-    assert_eq!((kv.snapshot(), kv.state_hash()), (group.kv.snapshot(), group.kv.state_hash()));
+    assert_eq!(
+        (kv.snapshot(), kv.state_hash()),
+        (group.kv.snapshot(), group.kv.state_hash())
+    );
     group.kv = kv;
     group.sleep(Duration::from_secs(10));
     assert_eq!(group.changes(7), [Change::Expired("a".into())]);
@@ -328,7 +505,8 @@ proptest! {
         let mut kv = Kv::default();
         let mut map: BTreeMap<u8, u8> = BTreeMap::new();
         for (what, key, value) in operations {
-            let (k, v) = (Bytes::from(vec![key]), Bytes::from(vec![value]));
+            let k = Bytes::from(vec![key]);
+            let v = Bytes::from(vec![value]);
             let old = map.get(&key).map(|old| Bytes::from(vec![*old]));
             let (request, expected) = match what {
                 0 => (Request::Get { key: k }, Response::Value(old)),
@@ -396,18 +574,31 @@ proptest! {
 /// An operation, in the types of the checker and of the store.
 fn any_op() -> impl Strategy<Value = (Op, Request)> {
     let key = || "[a-c]{0,2}".prop_map(Bytes::from);
-    let value = || prop_oneof!["[0-2]", "-?0?[0-9]", "x{0,150}", Just(i64::MAX.to_string())].prop_map(Bytes::from);
+    let value = || {
+        prop_oneof!["[0-2]", "-?0?[0-9]", "x{0,150}", Just(i64::MAX.to_string())]
+            .prop_map(Bytes::from)
+    };
     let delta = prop_oneof![-2..3_i64, Just(i64::MIN), Just(i64::MAX)];
     prop_oneof![
         key().prop_map(|key| (Op::get(key.clone()), Request::Get { key })),
-        (key(), value()).prop_map(|(key, value)| (Op::set(key.clone(), value.clone()), Request::Set { key, value })),
+        (key(), value()).prop_map(|(key, value)| (
+            Op::set(key.clone(), value.clone()),
+            Request::Set { key, value }
+        )),
         key().prop_map(|key| (Op::del(key.clone()), Request::Del { key })),
         (key(), prop::option::of(value()), value()).prop_map(|(key, expect, new)| {
-            (Op::cas(key.clone(), expect.clone(), new.clone()), Request::Cas { key, expect, new })
+            (
+                Op::cas(key.clone(), expect.clone(), new.clone()),
+                Request::Cas { key, expect, new },
+            )
         }),
-        (key(), delta).prop_map(|(key, delta)| (Op::incr(key.clone(), delta), Request::Incr { key, delta })),
+        (key(), delta)
+            .prop_map(|(key, delta)| (Op::incr(key.clone(), delta), Request::Incr { key, delta })),
         (key(), prop::option::of(key()), 0..6_u64).prop_map(|(start, end, limit)| {
-            (Op::scan(start.clone(), end.clone(), limit), Request::Scan { start, end, limit })
+            (
+                Op::scan(start.clone(), end.clone(), limit),
+                Request::Scan { start, end, limit },
+            )
         }),
     ]
 }
@@ -435,7 +626,11 @@ impl Group {
         let context = QueryContext::at(self.index).with_time(self.now);
         let context = client.map_or(context, |client| context.with_client(client));
         let mut reply = Reply::new(64 << 10);
-        self.kv.apply(&request.encode(), &mut Context::new(context, &mut self.effects), &mut reply);
+        self.kv.apply(
+            &request.encode(),
+            &mut Context::new(context, &mut self.effects),
+            &mut reply,
+        );
         Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).expect("the response is valid")
     }
 
@@ -445,7 +640,8 @@ impl Group {
         self.now += time;
         while let Some(timer) = self.effects.timers.take_due(self.now) {
             let context = QueryContext::at(self.index + 1).with_time(self.now);
-            self.kv.timer(timer, &mut Context::new(context, &mut self.effects));
+            self.kv
+                .timer(timer, &mut Context::new(context, &mut self.effects));
             fired += 1;
         }
         fired
@@ -455,7 +651,8 @@ impl Group {
     fn changes(&mut self, client: u64) -> Vec<Change> {
         let all = std::mem::take(&mut self.effects.messages);
         let own = all.into_iter().filter(|(to, _)| *to == ClientId(client));
-        own.map(|(_, change)| Change::decode(&change).expect("the change is valid")).collect()
+        own.map(|(_, change)| Change::decode(&change).expect("the change is valid"))
+            .collect()
     }
 }
 
@@ -465,7 +662,11 @@ const CONTEXT: QueryContext = QueryContext::at(1);
 fn execute(kv: &mut Kv, request: &Bytes, reply: &mut Reply) {
     match Kv::classify(request) {
         Class::Read => kv.query(request, &CONTEXT, reply),
-        Class::Write => kv.apply(request, &mut Context::new(CONTEXT, &mut Effects::default()), reply),
+        Class::Write => kv.apply(
+            request,
+            &mut Context::new(CONTEXT, &mut Effects::default()),
+            reply,
+        ),
     }
 }
 
@@ -481,16 +682,27 @@ fn ask_within(kv: &mut Kv, request: Request, reply_max: usize) -> Response {
 }
 
 fn get(key: &str) -> Request {
-    Request::Get { key: Bytes::copy_from_slice(key.as_bytes()) }
+    Request::Get {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+    }
 }
 
 fn set(key: &str, value: &str) -> Request {
-    Request::Set { key: Bytes::copy_from_slice(key.as_bytes()), value: Bytes::copy_from_slice(value.as_bytes()) }
+    Request::Set {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        value: Bytes::copy_from_slice(value.as_bytes()),
+    }
 }
 
 fn set_for(key: &str, value: &str, seconds: u64) -> Request {
-    let Request::Set { key, value } = set(key, value) else { unreachable!("`set` makes this request") };
-    Request::SetFor { key, value, ttl: Duration::from_secs(seconds) }
+    let Request::Set { key, value } = set(key, value) else {
+        unreachable!("`set` makes this request")
+    };
+    Request::SetFor {
+        key,
+        value,
+        ttl: Duration::from_secs(seconds),
+    }
 }
 
 fn pairs(kv: &Kv) -> Vec<(Bytes, Bytes)> {

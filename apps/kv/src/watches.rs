@@ -27,7 +27,12 @@ impl Watches {
     pub(super) fn insert(&mut self, client: ClientId, prefix: Bytes) {
         self.remove(client);
         self.hash = self.hash.wrapping_add(hash(client, &prefix));
-        self.prefixes.entry(prefix.len()).or_default().entry(prefix.clone()).or_default().insert(client);
+        self.prefixes
+            .entry(prefix.len())
+            .or_default()
+            .entry(prefix.clone())
+            .or_default()
+            .insert(client);
         self.clients.insert(client, prefix);
     }
 
@@ -57,7 +62,10 @@ impl Watches {
     /// watched prefix, however many clients watch other keys.
     pub(super) fn of<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = ClientId> + 'a {
         let prefixes = self.prefixes.range(..=key.len());
-        prefixes.filter_map(|(len, same_length)| same_length.get(&key[..*len])).flatten().copied()
+        prefixes
+            .filter_map(|(len, same_length)| same_length.get(&key[..*len]))
+            .flatten()
+            .copied()
     }
 
     pub(super) fn hash(&self) -> u64 {
@@ -72,14 +80,20 @@ fn hash(client: ClientId, prefix: &[u8]) -> u64 {
 impl From<Stored> for Watches {
     fn from(stored: Stored) -> Self {
         let mut watches = Self::default();
-        stored.into_iter().for_each(|(client, prefix)| watches.insert(client, prefix.into()));
+        stored
+            .into_iter()
+            .for_each(|(client, prefix)| watches.insert(client, prefix.into()));
         watches
     }
 }
 
 impl From<Watches> for Stored {
     fn from(watches: Watches) -> Self {
-        watches.clients.into_iter().map(|(client, prefix)| (client, prefix.into())).collect()
+        watches
+            .clients
+            .into_iter()
+            .map(|(client, prefix)| (client, prefix.into()))
+            .collect()
     }
 }
 
@@ -93,7 +107,12 @@ mod tests {
         for (client, prefix) in [(1, ""), (2, "a"), (3, "a/b"), (4, "a/b"), (5, "b")] {
             watches.insert(ClientId(client), prefix.into());
         }
-        let of = |watches: &Watches, key: &str| watches.of(key.as_bytes()).map(|client| client.0).collect::<Vec<_>>();
+        let of = |watches: &Watches, key: &str| {
+            watches
+                .of(key.as_bytes())
+                .map(|client| client.0)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(of(&watches, "a/b/c"), [1, 2, 3, 4]);
         assert_eq!(of(&watches, "a"), [1, 2]);
         assert_eq!(of(&watches, ""), [1]);

@@ -117,7 +117,9 @@ impl Claim {
                 lease: self.lease,
                 wait: self.wait,
             },
-            State::Held { .. } => Request::Renew { name: self.name.clone() },
+            State::Held { .. } => Request::Renew {
+                name: self.name.clone(),
+            },
             State::Busy | State::Lost | State::Refused(_) => return None,
         };
         self.sent = Some(now);
@@ -128,8 +130,16 @@ impl Claim {
 
     /// Time at which [`poll`](Self::poll) must be called, if nothing happens before.
     pub fn next(&self) -> Instant {
-        let ask = if self.sent.is_some() { Instant::FAR_FUTURE } else { self.next };
-        if let State::Held { until, .. } = self.state { ask.min(until) } else { ask }
+        let ask = if self.sent.is_some() {
+            Instant::FAR_FUTURE
+        } else {
+            self.next
+        };
+        if let State::Held { until, .. } = self.state {
+            ask.min(until)
+        } else {
+            ask
+        }
     }
 
     /// Handles the reply to the request in flight. `None` means that the client does not know
@@ -146,7 +156,9 @@ impl Claim {
                     self.next = now;
                 }
             }
-            (Some(Reply::Held { token }), State::Held { token: known, .. }) if token == known => self.hold(token, sent),
+            (Some(Reply::Held { token }), State::Held { token: known, .. }) if token == known => {
+                self.hold(token, sent)
+            }
             (Some(Reply::Waiting), State::Waiting) => {}
             (Some(Reply::Delayed { left }), State::Waiting) => self.delayed_until = now + left,
             (Some(Reply::TooEarly { left }), State::Waiting) => {
@@ -154,7 +166,9 @@ impl Claim {
             }
             (Some(Reply::Busy), State::Waiting) => self.state = State::Busy,
             (Some(Reply::Refused(reason)), State::Waiting) => self.state = State::Refused(reason),
-            (None, State::Waiting | State::Held { .. }) => self.next = self.next.min(now + self.lease / RETRY_AFTER),
+            (None, State::Waiting | State::Held { .. }) => {
+                self.next = self.next.min(now + self.lease / RETRY_AFTER)
+            }
             (_, State::Held { .. }) => self.state = State::Lost,
             (_, State::Waiting) => self.next = now + self.lease / RETRY_AFTER,
             (_, State::Busy | State::Lost | State::Refused(_)) => {}
@@ -178,7 +192,10 @@ impl Claim {
     }
 
     fn hold(&mut self, token: u64, since: Instant) {
-        self.state = State::Held { token, until: since + (self.lease - self.lease / CLOCK_ERROR) };
+        self.state = State::Held {
+            token,
+            until: since + (self.lease - self.lease / CLOCK_ERROR),
+        };
         self.next = self.next.min(since + self.lease / RENEW_AFTER);
     }
 
@@ -206,7 +223,10 @@ mod tests {
     }
 
     fn granted() -> Event {
-        Event::Granted { name: "a".into(), token: 5 }
+        Event::Granted {
+            name: "a".into(),
+            token: 5,
+        }
     }
 
     fn is_renewal(request: Option<Request>) -> bool {
@@ -219,7 +239,13 @@ mod tests {
         assert!(matches!(claim.poll(at(1000)), Some(Request::Claim { .. })));
         assert_eq!(claim.poll(at(1001)), None, "one request is in flight");
         claim.handle_reply(at(2000), Some(Reply::Held { token: 5 }));
-        assert_eq!(claim.state(), State::Held { token: 5, until: at(9910) });
+        assert_eq!(
+            claim.state(),
+            State::Held {
+                token: 5,
+                until: at(9910)
+            }
+        );
 
         assert_eq!((claim.next(), claim.poll(at(3999))), (at(4000), None));
         assert!(is_renewal(claim.poll(at(4000))));
@@ -227,12 +253,21 @@ mod tests {
         assert_eq!((claim.next(), claim.poll(at(4999))), (at(5000), None));
         assert!(is_renewal(claim.poll(at(5000))));
         claim.handle_reply(at(9000), Some(Reply::Held { token: 5 }));
-        assert_eq!(claim.state(), State::Held { token: 5, until: at(13_910) });
+        assert_eq!(
+            claim.state(),
+            State::Held {
+                token: 5,
+                until: at(13_910)
+            }
+        );
 
         assert!(is_renewal(claim.poll(at(9000))));
         assert_eq!(claim.next(), at(13_910));
         assert_eq!(claim.poll(at(13_910)), None);
-        assert_eq!((claim.state(), claim.next()), (State::Lost, Instant::FAR_FUTURE));
+        assert_eq!(
+            (claim.state(), claim.next()),
+            (State::Lost, Instant::FAR_FUTURE)
+        );
     }
 
     /// The grant overtakes the reply to the request that began the wait.
@@ -246,7 +281,10 @@ mod tests {
             }
             claim.handle_reply(at(2), Some(Reply::Waiting));
             if !is_early {
-                assert_eq!((claim.next(), claim.poll(at(100_000))), (Instant::FAR_FUTURE, None));
+                assert_eq!(
+                    (claim.next(), claim.poll(at(100_000))),
+                    (Instant::FAR_FUTURE, None)
+                );
                 claim.handle_event(at(100_000), &granted());
             }
             assert!(claim.poll(at(100_000)).is_some());
@@ -282,7 +320,10 @@ mod tests {
     #[test]
     fn a_claim_that_is_refused_or_does_not_wait_ends() {
         let refused = Reply::Refused(Refusal::Full);
-        for (reply, state) in [(Reply::Busy, State::Busy), (refused, State::Refused(Refusal::Full))] {
+        for (reply, state) in [
+            (Reply::Busy, State::Busy),
+            (refused, State::Refused(Refusal::Full)),
+        ] {
             let mut claim = new(false);
             claim.poll(at(0));
             claim.handle_reply(at(1), Some(reply));

@@ -199,14 +199,23 @@ impl Service for Locks {
     type Event = Event;
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::List { .. }) { Class::Read } else { Class::Write }
+        if matches!(request, Request::List { .. }) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_, Event>) -> Reply {
         match request {
-            Request::Claim { name, owner, lease, wait } => {
-                self.claim(name, owner, lease, wait, context).unwrap_or_else(Reply::Refused)
-            }
+            Request::Claim {
+                name,
+                owner,
+                lease,
+                wait,
+            } => self
+                .claim(name, owner, lease, wait, context)
+                .unwrap_or_else(Reply::Refused),
             Request::Renew { name } => match self.find(name, context) {
                 Some(token) => self.renew(token, context),
                 None => Reply::NotClaimed,
@@ -236,8 +245,16 @@ impl Service for Locks {
     /// another delay is needed. Otherwise the timer means that the lease has expired, and the claim
     /// ends.
     fn metrics(&self, metrics: &mut Metrics) {
-        metrics.gauge("locks_claimed", "Locks that a client holds or waits for.", self.queues.len());
-        metrics.gauge("locks_claims", "Claims of clients that hold a lock or wait for it.", self.claims.len());
+        metrics.gauge(
+            "locks_claimed",
+            "Locks that a client holds or waits for.",
+            self.queues.len(),
+        );
+        metrics.gauge(
+            "locks_claims",
+            "Claims of clients that hold a lock or wait for it.",
+            self.claims.len(),
+        );
     }
 
     fn timer(&mut self, token: u64, context: &mut Context<'_, Event>) {
@@ -248,7 +265,12 @@ impl Service for Locks {
         }
     }
 
-    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_, Event>) {
+    fn session_closed(
+        &mut self,
+        client: ClientId,
+        reason: SessionEnd,
+        context: &mut Context<'_, Event>,
+    ) {
         let all = (client, String::new())..(ClientId(client.0 + 1), String::new());
         let tokens: Vec<u64> = self.clients.range(all).map(|(_, token)| *token).collect();
         for token in tokens {
@@ -256,8 +278,12 @@ impl Service for Locks {
                 // In the lost end of the earlier timeline, this claim may have been renewed or have
                 // got the lock.
                 self.delayed.remove(&token);
-                let end = context.timeline().earlier_leases_end(self.claims[&token].lease);
-                context.set_timer(token, end).expect("there are fewer claims than timers");
+                let end = context
+                    .timeline()
+                    .earlier_leases_end(self.claims[&token].lease);
+                context
+                    .set_timer(token, end)
+                    .expect("there are fewer claims than timers");
             } else if reason == SessionEnd::Closed || !self.holds(token) {
                 self.end(token, context);
             }
@@ -270,7 +296,9 @@ impl Locks {
     /// and in the index by client, and only the first claim of a queue can be delayed.
     pub fn is_consistent(&self) -> bool {
         let is_indexed = |(token, claim): (&u64, &Entry)| {
-            self.queues.get(&claim.name).is_some_and(|queue| queue.contains(token))
+            self.queues
+                .get(&claim.name)
+                .is_some_and(|queue| queue.contains(token))
                 && self.clients.get(&(claim.client, claim.name.clone())) == Some(token)
         };
         let queued: usize = self.queues.values().map(BTreeSet::len).sum();
@@ -279,7 +307,10 @@ impl Locks {
             && queued == self.claims.len()
             && self.clients.len() == self.claims.len()
             && self.queues.values().all(|queue| !queue.is_empty())
-            && self.delayed.iter().all(|token| self.claims.contains_key(token) && self.is_first(*token))
+            && self
+                .delayed
+                .iter()
+                .all(|token| self.claims.contains_key(token) && self.is_first(*token))
     }
 
     fn claim(
@@ -299,7 +330,9 @@ impl Locks {
         }
         if let Some(token) = self.find(name.clone(), context) {
             // The client may rely on the lease of either request.
-            self.claims.entry(token).and_modify(|claim| claim.lease = claim.lease.max(lease));
+            self.claims
+                .entry(token)
+                .and_modify(|claim| claim.lease = claim.lease.max(lease));
             return Ok(self.renew(token, context));
         }
         if !wait && self.queues.contains_key(&name) {
@@ -314,7 +347,15 @@ impl Locks {
         let token = context.token();
         self.queues.entry(name.clone()).or_default().insert(token);
         self.clients.insert((client, name.clone()), token);
-        self.claims.insert(token, Entry { client, name, owner, lease });
+        self.claims.insert(
+            token,
+            Entry {
+                client,
+                name,
+                owner,
+                lease,
+            },
+        );
         if self.is_first(token) {
             self.delay_or_admit(token, context);
         }
@@ -344,7 +385,9 @@ impl Locks {
     fn delay_or_admit(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if let Some(left) = delay(self.claims[&token].lease, context) {
             self.delayed.insert(token);
-            context.set_timer(token, context.now() + left).expect("there are fewer claims than timers");
+            context
+                .set_timer(token, context.now() + left)
+                .expect("there are fewer claims than timers");
         } else {
             self.delayed.remove(&token);
         }
@@ -359,7 +402,13 @@ impl Locks {
         self.delay_or_admit(token, context);
         if let Reply::Held { token } = self.renew(token, context) {
             let Entry { client, name, .. } = &self.claims[&token];
-            context.send(*client, &Event::Granted { name: name.clone(), token });
+            context.send(
+                *client,
+                &Event::Granted {
+                    name: name.clone(),
+                    token,
+                },
+            );
         }
     }
 
@@ -368,10 +417,13 @@ impl Locks {
     /// restore, recovery or empty start have expired.
     fn renew(&self, token: u64, context: &mut Context<'_, Event>) -> Reply {
         if !self.holds(token) {
-            return delay(self.claims[&token].lease, context).map_or(Reply::Waiting, |left| Reply::Delayed { left });
+            return delay(self.claims[&token].lease, context)
+                .map_or(Reply::Waiting, |left| Reply::Delayed { left });
         }
         let end = context.now() + self.claims[&token].lease;
-        context.set_timer(token, end).expect("there are fewer claims than timers");
+        context
+            .set_timer(token, end)
+            .expect("there are fewer claims than timers");
         Reply::Held { token }
     }
 
@@ -385,8 +437,12 @@ impl Locks {
         let was_first = self.is_first(token);
         self.delayed.remove(&token);
         context.cancel_timer(token);
-        let Some(Entry { client, name, .. }) = self.claims.remove(&token) else { return };
-        let Some(queue) = self.queues.get_mut(&name) else { return };
+        let Some(Entry { client, name, .. }) = self.claims.remove(&token) else {
+            return;
+        };
+        let Some(queue) = self.queues.get_mut(&name) else {
+            return;
+        };
         queue.remove(&token);
         let next = queue.first().copied();
         if next.is_none() {
@@ -394,7 +450,9 @@ impl Locks {
         }
         self.clients.remove(&(client, name));
         // A claim of an earlier timeline only waits for its end.
-        if let Some(next) = next.filter(|next| was_first && *next >= context.timeline().first_token()) {
+        if let Some(next) =
+            next.filter(|next| was_first && *next >= context.timeline().first_token())
+        {
             self.pass_to(next, context);
         }
     }
@@ -403,9 +461,16 @@ impl Locks {
         let begin = after.map_or(Bound::Unbounded, Bound::Excluded);
         let claimed = self.queues.range((begin, Bound::Unbounded));
         let lock = |(name, queue): (&String, &BTreeSet<u64>)| {
-            let token = *queue.first().filter(|first| !self.delayed.contains(first))?;
+            let token = *queue
+                .first()
+                .filter(|first| !self.delayed.contains(first))?;
             let owner = self.claims[&token].owner.clone();
-            Some(Lock { name: name.clone(), owner, token, waiting: queue.len() as u64 - 1 })
+            Some(Lock {
+                name: name.clone(),
+                owner,
+                token,
+                waiting: queue.len() as u64 - 1,
+            })
         };
         Reply::Locks(claimed.filter_map(lock).take(LIST_MAX).collect())
     }
@@ -415,5 +480,11 @@ impl Locks {
 /// no delay. After the cluster was restored, recovered or started empty, a forgotten earlier holder
 /// may still rely on the lock.
 fn delay(lease: Duration, context: &QueryContext) -> Option<Duration> {
-    Some(context.timeline().earlier_leases_end(lease).since(context.now())).filter(|left| !left.is_zero())
+    Some(
+        context
+            .timeline()
+            .earlier_leases_end(lease)
+            .since(context.now()),
+    )
+    .filter(|left| !left.is_zero())
 }

@@ -26,20 +26,36 @@ const PHASE: Duration = Duration::from_secs(20);
 /// only when it is notified.
 #[test]
 fn the_lock_never_has_two_holders_and_no_waiting_client_is_forgotten() {
-    let (mut taken, mut lost) = (0, 0);
+    let mut taken = 0;
+    let mut lost = 0;
     for seed in sample(0..16, 2) {
         let mut run = Run::new(seed);
         run.endure_faults();
         let before = run.rounds();
-        run.advance(PHASE, |run| run.rounds().iter().zip(&before).all(|(now, before)| *now >= before + 2));
+        run.advance(PHASE, |run| {
+            run.rounds()
+                .iter()
+                .zip(&before)
+                .all(|(now, before)| *now >= before + 2)
+        });
         let after = run.rounds();
-        let all = after.iter().zip(&before).all(|(now, before)| *now >= before + 2);
-        assert!(all, "seed {seed}: a client waits for ever: {before:?}, {after:?}, {:?}", run.actors);
+        let all = after
+            .iter()
+            .zip(&before)
+            .all(|(now, before)| *now >= before + 2);
+        assert!(
+            all,
+            "seed {seed}: a client waits for ever: {before:?}, {after:?}, {:?}",
+            run.actors
+        );
         taken += after.iter().sum::<u64>();
         lost += run.actors.iter().map(|actor| actor.lost).sum::<u64>();
     }
     if is_full_sweep() {
-        assert!(taken > 500 && lost > 20, "the faults must end leases: {lost} of {taken}");
+        assert!(
+            taken > 500 && lost > 20,
+            "the faults must end leases: {lost} of {taken}"
+        );
     }
 }
 
@@ -77,11 +93,22 @@ impl Run {
         config.client.session_expiry = Some(LEASE);
         config.client.timeout = LEASE / 3;
         // The difference between two clocks is then at most 0.8 %, less than a claim permits.
-        config.clocks =
-            ClockConfig { drift_ppm_max: 4000, start_min: Duration::ZERO, start_max: Duration::from_secs(1000) };
+        config.clocks = ClockConfig {
+            drift_ppm_max: 4000,
+            start_min: Duration::ZERO,
+            start_max: Duration::from_secs(1000),
+        };
         config.network.loss = if seed.is_multiple_of(2) { 0.05 } else { 0.0 };
-        config.network.latency = Latency::jittered(Duration::from_micros(20), Duration::from_micros(500));
-        let actor = |_| Actor { claim: new_claim(), asked: None, released: None, leaves: None, rounds: 0, lost: 0 };
+        config.network.latency =
+            Latency::jittered(Duration::from_micros(20), Duration::from_micros(500));
+        let actor = |_| Actor {
+            claim: new_claim(),
+            asked: None,
+            released: None,
+            leaves: None,
+            rounds: 0,
+            lost: 0,
+        };
         Self {
             world: World::new(config, || Locks::default().into_state_machine()),
             actors: (0..CLIENTS).map(actor).collect(),
@@ -102,9 +129,17 @@ impl Run {
             let pause = Duration::from_millis(self.rng.random_range(50..800));
             self.advance(pause, |_| false);
             let leader = self.world.leader().unwrap_or(1);
-            let node = if self.rng.random() { leader } else { self.rng.random_range(1..=3) };
+            let node = if self.rng.random() {
+                leader
+            } else {
+                self.rng.random_range(1..=3)
+            };
             let hits_holder = self.rng.random_ratio(3, 4);
-            let client = Party::Client(if hits_holder { self.last.0 } else { self.rng.random_range(0..CLIENTS) });
+            let client = Party::Client(if hits_holder {
+                self.last.0
+            } else {
+                self.rng.random_range(0..CLIENTS)
+            });
             let length = Duration::from_millis(self.rng.random_range(1..900));
             match self.rng.random_range(0..6) {
                 0 => {
@@ -152,11 +187,20 @@ impl Run {
                 holders.push((number, token));
             }
         }
-        assert!(holders.len() < 2, "seed {}: two holders: {holders:?} {:?}", self.seed, self.actors);
+        assert!(
+            holders.len() < 2,
+            "seed {}: two holders: {holders:?} {:?}",
+            self.seed,
+            self.actors
+        );
         if let Some(holder) = holders.first() {
             let (last, token) = self.last;
             let is_later = holder.1 > token || *holder == (last, token);
-            assert!(is_later, "seed {}: {holder:?} after {:?}", self.seed, self.last);
+            assert!(
+                is_later,
+                "seed {}: {holder:?} after {:?}",
+                self.seed, self.last
+            );
             self.last = *holder;
         }
     }
@@ -178,9 +222,9 @@ impl Actor {
         }
         for (_, event) in world.client_mut(number).take_events() {
             match event {
-                Event::Message { body, .. } => {
-                    self.claim.handle_event(now, &decode(&body).expect("the event is valid"))
-                }
+                Event::Message { body, .. } => self
+                    .claim
+                    .handle_event(now, &decode(&body).expect("the event is valid")),
                 Event::ContactLost { .. } => {}
                 _ => self.claim.check(now),
             }
@@ -197,7 +241,11 @@ impl Actor {
                 if now >= leaves {
                     self.end_round();
                     let release = Request::Release { name: "a".into() };
-                    self.released = Some(world.client_mut(number).submit(Class::Write, encode(&release)));
+                    self.released = Some(
+                        world
+                            .client_mut(number)
+                            .submit(Class::Write, encode(&release)),
+                    );
                     return;
                 }
             }
@@ -209,7 +257,11 @@ impl Actor {
             other => panic!("{other:?}"),
         }
         if let Some(request) = self.claim.poll(now) {
-            self.asked = Some(world.client_mut(number).submit(Class::Write, encode(&request)));
+            self.asked = Some(
+                world
+                    .client_mut(number)
+                    .submit(Class::Write, encode(&request)),
+            );
         }
     }
 

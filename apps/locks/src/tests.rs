@@ -22,7 +22,9 @@ fn the_lock_passes_from_client_to_client_in_the_order_of_their_claims() {
     for (from, to) in [(1, 3), (3, 2)] {
         assert_eq!(group.ask(from, release("a")), Reply::Released);
         let messages = group.messages();
-        let [(client, Event::Granted { name, token })] = &messages[..] else { panic!("{messages:?}") };
+        let [(client, Event::Granted { name, token })] = &messages[..] else {
+            panic!("{messages:?}")
+        };
         assert_eq!((client.0, name.as_str()), (to, "a"));
         assert!(*token > last, "a later holder has a greater token");
         last = *token;
@@ -41,7 +43,10 @@ fn a_lease_ends_unless_the_holder_renews_it() {
     group.sleep(LEASE - Duration::from_nanos(2));
     assert_eq!(group.messages(), []);
     group.sleep(Duration::from_nanos(2));
-    assert!(matches!(group.messages()[..], [(ClientId(2), Event::Granted { .. })]));
+    assert!(matches!(
+        group.messages()[..],
+        [(ClientId(2), Event::Granted { .. })]
+    ));
     assert_eq!(group.ask(1, renew("a")), Reply::NotClaimed);
     assert_eq!(group.ask(1, claim("a")), Reply::Waiting);
 }
@@ -60,7 +65,12 @@ fn a_repeated_claim_returns_the_state_of_the_first() {
 fn a_repeated_claim_gets_the_longer_lease() {
     let mut group = Group::default();
     let token = group.hold(1, "a");
-    let longer = Request::Claim { name: "a".into(), owner: String::new(), lease: 3 * LEASE, wait: true };
+    let longer = Request::Claim {
+        name: "a".into(),
+        owner: String::new(),
+        lease: 3 * LEASE,
+        wait: true,
+    };
     assert_eq!(group.ask(1, longer), Reply::Held { token });
     group.sleep(2 * LEASE);
     assert_eq!(group.ask(2, claim("a")), Reply::Waiting);
@@ -70,7 +80,12 @@ fn a_repeated_claim_gets_the_longer_lease() {
 fn a_client_that_does_not_wait_leaves_no_claim() {
     let mut group = Group::default();
     group.hold(1, "a");
-    let request = Request::Claim { name: "a".into(), owner: String::new(), lease: LEASE, wait: false };
+    let request = Request::Claim {
+        name: "a".into(),
+        owner: String::new(),
+        lease: LEASE,
+        wait: false,
+    };
     assert_eq!(group.ask(2, request), Reply::Busy);
     assert_eq!(group.locks.claims.len(), 1);
 }
@@ -90,7 +105,10 @@ fn the_end_of_a_session_ends_the_wait_and_only_a_closed_one_gives_back_locks() {
         let released = usize::from(reason == SessionEnd::Closed);
         assert_eq!(group.messages().len(), released, "{reason:?}");
         group.ask(2, release("b"));
-        assert!(matches!(group.messages()[..], [(ClientId(3), _)]), "client 1 no longer waits for b");
+        assert!(
+            matches!(group.messages()[..], [(ClientId(3), _)]),
+            "client 1 no longer waits for b"
+        );
         group.sleep(LEASE);
         assert_eq!(group.ask(1, renew("a")), Reply::NotClaimed);
     }
@@ -102,19 +120,33 @@ fn the_first_claim_of_a_timeline_waits_for_the_length_of_its_lease() {
     group.begin_timeline(&[]);
     group.sleep(LEASE / 4);
     let left = LEASE * 3 / 4;
-    let without_waiting = Request::Claim { name: "a".into(), owner: String::new(), lease: LEASE, wait: false };
-    assert_eq!(group.ask(1, without_waiting.clone()), Reply::TooEarly { left });
+    let without_waiting = Request::Claim {
+        name: "a".into(),
+        owner: String::new(),
+        lease: LEASE,
+        wait: false,
+    };
+    assert_eq!(
+        group.ask(1, without_waiting.clone()),
+        Reply::TooEarly { left }
+    );
     assert!(group.locks.claims.is_empty());
     for client in [1, 2] {
         assert_eq!(group.ask(client, claim("a")), Reply::Delayed { left });
         assert_eq!(group.ask(client, renew("a")), Reply::Delayed { left });
     }
-    assert_eq!(group.ask(3, Request::List { after: None }), Reply::Locks(Vec::new()));
+    assert_eq!(
+        group.ask(3, Request::List { after: None }),
+        Reply::Locks(Vec::new())
+    );
     assert_eq!(group.ask(1, release("a")), Reply::Released);
     group.sleep(left - Duration::from_nanos(1));
     assert_eq!(group.messages(), []);
     group.sleep(Duration::from_nanos(1));
-    assert!(matches!(group.messages()[..], [(ClientId(2), Event::Granted { .. })]));
+    assert!(matches!(
+        group.messages()[..],
+        [(ClientId(2), Event::Granted { .. })]
+    ));
     assert_eq!(group.ask(1, without_waiting), Reply::Busy);
     assert!(group.hold(1, "b") > group.timeline.first_token());
 }
@@ -125,13 +157,27 @@ fn a_longer_wait_delays_waiting_claims_and_takes_no_lock_away() {
     group.begin_timeline(&[]);
     group.sleep(LEASE);
     let token = group.hold(1, "a");
-    group.ask(2, Request::Claim { name: "b".into(), owner: String::new(), lease: 2 * LEASE, wait: true });
+    group.ask(
+        2,
+        Request::Claim {
+            name: "b".into(),
+            owner: String::new(),
+            lease: 2 * LEASE,
+            wait: true,
+        },
+    );
     group.timeline = group.timeline.with_lease_wait_s(3 * LEASE.as_secs());
     assert_eq!(group.ask(1, renew("a")), Reply::Held { token });
     group.sleep(LEASE);
-    assert_eq!((group.messages(), group.ask(2, renew("b"))), (vec![], Reply::Delayed { left: LEASE }));
+    assert_eq!(
+        (group.messages(), group.ask(2, renew("b"))),
+        (vec![], Reply::Delayed { left: LEASE })
+    );
     group.sleep(LEASE);
-    assert!(matches!(group.messages()[..], [(ClientId(2), Event::Granted { .. })]));
+    assert!(matches!(
+        group.messages()[..],
+        [(ClientId(2), Event::Granted { .. })]
+    ));
 }
 
 /// After the backup was taken, its holder may have renewed, or its waiting client may have got the
@@ -139,7 +185,12 @@ fn a_longer_wait_delays_waiting_claims_and_takes_no_lock_away() {
 #[test]
 fn claims_of_a_backup_block_their_lock_for_a_whole_lease_and_never_get_it() {
     let mut group = Group::default();
-    let with = |lease| Request::Claim { name: "a".into(), owner: String::new(), lease, wait: true };
+    let with = |lease| Request::Claim {
+        name: "a".into(),
+        owner: String::new(),
+        lease,
+        wait: true,
+    };
     group.hold(1, "a");
     group.ask(2, with(2 * LEASE));
     group.sleep(LEASE / 2);
@@ -150,23 +201,45 @@ fn claims_of_a_backup_block_their_lock_for_a_whole_lease_and_never_get_it() {
     assert_eq!(group.messages(), []);
     group.sleep(Duration::from_nanos(1));
     let first = group.timeline.first_token();
-    assert!(matches!(group.messages()[..], [(ClientId(3), Event::Granted { token, .. })] if token > first));
+    assert!(
+        matches!(group.messages()[..], [(ClientId(3), Event::Granted { token, .. })] if token > first)
+    );
 }
 
 #[test]
 fn claims_are_accepted_up_to_the_limits() {
     let mut group = Group::default();
     let mut ask = |name: usize, owner: usize, lease| {
-        let (name, owner) = ("n".repeat(name), "o".repeat(owner));
-        group.ask(1, Request::Claim { name, owner, lease, wait: true })
+        let name = "n".repeat(name);
+        let owner = "o".repeat(owner);
+        group.ask(
+            1,
+            Request::Claim {
+                name,
+                owner,
+                lease,
+                wait: true,
+            },
+        )
     };
-    assert!(matches!(ask(NAME_MAX, NAME_MAX, LEASE_MIN), Reply::Held { .. }));
+    assert!(matches!(
+        ask(NAME_MAX, NAME_MAX, LEASE_MIN),
+        Reply::Held { .. }
+    ));
     assert!(matches!(ask(1, 0, LEASE_MAX), Reply::Held { .. }));
     for (name, owner) in [(NAME_MAX + 1, 0), (0, NAME_MAX + 1)] {
-        assert_eq!(ask(name, owner, LEASE), Reply::Refused(Refusal::NameTooLong));
+        assert_eq!(
+            ask(name, owner, LEASE),
+            Reply::Refused(Refusal::NameTooLong)
+        );
     }
     let nano = Duration::from_nanos(1);
-    for lease in [Duration::ZERO, LEASE_MIN - nano, LEASE_MAX + nano, Duration::MAX] {
+    for lease in [
+        Duration::ZERO,
+        LEASE_MIN - nano,
+        LEASE_MAX + nano,
+        Duration::MAX,
+    ] {
         assert_eq!(ask(2, 0, lease), Reply::Refused(Refusal::LeaseOutOfRange));
     }
 }
@@ -177,8 +250,15 @@ fn the_number_of_claims_is_limited() {
     for number in 0..CLAIMS_MAX as u64 {
         group.ask(number, claim("a"));
     }
-    assert_eq!(group.ask(u64::MAX - 1, claim("b")), Reply::Refused(Refusal::Full));
-    assert_eq!(group.ask(7, claim("a")), Reply::Waiting, "an existing claim needs no room");
+    assert_eq!(
+        group.ask(u64::MAX - 1, claim("b")),
+        Reply::Refused(Refusal::Full)
+    );
+    assert_eq!(
+        group.ask(7, claim("a")),
+        Reply::Waiting,
+        "an existing claim needs no room"
+    );
     group.close(7, SessionEnd::Closed);
     group.hold(u64::MAX - 1, "b");
 }
@@ -187,7 +267,9 @@ fn the_number_of_claims_is_limited() {
 fn a_request_without_a_session_is_refused() {
     let mut group = Group::default();
     let context = QueryContext::at(1);
-    let reply = group.locks.apply(claim("a"), &mut Context::new(context, &mut group.effects));
+    let reply = group
+        .locks
+        .apply(claim("a"), &mut Context::new(context, &mut group.effects));
     assert_eq!(reply, Reply::Refused(Refusal::NoSession));
 }
 
@@ -198,14 +280,23 @@ fn the_list_continues_after_the_last_name() {
         group.hold(1, &format!("{number:04}"));
     }
     group.ask(2, claim("0100"));
-    let Reply::Locks(all) = group.locks.list(None) else { panic!("a list is answered with locks") };
+    let Reply::Locks(all) = group.locks.list(None) else {
+        panic!("a list is answered with locks")
+    };
     assert_eq!(all.len(), LIST_MAX);
-    let Reply::Locks(rest) = group.locks.list(Some(all[LIST_MAX - 1].name.clone())) else { panic!() };
+    let Reply::Locks(rest) = group.locks.list(Some(all[LIST_MAX - 1].name.clone())) else {
+        panic!()
+    };
     assert_eq!(
-        rest.iter().map(|lock| (lock.name.as_str(), lock.owner.as_str(), lock.waiting)).collect::<Vec<_>>(),
+        rest.iter()
+            .map(|lock| (lock.name.as_str(), lock.owner.as_str(), lock.waiting))
+            .collect::<Vec<_>>(),
         [("0100", "c1", 1)]
     );
-    assert_eq!(group.locks.list(Some("0100".into())), Reply::Locks(Vec::new()));
+    assert_eq!(
+        group.locks.list(Some("0100".into())),
+        Reply::Locks(Vec::new())
+    );
 }
 
 #[derive(Clone, Debug)]
@@ -218,7 +309,11 @@ enum Step {
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
-    let end = prop_oneof![Just(SessionEnd::Closed), Just(SessionEnd::Expired), Just(SessionEnd::Evicted)];
+    let end = prop_oneof![
+        Just(SessionEnd::Closed),
+        Just(SessionEnd::Expired),
+        Just(SessionEnd::Evicted)
+    ];
     prop_oneof![
         5 => (0..5_u64, 0..3_u8, any::<bool>()).prop_map(|(client, lock, wait)| Step::Claim(client, lock, wait)),
         2 => (0..5_u64, 0..3_u8).prop_map(|(client, lock)| Step::Renew(client, lock)),
@@ -272,22 +367,31 @@ impl Group {
     /// Context of the next entry. Timers that are due fire before the entry is executed.
     fn next_entry(&mut self) -> QueryContext {
         self.index += 1;
-        let context = QueryContext::at(self.index).with_time(self.now).with_timeline(self.timeline);
+        let context = QueryContext::at(self.index)
+            .with_time(self.now)
+            .with_timeline(self.timeline);
         while let Some(timer) = self.effects.timers.take_due(self.now) {
-            self.locks.timer(timer, &mut Context::new(context, &mut self.effects));
+            self.locks
+                .timer(timer, &mut Context::new(context, &mut self.effects));
         }
         context
     }
 
     fn ask(&mut self, client: u64, request: Request) -> Reply {
         let context = self.next_entry().with_client(ClientId(client));
-        self.locks.apply(request, &mut Context::new(context, &mut self.effects))
+        self.locks
+            .apply(request, &mut Context::new(context, &mut self.effects))
     }
 
     /// Makes a client claim a free lock, and returns the token.
     #[track_caller]
     fn hold(&mut self, client: u64, name: &str) -> u64 {
-        let request = Request::Claim { name: name.into(), owner: format!("c{client}"), lease: LEASE, wait: true };
+        let request = Request::Claim {
+            name: name.into(),
+            owner: format!("c{client}"),
+            lease: LEASE,
+            wait: true,
+        };
         match self.ask(client, request) {
             Reply::Held { token } => token,
             other => panic!("{other:?}"),
@@ -296,15 +400,22 @@ impl Group {
 
     fn close(&mut self, client: u64, reason: SessionEnd) {
         let context = self.next_entry();
-        self.locks.session_closed(ClientId(client), reason, &mut Context::new(context, &mut self.effects));
+        self.locks.session_closed(
+            ClientId(client),
+            reason,
+            &mut Context::new(context, &mut self.effects),
+        );
     }
 
     /// Begins a new timeline with this state. The sessions of these clients end with its first
     /// entry.
     fn begin_timeline(&mut self, clients: &[u64]) {
-        let date = UnixTime::EPOCH + Duration::from_secs(1_800_000_000) + self.now.since(Instant::ZERO);
+        let date =
+            UnixTime::EPOCH + Duration::from_secs(1_800_000_000) + self.now.since(Instant::ZERO);
         self.timeline = self.timeline.next(self.index + 1, self.now, date);
-        clients.iter().for_each(|client| self.close(*client, SessionEnd::Evicted));
+        clients
+            .iter()
+            .for_each(|client| self.close(*client, SessionEnd::Evicted));
     }
 
     fn sleep(&mut self, time: Duration) {
@@ -315,12 +426,19 @@ impl Group {
     /// Takes the messages since the last call.
     fn messages(&mut self) -> Vec<(ClientId, Event)> {
         let all = std::mem::take(&mut self.effects.messages);
-        all.into_iter().map(|(client, event)| (client, decode(&event).expect("the event is valid"))).collect()
+        all.into_iter()
+            .map(|(client, event)| (client, decode(&event).expect("the event is valid")))
+            .collect()
     }
 }
 
 fn claim(name: &str) -> Request {
-    Request::Claim { name: name.into(), owner: String::new(), lease: LEASE, wait: true }
+    Request::Claim {
+        name: name.into(),
+        owner: String::new(),
+        lease: LEASE,
+        wait: true,
+    }
 }
 
 fn renew(name: &str) -> Request {

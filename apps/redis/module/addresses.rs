@@ -21,16 +21,24 @@ unsafe extern "C" {
 }
 
 pub(crate) fn hide() -> Result<(), &'static str> {
-    (register_printf_specifier(b'p'.into(), print, describe) == 0).then_some(()).ok_or("a way to hide addresses")
+    (register_printf_specifier(b'p'.into(), print, describe) == 0)
+        .then_some(())
+        .ok_or("a way to hide addresses")
 }
 
 unsafe extern "C" fn print(stream: Handle, _: Handle, _: Handle) -> c_int {
     // SAFETY: the C library passes the stream to which it prints.
-    if unsafe { fputs(HIDDEN.as_ptr(), stream) } < 0 { -1 } else { HIDDEN.count_bytes() as c_int }
+    if unsafe { fputs(HIDDEN.as_ptr(), stream) } < 0 {
+        -1
+    } else {
+        HIDDEN.count_bytes() as c_int
+    }
 }
 
 /// Tells `printf` that the conversion `%p` takes one argument, a pointer.
 extern "C" fn describe(_: Handle, room: usize, kind: Option<&mut c_int>, _: Handle) -> c_int {
-    kind.filter(|_| room > 0).into_iter().for_each(|kind| *kind = PA_POINTER);
+    kind.filter(|_| room > 0)
+        .into_iter()
+        .for_each(|kind| *kind = PA_POINTER);
     1
 }

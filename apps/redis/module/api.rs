@@ -51,11 +51,19 @@ impl Value {
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
-        if let Self::String(bytes) = self { bytes } else { &[] }
+        if let Self::String(bytes) = self {
+            bytes
+        } else {
+            &[]
+        }
     }
 
     pub(crate) fn items(self) -> Vec<Self> {
-        if let Self::Array(items) = self { items } else { Vec::new() }
+        if let Self::Array(items) = self {
+            items
+        } else {
+            Vec::new()
+        }
     }
 }
 
@@ -124,7 +132,14 @@ impl Context {
         // SAFETY: the first field of a context is the function that finds all others.
         let functions = Functions::find(unsafe { *self.0.cast() })?;
         // SAFETY: the name is a C string.
-        unsafe { (FUNCTIONS.get_or_init(|| functions).SetModuleAttribs)(self, c"hovercraft".as_ptr(), 1, 1) };
+        unsafe {
+            (FUNCTIONS.get_or_init(|| functions).SetModuleAttribs)(
+                self,
+                c"hovercraft".as_ptr(),
+                1,
+                1,
+            )
+        };
         Ok(())
     }
 
@@ -140,9 +155,9 @@ impl Context {
         // SAFETY: names and flags are C strings.
         let is_done = unsafe {
             (api().RegisterCommandFilter)(self, filter, NOT_OWN_CALLS);
-            commands
-                .iter()
-                .all(|(name, flags)| (api().CreateCommand)(self, name.as_ptr(), run, flags.as_ptr(), 0, 0, 0) == 0)
+            commands.iter().all(|(name, flags)| {
+                (api().CreateCommand)(self, name.as_ptr(), run, flags.as_ptr(), 0, 0, 0) == 0
+            })
         };
         is_done.then_some(()).ok_or("the command flags of Redis 7")
     }
@@ -154,7 +169,9 @@ impl Context {
 
     pub(crate) fn on_event(self, id: u64, callback: OnEvent) -> Result<(), &'static str> {
         // SAFETY: the context is valid.
-        let status = unsafe { (api().SubscribeToServerEvent)(self, ServerEvent { id, version: 1 }, callback) };
+        let status = unsafe {
+            (api().SubscribeToServerEvent)(self, ServerEvent { id, version: 1 }, callback)
+        };
         (status == 0).then_some(()).ok_or("the events of Redis 7")
     }
 
@@ -165,15 +182,28 @@ impl Context {
         // SAFETY: the format `v` takes an array of strings and its length. With `E`, every error is
         // a reply. The reply is copied before it is freed.
         let value = unsafe {
-            let create = |bytes: &&[u8]| (api().CreateString)(null_mut(), bytes.as_ptr(), bytes.len());
+            let create =
+                |bytes: &&[u8]| (api().CreateString)(null_mut(), bytes.as_ptr(), bytes.len());
             let strings: Vec<Handle> = command[1..].iter().map(create).collect();
-            let reply = (api().Call)(self, name.as_ptr(), c"vE".as_ptr(), strings.as_ptr(), strings.len());
+            let reply = (api().Call)(
+                self,
+                name.as_ptr(),
+                c"vE".as_ptr(),
+                strings.as_ptr(),
+                strings.len(),
+            );
             let value = copy(reply);
             (api().FreeCallReply)(reply);
-            strings.into_iter().for_each(|string| (api().FreeString)(null_mut(), string));
+            strings
+                .into_iter()
+                .for_each(|string| (api().FreeString)(null_mut(), string));
             value
         };
-        if let Value::Error(message) = value { Err(message) } else { Ok(value) }
+        if let Value::Error(message) = value {
+            Err(message)
+        } else {
+            Ok(value)
+        }
     }
 
     pub(crate) fn reply(self, value: &Value) {
@@ -182,9 +212,15 @@ impl Context {
             match value {
                 Value::Null => (api().ReplyWithNull)(self),
                 Value::Integer(number) => (api().ReplyWithLongLong)(self, *number),
-                Value::String(bytes) => (api().ReplyWithStringBuffer)(self, bytes.as_ptr(), bytes.len()),
-                Value::Score(text) => (api().ReplyWithDouble)(self, parse(text).unwrap_or(f64::NAN)),
-                Value::Error(text) => (api().ReplyWithError)(self, [&text[..], b"\0"].concat().as_ptr().cast()),
+                Value::String(bytes) => {
+                    (api().ReplyWithStringBuffer)(self, bytes.as_ptr(), bytes.len())
+                }
+                Value::Score(text) => {
+                    (api().ReplyWithDouble)(self, parse(text).unwrap_or(f64::NAN))
+                }
+                Value::Error(text) => {
+                    (api().ReplyWithError)(self, [&text[..], b"\0"].concat().as_ptr().cast())
+                }
                 Value::Array(items) => (api().ReplyWithArray)(self, items.len() as c_long),
                 Value::Set(items) => (api().ReplyWithSet)(self, items.len() as c_long),
                 Value::Map(items) => (api().ReplyWithMap)(self, items.len() as c_long / 2),
@@ -228,7 +264,13 @@ impl Filter {
 
     pub(crate) fn prepend(self, name: &str) {
         // SAFETY: the command becomes the owner of the new string.
-        unsafe { (api().CommandFilterArgInsert)(self, 0, (api().CreateString)(null_mut(), name.as_ptr(), name.len())) };
+        unsafe {
+            (api().CommandFilterArgInsert)(
+                self,
+                0,
+                (api().CreateString)(null_mut(), name.as_ptr(), name.len()),
+            )
+        };
     }
 }
 
@@ -290,7 +332,9 @@ pub(crate) unsafe fn string<'a>(handle: Handle) -> &'a [u8] {
 /// `handles` points to `count` strings that live for `'a`.
 pub(crate) unsafe fn strings<'a>(handles: *const Handle, count: c_int) -> Vec<&'a [u8]> {
     // SAFETY: the caller guarantees it.
-    (0..count as usize).map(|at| unsafe { string(*handles.add(at)) }).collect()
+    (0..count as usize)
+        .map(|at| unsafe { string(*handles.add(at)) })
+        .collect()
 }
 
 /// Copies a reply of the Redis server into an owned value.
@@ -302,7 +346,8 @@ unsafe fn copy(reply: Handle) -> Value {
     unsafe {
         let bytes = || {
             let mut len = 0;
-            std::slice::from_raw_parts((api().CallReplyStringPtr)(reply, &raw mut len), len).to_vec()
+            std::slice::from_raw_parts((api().CallReplyStringPtr)(reply, &raw mut len), len)
+                .to_vec()
         };
         let item = |at| copy((api().CallReplyArrayElement)(reply, at));
         match (api().CallReplyType)(reply) {

@@ -84,9 +84,21 @@ pub(crate) fn count_command(spec: &Spec) -> bool {
     // The server refuses a script inside a script, which must not renew the budget either.
     let runs_lua = runs_lua && !api::is_in_script();
     IS_QUEUED.set(runs_lua || (IS_QUEUED.get() && spec.name != "multi"));
-    let work = |script: Script| Script { work: script.work + 1, ..script };
-    let start = || Script { began: real(CLOCK_MONOTONIC), work: 0, is_overdue: false, is_running: false };
-    SCRIPT.set(if runs_lua { Some(start()) } else { SCRIPT.get().map(work) });
+    let work = |script: Script| Script {
+        work: script.work + 1,
+        ..script
+    };
+    let start = || Script {
+        began: real(CLOCK_MONOTONIC),
+        work: 0,
+        is_overdue: false,
+        is_running: false,
+    };
+    SCRIPT.set(if runs_lua {
+        Some(start())
+    } else {
+        SCRIPT.get().map(work)
+    });
     runs_lua
 }
 
@@ -94,7 +106,10 @@ pub(crate) fn count_command(spec: &Spec) -> bool {
 /// measured by counting clock readings. Redis also reads the clock before each call into this
 /// module, and that reading must not count.
 pub(crate) fn refund_reading() {
-    SCRIPT.set(SCRIPT.get().map(|script| Script { work: script.work.saturating_sub(READING), ..script }));
+    SCRIPT.set(SCRIPT.get().map(|script| Script {
+        work: script.work.saturating_sub(READING),
+        ..script
+    }));
 }
 
 #[unsafe(no_mangle)]
@@ -130,7 +145,11 @@ fn count_reading(mut script: Script) -> Time {
         (script.work, script.is_overdue) = (0, false);
     }
     let work = script.work + READING;
-    SCRIPT.set(Some(Script { work, is_overdue: script.is_overdue || work >= BUDGET, ..script }));
+    SCRIPT.set(Some(Script {
+        work,
+        is_overdue: script.is_overdue || work >= BUDGET,
+        ..script
+    }));
     if work >= BUDGET && !script.is_overdue {
         AHEAD.set(AHEAD.get() + JUMP);
         // The server now serves other connections before the script continues.
@@ -150,6 +169,8 @@ fn real(clock: c_int) -> Time {
 fn read_real(clock: c_int, time: &mut Time) -> c_int {
     static REAL: OnceLock<extern "C" fn(c_int, Handle) -> c_int> = OnceLock::new();
     // SAFETY: this is the type of `clock_gettime`.
-    let find = || unsafe { api::symbol(api::BEHIND, c"clock_gettime") }.expect("the C library has a clock");
+    let find = || {
+        unsafe { api::symbol(api::BEHIND, c"clock_gettime") }.expect("the C library has a clock")
+    };
     REAL.get_or_init(find)(clock, time.as_mut_ptr().cast())
 }

@@ -24,7 +24,8 @@ pub(crate) fn note_command(spec: &Spec, arguments: usize) {
     let keys = match spec.name {
         _ if !matches!(spec.kind, Kind::Read | Kind::Unordered) => 0,
         "exists" | "mget" | "sdiff" | "sinter" | "sunion" => arguments as u64 - 1,
-        "dbsize" | "echo" | "evalsha_ro" | "fcall_ro" | "keys" | "ping" | "randomkey" | "scan" | "time" => 0,
+        "dbsize" | "echo" | "evalsha_ro" | "fcall_ro" | "keys" | "ping" | "randomkey" | "scan"
+        | "time" => 0,
         name => u64::from(!name.contains('|') || name.starts_with("xinfo")),
     };
     LOOKUPS.set(LOOKUPS.get() + keys);
@@ -39,7 +40,8 @@ pub(crate) fn note_miss() {
 /// function, a scan would count a miss for each expired key that this particular replica has not
 /// removed yet.
 pub(crate) fn without_misses<T>(call: impl FnOnce() -> T) -> T {
-    let (before, result) = (MISSES.get(), call());
+    let before = MISSES.get();
+    let result = call();
     MISSES.set(before);
     result
 }
@@ -49,7 +51,10 @@ pub(crate) fn take(events: &mut Vec<u8>) {
     // The server also reports misses of some writes, and of this library's own commands.
     let lookups = LOOKUPS.take();
     let misses = MISSES.take().min(lookups);
-    for (name, count) in [("keyspace_hits", lookups - misses), ("keyspace_misses", misses)] {
+    for (name, count) in [
+        ("keyspace_hits", lookups - misses),
+        ("keyspace_misses", misses),
+    ] {
         if count > 0 {
             Event::Counted(name.as_bytes(), count).emit(events);
         }

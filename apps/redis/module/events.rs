@@ -37,7 +37,8 @@ pub(crate) const SCRATCH: &[u8] = b"\xff\0hovercraft scratch";
 type Matches = unsafe extern "C" fn(*const u8, c_int, *const u8, c_int, c_int) -> c_int;
 
 // SAFETY: this is the type of the server's function.
-static MATCHES: LazyLock<Option<Matches>> = LazyLock::new(|| unsafe { api::symbol(api::ANYWHERE, c"stringmatchlen") });
+static MATCHES: LazyLock<Option<Matches>> =
+    LazyLock::new(|| unsafe { api::symbol(api::ANYWHERE, c"stringmatchlen") });
 
 thread_local! {
     static IS_WRITING: Cell<bool> = const { Cell::new(false) };
@@ -104,7 +105,9 @@ pub(crate) fn leave(context: Context) -> Vec<u8> {
 
 fn sample(context: Context, events: &[u8]) -> Option<Value> {
     let chosen = random::below(Event::parse_all(events).count().max(1));
-    let Event::Changed { db, key } = Event::parse_all(events).nth(chosen)? else { return None };
+    let Event::Changed { db, key } = Event::parse_all(events).nth(chosen)? else {
+        return None;
+    };
     context.select(db);
     let (length, unit): (&[u8], _) = match context.call(&[b"type", key]).ok()?.bytes() {
         b"string" => (b"strlen", 64),
@@ -115,8 +118,15 @@ fn sample(context: Context, events: &[u8]) -> Option<Value> {
         b"stream" => (b"xlen", 1),
         _ => return None,
     };
-    context.call(&[length, key]).ok().filter(|len| *len <= Value::Integer(SAMPLE_LEN_MAX * unit))?;
-    context.call(&[b"debug", b"digest-value", key]).ok()?.items().pop()
+    context
+        .call(&[length, key])
+        .ok()
+        .filter(|len| *len <= Value::Integer(SAMPLE_LEN_MAX * unit))?;
+    context
+        .call(&[b"debug", b"digest-value", key])
+        .ok()?
+        .items()
+        .pop()
 }
 
 fn record(event: Event<'_>) {
@@ -135,7 +145,10 @@ extern "C" fn on_key(context: Context, class: c_int, name: *const c_char, key: H
     let (name, key) = unsafe { (CStr::from_ptr(name).to_bytes(), api::string(key)) };
     if key != SCRATCH {
         if class != NEW {
-            record(Event::Changed { db: context.db(), key });
+            record(Event::Changed {
+                db: context.db(),
+                key,
+            });
         }
         notify(context, class, ALIAS.take().unwrap_or(name), key);
     }
@@ -160,9 +173,20 @@ pub(crate) fn notify_expired(context: Context, key: &[u8]) {
 
 fn notify(context: Context, class: c_int, name: &[u8], key: &[u8]) {
     let wanted = api::notified_classes();
-    for (flag, prefix, subject, message) in [(KEYSPACE, "keyspace", key, name), (KEYEVENT, "keyevent", name, key)] {
+    for (flag, prefix, subject, message) in [
+        (KEYSPACE, "keyspace", key, name),
+        (KEYEVENT, "keyevent", name, key),
+    ] {
         if wanted & class != 0 && wanted & flag != 0 {
-            publish(CHANNEL, &[format!("__{prefix}@{}__:", context.db()).as_bytes(), subject].concat(), message);
+            publish(
+                CHANNEL,
+                &[
+                    format!("__{prefix}@{}__:", context.db()).as_bytes(),
+                    subject,
+                ]
+                .concat(),
+                message,
+            );
         }
     }
 }
@@ -179,7 +203,19 @@ pub(crate) fn publish(topic: u8, channel: &[u8], payload: &[u8]) -> i64 {
     LISTENERS.with_borrow(|listeners| {
         let mut receivers = 0;
         if let Some(count) = listeners[usize::from(topic)].get(channel) {
-            record_message(topic, channel, &[if topic == SHARD { b"smessage" } else { b"message" }, channel, payload]);
+            record_message(
+                topic,
+                channel,
+                &[
+                    if topic == SHARD {
+                        b"smessage"
+                    } else {
+                        b"message"
+                    },
+                    channel,
+                    payload,
+                ],
+            );
             receivers += count;
         }
         for (name, count) in &listeners[usize::from(PATTERN)] {
@@ -196,25 +232,44 @@ fn record_message(topic: u8, name: &[u8], strings: &[&[u8]]) {
     let published = PUBLISHED.get() + strings.iter().map(|string| string.len()).sum::<usize>();
     if published <= PUBLISHED_MAX {
         PUBLISHED.set(published);
-        record(Event::Published { topic, name, message: &write::array(strings) });
+        record(Event::Published {
+            topic,
+            name,
+            message: &write::array(strings),
+        });
     } else if MISSED.with_borrow_mut(|missed| missed.insert((topic, name.to_vec()))) {
-        record(Event::Published { topic, name, message: b"" });
+        record(Event::Published {
+            topic,
+            name,
+            message: b"",
+        });
     }
 }
 
 /// Executes a subcommand of `PUBSUB`.
 pub(crate) fn describe(name: &str, arguments: &[&[u8]]) -> Option<Value> {
     LISTENERS.with_borrow(|listeners| {
-        let channels = &listeners[usize::from(if name.contains("shard") { SHARD } else { CHANNEL })];
+        let channels = &listeners[usize::from(if name.contains("shard") {
+            SHARD
+        } else {
+            CHANNEL
+        })];
         if name.ends_with("numpat") {
             Some(Value::Integer(listeners[usize::from(PATTERN)].len() as i64))
         } else if name.ends_with("numsub") {
-            let count =
-                |name: &&[u8]| [Value::String(name.to_vec()), Value::Integer(*channels.get(*name).unwrap_or(&0))];
+            let count = |name: &&[u8]| {
+                [
+                    Value::String(name.to_vec()),
+                    Value::Integer(*channels.get(*name).unwrap_or(&0)),
+                ]
+            };
             Some(Value::Array(arguments.iter().flat_map(count).collect()))
         } else {
-            let found = channels.keys().filter(|name| arguments.iter().all(|pattern| matches(pattern, name)));
-            (arguments.len() <= 1).then(|| Value::Array(found.cloned().map(Value::String).collect()))
+            let found = channels
+                .keys()
+                .filter(|name| arguments.iter().all(|pattern| matches(pattern, name)));
+            (arguments.len() <= 1)
+                .then(|| Value::Array(found.cloned().map(Value::String).collect()))
         }
     })
 }
@@ -223,6 +278,12 @@ pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let terminated = [pattern, b"\0"].concat();
     // SAFETY: the function reads both strings, and at most the zero behind the pattern.
     MATCHES.is_some_and(|matches| unsafe {
-        matches(terminated.as_ptr(), pattern.len() as c_int, text.as_ptr(), text.len() as c_int, 0) != 0
+        matches(
+            terminated.as_ptr(),
+            pattern.len() as c_int,
+            text.as_ptr(),
+            text.len() as c_int,
+            0,
+        ) != 0
     })
 }

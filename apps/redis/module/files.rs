@@ -32,7 +32,11 @@ unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> Handle
     type Open = unsafe extern "C" fn(*const c_char, *const c_char) -> Handle;
     // SAFETY: the caller passes the arguments of `fopen64`, and this is its type.
     unsafe {
-        let path = if path.is_null() { path } else { substitute(CStr::from_ptr(path)).as_ptr() };
+        let path = if path.is_null() {
+            path
+        } else {
+            substitute(CStr::from_ptr(path)).as_ptr()
+        };
         api::symbol::<Open>(api::BEHIND, c"fopen64").expect("the C library opens files")(path, mode)
     }
 }

@@ -47,8 +47,8 @@ use std::ffi::c_int;
 use api::{Context, Filter, Handle, Value, parse};
 use table::{Kind, Spec};
 
-const CRASHED: &str = "ERR the outcome is unknown: this command or one beside it crashes the Redis server; the log of \
-                       the nodes has details";
+const CRASHED: &str = "ERR the outcome is unknown: this command or one beside it crashes the \
+                       Redis server; the log of the nodes has details";
 
 /// Entry point that the server calls when it loads the module. Returns 0 for success.
 #[unsafe(export_name = "RedisModule_OnLoad")]
@@ -70,16 +70,22 @@ extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
         (c"hc.grow", c"write deny-oom"),
         (c"hc.publish", c"may-replicate"),
     ];
-    let loaded = context.load().and_then(|()| random::check()).and_then(|()| {
-        context.register(&commands, on_command, on_filter)?;
-        events::subscribe(context)?;
-        addresses::hide()?;
-        memory::watch();
-        sandbox::enter(context)?;
-        process::watch_node(context)
-    });
+    let loaded = context
+        .load()
+        .and_then(|()| random::check())
+        .and_then(|()| {
+            context.register(&commands, on_command, on_filter)?;
+            events::subscribe(context)?;
+            addresses::hide()?;
+            memory::watch();
+            sandbox::enter(context)?;
+            process::watch_node(context)
+        });
     clock::take_over();
-    loaded.inspect_err(|missing| eprintln!("this server does not offer {missing}")).is_err().into()
+    loaded
+        .inspect_err(|missing| eprintln!("this server does not offer {missing}"))
+        .is_err()
+        .into()
 }
 
 /// Command filter that the Redis server calls before it executes a command. Redirects the command
@@ -92,13 +98,22 @@ extern "C" fn on_filter(filter: Filter) {
     }
     // Inside the command, the step of the clock would make it appear in `SLOWLOG`.
     if spec.is_none() && filter.argument(0) == Some(b"hc.enter") {
-        filter.argument(1).and_then(parse).into_iter().for_each(clock::set);
+        filter
+            .argument(1)
+            .and_then(parse)
+            .into_iter()
+            .for_each(clock::set);
     }
     // The server may accept more arguments than the table, as in `DEBUG RELOAD NOSAVE`.
-    if clock::may_be_in_script() && spec.is_some_and(|spec| is_denied_to_scripts(spec, filter)) && api::is_in_script() {
+    if clock::may_be_in_script()
+        && spec.is_some_and(|spec| is_denied_to_scripts(spec, filter))
+        && api::is_in_script()
+    {
         return filter.prepend("hc.deny");
     }
-    let Some(spec) = spec.filter(|spec| spec.accepts(filter.len())) else { return };
+    let Some(spec) = spec.filter(|spec| spec.accepts(filter.len())) else {
+        return;
+    };
     if !spec.kind.is_read() && clock::may_be_in_script() {
         events::note_write();
     }
@@ -122,8 +137,9 @@ extern "C" fn on_filter(filter: Filter) {
 /// Whether the `XADD` command in `filter` has the option `IDMP` or `IDMPAUTO` of Redis 8.6. Only
 /// the arguments before the id of the stream entry count as options.
 fn is_idempotent(filter: Filter) -> bool {
-    let mut arguments =
-        (2..filter.len() as c_int).filter_map(|at| filter.argument(at)).filter(|it| !matches!(*it, b"~" | b"="));
+    let mut arguments = (2..filter.len() as c_int)
+        .filter_map(|at| filter.argument(at))
+        .filter(|it| !matches!(*it, b"~" | b"="));
     while let Some(option) = arguments.next() {
         let is_one_of = |names: &[&str]| names.iter().any(|name| table::is_keyword(option, name));
         if is_one_of(&["maxlen", "minid", "limit"]) {
@@ -141,11 +157,13 @@ fn is_denied_to_scripts(spec: &Spec, filter: Filter) -> bool {
     match (spec.name, spec.kind) {
         // The module itself kills a script, which is still running then.
         ("select" | "script|kill" | "function|kill", _) => false,
-        ("debug|protocol", _) => filter.argument(2).is_some_and(|name| table::is_keyword(name, "push")),
+        ("debug|protocol", _) => filter
+            .argument(2)
+            .is_some_and(|name| table::is_keyword(name, "push")),
         (_, Kind::Script | Kind::Subscription | Kind::Setting | Kind::Connection) => true,
-        (name, _) => {
-            ["config|", "debug|", "eval", "fcall", "function|", "script|"].iter().any(|it| name.starts_with(it))
-        }
+        (name, _) => ["config|", "debug|", "eval", "fcall", "function|", "script|"]
+            .iter()
+            .any(|it| name.starts_with(it)),
     }
 }
 
@@ -166,15 +184,24 @@ fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
             events::enter(writes == b"1", seed);
         }
         [b"hc.leave"] => return Some(Value::String(events::leave(context))),
-        [b"hc.listeners", &[topic], name, count] => events::set_listeners(topic, name, parse(count)?),
+        [b"hc.listeners", &[topic], name, count] => {
+            events::set_listeners(topic, name, parse(count)?)
+        }
         [b"hc.expired", key] => events::notify_expired(context, key),
         [b"hc.refuse"] => return Some(Value::error(write::TOO_LONG)),
         [b"hc.crashed"] => return Some(Value::error(CRASHED)),
         [b"hc.forbid"] => return Some(Value::error(write::DEBUG_DENIED)),
-        [b"hc.deny", ..] => return Some(Value::error("ERR This Redis command is not allowed from script")),
+        [b"hc.deny", ..] => {
+            return Some(Value::error(
+                "ERR This Redis command is not allowed from script",
+            ));
+        }
         [b"hc.save", directory] => {
             let saved = process::save(context, str::from_utf8(directory).ok()?);
-            return Some(saved.map_or_else(|error| Value::error(&format!("ERR {error}")), |()| Value::Null));
+            return Some(saved.map_or_else(
+                |error| Value::error(&format!("ERR {error}")),
+                |()| Value::Null,
+            ));
         }
         _ => return redirected(context, &arguments[1..]),
     }
@@ -185,25 +212,39 @@ fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
 /// directly. Returns `None` for a syntax error.
 fn redirected(context: Context, command: &[&[u8]]) -> Option<Value> {
     let spec = Spec::find(command.first()?, command.get(1).copied());
-    let Some(spec) = spec.filter(|spec| spec.kind != Kind::Container && spec.accepts(command.len())) else {
+    let Some(spec) =
+        spec.filter(|spec| spec.kind != Kind::Container && spec.accepts(command.len()))
+    else {
         return Some(Value::error("ERR Unknown Redis command called from script"));
     };
     let refuse = |reason: &str| {
         let name = spec.name;
         Some(Value::error(&format!(
-            "ERR '{name}' command is not allowed from scripts or transactions that may write: {reason}"
+            "ERR '{name}' command is not allowed from scripts or transactions that may write: \
+             {reason}"
         )))
     };
     match (spec.name, spec.kind) {
         (_, Kind::Refused(reason)) => refuse(reason),
         (_, Kind::Process) => refuse("its reply differs between replicas"),
         ("xadd", _) => Some(Value::error(
-            "ERR IDMP is not supported: replicas would forget the ids of a producer at different times",
+            "ERR IDMP is not supported: replicas would forget the ids of a producer at different \
+             times",
         )),
         (name, _) if name.starts_with("pubsub|") => events::describe(name, &command[2..]),
-        _ if !events::is_writing() => Some(Value::error("ERR Write commands are not allowed from read-only scripts.")),
-        ("publish", _) => Some(Value::Integer(events::publish(event::CHANNEL, command[1], command[2]))),
-        ("spublish", _) => Some(Value::Integer(events::publish(event::SHARD, command[1], command[2]))),
+        _ if !events::is_writing() => Some(Value::error(
+            "ERR Write commands are not allowed from read-only scripts.",
+        )),
+        ("publish", _) => Some(Value::Integer(events::publish(
+            event::CHANNEL,
+            command[1],
+            command[2],
+        ))),
+        ("spublish", _) => Some(Value::Integer(events::publish(
+            event::SHARD,
+            command[1],
+            command[2],
+        ))),
         (name, _) => Some(ordered::execute(context, name, command).unwrap_or_else(Value::Error)),
     }
 }

@@ -45,9 +45,15 @@ pub(crate) fn watch_node(context: Context) -> Result<(), &'static str> {
 extern "C" fn on_idle(_: Context, _: ServerEvent, _: u64, _: Handle) {
     static READY: Once = Once::new();
     sandbox::restrict_calls();
-    READY.call_once(|| _ = io::stdin().as_fd().try_clone_to_owned().and_then(|node| File::from(node).write_all(b"!")));
+    READY.call_once(|| {
+        _ = io::stdin()
+            .as_fd()
+            .try_clone_to_owned()
+            .and_then(|node| File::from(node).write_all(b"!"))
+    });
     clock::end_script();
-    CHILDREN.with_borrow_mut(|children| children.retain(|child| waitpid(*child, &mut 0, WNOHANG) == 0));
+    CHILDREN
+        .with_borrow_mut(|children| children.retain(|child| waitpid(*child, &mut 0, WNOHANG) == 0));
 }
 
 /// Forks a process that writes `dump.rdb` into `directory`. The directory stays locked until that
@@ -69,7 +75,11 @@ pub(crate) fn save(context: Context, directory: &str) -> io::Result<()> {
                 // SAFETY: the child uses none of them.
                 unsafe { close(descriptor) };
             }
-            _exit((std::env::set_current_dir(directory).is_err() || context.call(&[b"save"]).is_err()).into())
+            _exit(
+                (std::env::set_current_dir(directory).is_err()
+                    || context.call(&[b"save"]).is_err())
+                .into(),
+            )
         }
         child => CHILDREN.with_borrow_mut(|children| children.push(child)),
     }

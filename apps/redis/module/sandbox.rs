@@ -22,7 +22,11 @@ const LANDLOCK_ADD_RULE: c_long = 445;
 const LANDLOCK_RESTRICT_SELF: c_long = 446;
 const RULE_PATH: c_long = 1;
 const ACCESS_READ_FILE: u64 = 1 << 2;
-const SECCOMP: c_long = if cfg!(target_arch = "x86_64") { 317 } else { 277 };
+const SECCOMP: c_long = if cfg!(target_arch = "x86_64") {
+    317
+} else {
+    277
+};
 const SET_FILTER: c_long = 1;
 const ALL_THREADS: c_long = 1;
 
@@ -58,19 +62,33 @@ fn restrict_files() -> io::Result<()> {
     let [on, unused]: [c_ulong; 2] = [1, 0];
     // SAFETY: the call accesses no memory.
     check(unsafe { prctl(PR_SET_NO_NEW_PRIVS, on, unused, unused, unused) }.into())?;
-    let Ok(descriptor) = std::env::var(RULESET_VARIABLE) else { return Ok(()) };
+    let Ok(descriptor) = std::env::var(RULESET_VARIABLE) else {
+        return Ok(());
+    };
     // SAFETY: the node has passed this descriptor for this function alone.
     let ruleset = unsafe { OwnedFd::from_raw_fd(descriptor.parse().map_err(io::Error::other)?) };
-    let (ruleset, threads) = (c_long::from(ruleset.as_raw_fd()), fs::read_dir("/proc/self/task")?.count());
+    let ruleset = c_long::from(ruleset.as_raw_fd());
+    let threads = fs::read_dir("/proc/self/task")?.count();
     if threads > 1 {
-        return Err(io::Error::other(format!("the server already has {threads} threads, and only one would be bound")));
+        return Err(io::Error::other(format!(
+            "the server already has {threads} threads, and only one would be bound"
+        )));
     }
     // The server reads the size of its memory there. The rule holds only while the file stays open,
     // because `/proc` would create another inode.
-    let statistics = PathRule(ACCESS_READ_FILE, File::open("/proc/self/stat")?.into_raw_fd());
+    let statistics = PathRule(
+        ACCESS_READ_FILE,
+        File::open("/proc/self/stat")?.into_raw_fd(),
+    );
     // SAFETY: the calls only read the rule.
     unsafe {
-        check(syscall(LANDLOCK_ADD_RULE, ruleset, RULE_PATH, &raw const statistics, unused))?;
+        check(syscall(
+            LANDLOCK_ADD_RULE,
+            ruleset,
+            RULE_PATH,
+            &raw const statistics,
+            unused,
+        ))?;
         check(syscall(LANDLOCK_RESTRICT_SELF, ruleset, unused))
     }
 }
@@ -89,7 +107,11 @@ pub(crate) fn restrict_calls() -> &'static UnixStream {
                 *operand = std::process::id().to_ne_bytes();
             }
         }
-        let aligned: Vec<_> = instructions.iter().copied().map(u64::from_ne_bytes).collect();
+        let aligned: Vec<_> = instructions
+            .iter()
+            .copied()
+            .map(u64::from_ne_bytes)
+            .collect();
         if !aligned.is_empty() {
             let program = Program(aligned.len() as u16, aligned.as_ptr());
             // SAFETY: the call only reads the program, which has so many instructions.
@@ -111,7 +133,9 @@ fn check(result: c_long) -> io::Result<()> {
     match result {
         0 => Ok(()),
         -1 => Err(io::Error::last_os_error()),
-        thread => Err(io::Error::other(format!("thread {thread} has a filter of its own"))),
+        thread => Err(io::Error::other(format!(
+            "thread {thread} has a filter of its own"
+        ))),
     }
 }
 

@@ -53,8 +53,13 @@ impl Counts {
 
     /// Iterates over the counters whose names begin with `prefix`. The returned names omit the
     /// prefix.
-    pub(crate) fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
-        self.0.range(prefix.to_owned()..).map_while(move |(name, count)| Some((name.strip_prefix(prefix)?, *count)))
+    pub(crate) fn with_prefix<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = (&'a str, u64)> {
+        self.0
+            .range(prefix.to_owned()..)
+            .map_while(move |(name, count)| Some((name.strip_prefix(prefix)?, *count)))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -79,7 +84,12 @@ pub(crate) struct Report {
 impl Report {
     /// Upper bound on the length of the encoding in bytes.
     pub(crate) fn len(&self) -> usize {
-        [&self.counts, &self.readings].iter().flat_map(|it| it.0.keys()).map(|name| name.len() + 12).sum::<usize>() + 32
+        [&self.counts, &self.readings]
+            .iter()
+            .flat_map(|it| it.0.keys())
+            .map(|name| name.len() + 12)
+            .sum::<usize>()
+            + 32
     }
 }
 
@@ -100,27 +110,45 @@ impl Totals {
     }
 
     pub(crate) fn take(&mut self, report: &Report) {
-        report.counts.with_prefix("").for_each(|(name, count)| self.add(name, count));
+        report
+            .counts
+            .with_prefix("")
+            .for_each(|(name, count)| self.add(name, count));
         if report.index < self.reset_at {
             return;
         }
-        let known = self.leads.iter().position(|(server, _)| *server == report.server);
-        let mut leads = known.and_then(|at| self.leads.remove(at)).unwrap_or_default().1;
+        let known = self
+            .leads
+            .iter()
+            .position(|(server, _)| *server == report.server);
+        let mut leads = known
+            .and_then(|at| self.leads.remove(at))
+            .unwrap_or_default()
+            .1;
         for (name, reading) in report.readings.with_prefix("") {
             let total = self.counts.get(name);
             if known.is_none() {
                 leads.add(name, total.saturating_sub(reading));
             }
-            self.add(name, reading.saturating_add(leads.get(name)).saturating_sub(total));
+            self.add(
+                name,
+                reading
+                    .saturating_add(leads.get(name))
+                    .saturating_sub(total),
+            );
         }
-        self.leads.drain(..(self.leads.len() + 1).saturating_sub(SERVERS_MAX));
+        self.leads
+            .drain(..(self.leads.len() + 1).saturating_sub(SERVERS_MAX));
         self.leads.push_back((report.server, leads));
     }
 
     /// Sets all counters of the `INFO` command to 0. `index` is the log index at which the Redis
     /// server of each replica resets its own counters.
     pub(crate) fn reset(&mut self, index: u64) {
-        *self = Self { reset_at: index, ..Self::default() };
+        *self = Self {
+            reset_at: index,
+            ..Self::default()
+        };
     }
 
     pub(crate) fn counts(&self) -> &Counts {
@@ -137,10 +165,15 @@ mod tests {
         let mut totals = Totals::default();
         let mut read = |server, reading| {
             let readings = Counts([("expired_keys".to_owned(), reading)].into());
-            totals.take(&Report { server, readings, ..Report::default() });
+            totals.take(&Report {
+                server,
+                readings,
+                ..Report::default()
+            });
             totals.counts().get("expired_keys")
         };
-        let seen = [(1, 0), (2, 0), (1, 10), (2, 7), (2, 12), (3, 0), (3, 5)].map(|(server, it)| read(server, it));
+        let seen = [(1, 0), (2, 0), (1, 10), (2, 7), (2, 12), (3, 0), (3, 5)]
+            .map(|(server, it)| read(server, it));
         assert_eq!(seen, [0, 0, 10, 10, 12, 12, 17]);
     }
 

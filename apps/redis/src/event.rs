@@ -48,7 +48,11 @@ impl<'a> Event<'a> {
             Self::Changed { db, key } => ([0, db, 0], [key, b""]),
             Self::Flushed => ([1, 0, 0], [b"", b""]),
             Self::Swapped(one, other) => ([2, one, other], [b"", b""]),
-            Self::Published { topic, name, message } => ([3, topic, 0], [name, message]),
+            Self::Published {
+                topic,
+                name,
+                message,
+            } => ([3, topic, 0], [name, message]),
             Self::ScriptWrote => ([5, 0, 0], [b"", b""]),
             Self::Digest(digest) => ([4, 0, 0], [digest, b""]),
             Self::Counted(name, count) => {
@@ -65,17 +69,27 @@ impl<'a> Event<'a> {
 
     pub(crate) fn parse_all(mut from: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || {
-            let &[tag, one, other] = from.split_off(..3)? else { return None };
+            let &[tag, one, other] = from.split_off(..3)? else {
+                return None;
+            };
             let mut string = || {
                 let len = u32::from_le_bytes(from.split_off(..4)?.try_into().ok()?);
                 from.split_off(..len as usize)
             };
-            let (first, second) = (string()?, string()?);
+            let first = string()?;
+            let second = string()?;
             Some(match tag {
-                0 => Self::Changed { db: one, key: first },
+                0 => Self::Changed {
+                    db: one,
+                    key: first,
+                },
                 1 => Self::Flushed,
                 2 => Self::Swapped(one, other),
-                3 => Self::Published { topic: one, name: first, message: second },
+                3 => Self::Published {
+                    topic: one,
+                    name: first,
+                    message: second,
+                },
                 4 => Self::Digest(first),
                 6 => Self::Counted(first, u64::from_le_bytes(second.try_into().ok()?)),
                 _ => Self::ScriptWrote,

@@ -35,15 +35,19 @@ const REPLY_CACHE_BYTES_MAX: usize = 64 << 20;
 /// Adapts `config` to the Redis service: where a setting still has the general default, applies
 /// this service's own default. Also clamps `limits.reply_max` to the range that the service needs.
 pub fn configure(config: &mut ClusterConfig) {
-    let (limits, default) = (&mut config.limits, LimitsSection::default());
+    let limits = &mut config.limits;
+    let default = LimitsSection::default();
     if limits.request_max == default.request_max {
         limits.request_max = request::LEN_MAX.min(limits.unordered_bytes_max);
     }
     if limits.reply_cache_bytes_max == default.reply_cache_bytes_max {
         limits.reply_cache_bytes_max = REPLY_CACHE_BYTES_MAX;
     }
-    let reply_max =
-        if limits.reply_max == default.reply_max { limits.reply_cache_bytes_max / 2 } else { limits.reply_max };
+    let reply_max = if limits.reply_max == default.reply_max {
+        limits.reply_cache_bytes_max / 2
+    } else {
+        limits.reply_max
+    };
     // The messages to a front end need that much.
     limits.reply_max = reply_max.clamp(default.reply_max, request::LEN_MAX);
     // The server holds the data, so the log would be most of the node's own memory.

@@ -50,7 +50,11 @@ impl Listing {
     /// Whether the names and host sets in this description of a front end are within their size
     /// limits. Its host name must also be printable ASCII without spaces.
     pub(crate) fn is_valid(&self) -> bool {
-        let host = if let Reach::Everywhere(host) | Reach::Loopback(host) = &self.reach { &**host } else { "" };
+        let host = if let Reach::Everywhere(host) | Reach::Loopback(host) = &self.reach {
+            &**host
+        } else {
+            ""
+        };
         host.len().max(self.master.len()) <= NAME_LEN_MAX
             && host.bytes().all(|byte| byte.is_ascii_graphic())
             && self.users.len().max(self.listeners.len()) <= HOSTS_MAX
@@ -58,7 +62,8 @@ impl Listing {
 
     /// Whether the Redis clients of the proxy (front end) `other` can fail over to this proxy.
     pub(crate) fn is_peer_of(&self, other: &Self) -> bool {
-        self.master == other.master && (matches!(self.reach, Reach::Everywhere(_)) || self.machine == other.machine)
+        self.master == other.master
+            && (matches!(self.reach, Reach::Everywhere(_)) || self.machine == other.machine)
     }
 
     /// Upper bound on the length of the encoding in bytes.

@@ -156,7 +156,10 @@ pub(crate) struct Watched {
 /// Whether the command must be sent without other commands, because the service itself executes it.
 /// This applies to blocking commands, subscriptions and settings.
 pub(crate) fn comes_alone(command: &Command) -> bool {
-    matches!(command.kind, Kind::Blocking | Kind::Subscription | Kind::Setting)
+    matches!(
+        command.kind,
+        Kind::Blocking | Kind::Subscription | Kind::Setting
+    )
 }
 
 impl Part {
@@ -170,7 +173,9 @@ impl Job {
     /// `rest`. Lists of commands are decoded by hand so that they share the memory of `request`;
     /// Serde would copy each command.
     fn take(rest: &mut &[u8], request: &Bytes) -> Option<Self> {
-        let Some(commands) = rest.strip_prefix(&[COMMANDS]) else { return take(rest) };
+        let Some(commands) = rest.strip_prefix(&[COMMANDS]) else {
+            return take(rest);
+        };
         *rest = commands;
         let count: usize = take(rest)?;
         let mut next = || Command::parse(request.slice_ref(take(rest)?));
@@ -208,8 +213,15 @@ impl Job {
             Self::Transaction(commands, _) => commands,
             _ => return,
         };
-        for command in commands.iter_mut().filter(|command| command.is_for_debugging()) {
-            *command = Command { bytes: write::array(&[b"hc.forbid"]).into(), name: "hc.forbid", kind: Kind::Read };
+        for command in commands
+            .iter_mut()
+            .filter(|command| command.is_for_debugging())
+        {
+            *command = Command {
+                bytes: write::array(&[b"hc.forbid"]).into(),
+                name: "hc.forbid",
+                kind: Kind::Read,
+            };
         }
     }
 
@@ -224,22 +236,32 @@ impl Job {
     /// Upper bound on the length of the encoding in bytes.
     pub(crate) fn len(&self) -> usize {
         let keys = match self {
-            Self::Transaction(_, watched) => watched.iter().map(|watched| watched.key.len() + 16).sum(),
+            Self::Transaction(_, watched) => {
+                watched.iter().map(|watched| watched.key.len() + 16).sum()
+            }
             Self::Watch(keys) => keys.iter().map(|key| key.len() + 4).sum(),
             Self::Report(report, listing) => report.len() + listing.len(),
             _ => 0,
         };
-        keys + self.commands().iter().map(|command| command.bytes.len() + 4).sum::<usize>()
+        keys + self
+            .commands()
+            .iter()
+            .map(|command| command.bytes.len() + 4)
+            .sum::<usize>()
     }
 
     fn is_valid(&self) -> bool {
         match self {
-            Self::Commands(commands) if matches!(&commands[..], [only] if comes_alone(only)) => true,
+            Self::Commands(commands) if matches!(&commands[..], [only] if comes_alone(only)) => {
+                true
+            }
             Self::Commands(commands) => commands.iter().all(|command| {
-                command.is_transactional() && !matches!(command.kind, Kind::Blocking | Kind::Connection)
+                command.is_transactional()
+                    && !matches!(command.kind, Kind::Blocking | Kind::Connection)
             }),
             Self::Transaction(commands, watched) => {
-                commands.iter().all(Command::is_transactional) && watched.iter().all(|watched| watched.db < DATABASES)
+                commands.iter().all(Command::is_transactional)
+                    && watched.iter().all(|watched| watched.db < DATABASES)
             }
             Self::Report(_, listing) => listing.is_valid(),
             _ => true,
@@ -253,18 +275,30 @@ impl Request {
     /// commands are refused.
     pub(crate) fn parse(bytes: &Bytes, is_operator: bool) -> Option<Self> {
         let rest = &mut &bytes[..];
-        let (is_write, count) = take::<(bool, usize)>(rest).filter(|(_, count)| *count <= PARTS_MAX)?;
+        let (is_write, count) =
+            take::<(bool, usize)>(rest).filter(|(_, count)| *count <= PARTS_MAX)?;
         let mut parts = Vec::with_capacity(count);
         for _ in 0..count {
             let (connection, mode) = take(rest)?;
-            parts.push(Part { connection, mode, job: Job::take(rest, bytes)?, output_len: 0 });
+            parts.push(Part {
+                connection,
+                mode,
+                job: Job::take(rest, bytes)?,
+                output_len: 0,
+            });
         }
-        let is_valid = |part: &Part| part.mode.db < DATABASES && part.job.is_valid() && part.writes() == is_write;
+        let is_valid = |part: &Part| {
+            part.mode.db < DATABASES && part.job.is_valid() && part.writes() == is_write
+        };
         let origin = take(rest).filter(|_| rest.is_empty() && parts.iter().all(is_valid))?;
         if !is_operator {
             parts.iter_mut().for_each(|part| part.job.deny_debugging());
         }
-        Some(Self { is_write, parts, origin })
+        Some(Self {
+            is_write,
+            parts,
+            origin,
+        })
     }
 }
 

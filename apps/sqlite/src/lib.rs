@@ -71,7 +71,11 @@ impl Service for Database {
     type Event = ();
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Read(..)) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Read(..)) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Self::Reply {
@@ -90,10 +94,16 @@ impl Service for Database {
 
 impl Database {
     /// Returns the result of a request and the pages that it wants to change.
-    fn execute(&self, request: &Request, context: &QueryContext) -> Result<(Rows, vfs::File), String> {
+    fn execute(
+        &self,
+        request: &Request,
+        context: &QueryContext,
+    ) -> Result<(Rows, vfs::File), String> {
         let stored = |number: u64| self.pages.get(&number.to_be_bytes());
         let (result, file) = vfs::run(&stored, self.length, context, || transaction(request));
-        result.map(|rows| (rows, file)).map_err(|error| explain(&*error))
+        result
+            .map(|rows| (rows, file))
+            .map_err(|error| explain(&*error))
     }
 }
 
@@ -103,13 +113,21 @@ impl Database {
 pub fn name() -> String {
     let mut hash = crc32fast::Hasher::new();
     hash.update(&usize::BITS.to_ne_bytes());
-    let request = Request::Read("SELECT * FROM pragma_compile_options".to_owned(), Vec::new());
-    let options = Database::default().query(request, &QueryContext::at(0)).expect("SQLite lists its options");
+    let request = Request::Read(
+        "SELECT * FROM pragma_compile_options".to_owned(),
+        Vec::new(),
+    );
+    let options = Database::default()
+        .query(request, &QueryContext::at(0))
+        .expect("SQLite lists its options");
     for option in options.rows.concat() {
         if let Value::Text(option) = option
             && !option.starts_with("COMPILER=")
         {
-            assert_ne!(option, "UNTESTABLE", "this SQLite cannot refuse 'localtime': use another build");
+            assert_ne!(
+                option, "UNTESTABLE",
+                "this SQLite cannot refuse 'localtime': use another build"
+            );
             hash.update(option.as_bytes());
         }
     }
@@ -141,22 +159,39 @@ fn transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
     let mut statements = Batch::new(&connection, sql);
     while let Some(mut statement) = statements.next()? {
         if statement.is_explain() != 0 && matches!(request, Request::Write(..)) {
-            return Err("EXPLAIN can show addresses in memory, which differ between nodes: send it as a read".into());
+            return Err(
+                "EXPLAIN can show addresses in memory, which differ between nodes: send it as a \
+                 read"
+                    .into(),
+            );
         }
-        let columns: Vec<_> = statement.column_names().into_iter().map(str::to_owned).collect();
-        let (count, mut bytes) = (columns.len(), encode(&columns).len());
-        result = Rows { columns, rows: Vec::new() };
+        let columns: Vec<_> = statement
+            .column_names()
+            .into_iter()
+            .map(str::to_owned)
+            .collect();
+        let count = columns.len();
+        let mut bytes = encode(&columns).len();
+        result = Rows {
+            columns,
+            rows: Vec::new(),
+        };
         let used = parameters.iter().take(statement.parameter_count());
         let mut rows = statement.query(rusqlite::params_from_iter(used))?;
         while bytes <= RESULT_BYTES_MAX
             && let Some(row) = rows.next()?
         {
-            let row = (0..count).map(|at| row.get_ref(at).map(Value::from)).collect::<Result<Vec<_>, _>>()?;
+            let row = (0..count)
+                .map(|at| row.get_ref(at).map(Value::from))
+                .collect::<Result<Vec<_>, _>>()?;
             bytes += encode(&row).len();
             result.rows.push(row);
         }
         if bytes > RESULT_BYTES_MAX {
-            return Err(format!("the result exceeds {RESULT_BYTES_MAX} bytes: select less, or use LIMIT").into());
+            return Err(format!(
+                "the result exceeds {RESULT_BYTES_MAX} bytes: select less, or use LIMIT"
+            )
+            .into());
         }
     }
     connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>);
@@ -167,32 +202,53 @@ fn transaction(request: &Request) -> Result<Rows, Box<dyn Error>> {
 /// SQLite's authorizer callback. It refuses statements that end the transaction, use other files,
 /// change settings or expose SQLite's internal memory.
 fn authorize(context: AuthContext<'_>) -> Authorization {
-    const REPORTS: [&str; 6] =
-        ["table_info", "index_list", "index_info", "foreign_key_list", "integrity_check", "compile_options"];
+    const REPORTS: [&str; 6] = [
+        "table_info",
+        "index_list",
+        "index_info",
+        "foreign_key_list",
+        "integrity_check",
+        "compile_options",
+    ];
     const INTERNALS: [&str; 4] = ["sqlite_stmt", "sqlite_memstat", "sqlite_dbpage", "bytecode"];
     let is_allowed = match context.action {
-        AuthAction::Transaction { .. } | AuthAction::Attach { .. } | AuthAction::Detach { .. } => false,
+        AuthAction::Transaction { .. } | AuthAction::Attach { .. } | AuthAction::Detach { .. } => {
+            false
+        }
         AuthAction::CreateVtable { .. } | AuthAction::Unknown { .. } => false,
         // ALTER TABLE runs `quick_check` itself.
-        AuthAction::Pragma { pragma_name, .. } => {
-            REPORTS.iter().chain(&["quick_check"]).any(|name| name.eq_ignore_ascii_case(pragma_name))
+        AuthAction::Pragma { pragma_name, .. } => REPORTS
+            .iter()
+            .chain(&["quick_check"])
+            .any(|name| name.eq_ignore_ascii_case(pragma_name)),
+        AuthAction::Function { function_name } => {
+            !["load_extension", "fts3_tokenizer"].contains(&function_name)
         }
-        AuthAction::Function { function_name } => !["load_extension", "fts3_tokenizer"].contains(&function_name),
         AuthAction::Read { table_name, .. }
         | AuthAction::Insert { table_name }
         | AuthAction::Update { table_name, .. } => !INTERNALS.contains(&table_name),
         _ => true,
     };
-    if is_allowed { Authorization::Allow } else { Authorization::Deny }
+    if is_allowed {
+        Authorization::Allow
+    } else {
+        Authorization::Deny
+    }
 }
 
 /// Returns the message for a client. SQLite's messages quote values, so they are shortened.
 fn explain(error: &(dyn Error + 'static)) -> String {
-    match error.downcast_ref().and_then(rusqlite::Error::sqlite_error_code) {
+    match error
+        .downcast_ref()
+        .and_then(rusqlite::Error::sqlite_error_code)
+    {
         Some(ErrorCode::OperationInterrupted) => {
             format!("the request exceeds {STEPS_MAX} steps: split it, or add an index")
         }
-        Some(ErrorCode::DiskFull) => format!("{error}: a request may write {} pages", vfs::WRITTEN_PAGES_MAX),
+        Some(ErrorCode::DiskFull) => format!(
+            "{error}: a request may write {} pages",
+            vfs::WRITTEN_PAGES_MAX
+        ),
         Some(ErrorCode::ReadOnly) => format!("{error}: send the request as a write"),
         _ => error.to_string().chars().take(1000).collect(),
     }

@@ -26,9 +26,14 @@ fn sql(Sql { sql, read, client }: Sql) -> Result<ExitCode, Failure> {
         true => (Class::Read, Request::Read(sql, Vec::new())),
         false => (Class::Write, Request::Write(sql, Vec::new())),
     };
-    let reply = client.connect_with(|options| options.service = Some(name()))?.call_as(class, &encode(&request))?;
+    let reply = client
+        .connect_with(|options| options.service = Some(name()))?
+        .call_as(class, &encode(&request))?;
     let result: Result<Rows, String> = decode(&reply).map_err(Failure::new)?;
-    for row in result.map_err(|error| Failure::new(error).means("Nothing was changed."))?.rows {
+    for row in result
+        .map_err(|error| Failure::new(error).means("Nothing was changed."))?
+        .rows
+    {
         let cells = row.into_iter().map(|value| match value {
             Value::Null => String::new(),
             Value::Integer(number) => number.to_string(),
@@ -42,14 +47,20 @@ fn sql(Sql { sql, read, client }: Sql) -> Result<ExitCode, Failure> {
 }
 
 fn main() -> ExitCode {
-    let app = App::new(name(), Database::default).suggest("sql \"SELECT datetime(), random()\"").requests(|rng, _| {
-        let key = vec![Value::Integer(rng.random_range(0..1000))];
-        let put = "CREATE TABLE IF NOT EXISTS demo (id INTEGER PRIMARY KEY, dice, at);
+    let app = App::new(name(), Database::default)
+        .suggest("sql \"SELECT datetime(), random()\"")
+        .requests(|rng, _| {
+            let key = vec![Value::Integer(rng.random_range(0..1000))];
+            let put = "CREATE TABLE IF NOT EXISTS demo (id INTEGER PRIMARY KEY, dice, at);
             REPLACE INTO demo VALUES (?1, random(), datetime()) RETURNING *";
-        match rng.random() {
-            true => Request::Read("SELECT * FROM demo WHERE id = ?1".to_owned(), key),
-            false => Request::Write(put.to_owned(), key),
-        }
-    });
-    Program::new("hovercraft-sqlite").about("A replicated SQLite database.").app(app).command("sql", sql).run()
+            match rng.random() {
+                true => Request::Read("SELECT * FROM demo WHERE id = ?1".to_owned(), key),
+                false => Request::Write(put.to_owned(), key),
+            }
+        });
+    Program::new("hovercraft-sqlite")
+        .about("A replicated SQLite database.")
+        .app(app)
+        .command("sql", sql)
+        .run()
 }

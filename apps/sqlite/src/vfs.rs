@@ -58,7 +58,12 @@ thread_local!(static SYSTEM: RefCell<Option<System>> = const { RefCell::new(None
 ///
 /// # Panics
 /// If `stored` has panicked. The unwinding skips the frames of SQLite, and continues from here.
-pub fn run<T>(stored: Stored<'_>, length: u64, context: &QueryContext, work: impl FnOnce() -> T) -> (T, File) {
+pub fn run<T>(
+    stored: Stored<'_>,
+    length: u64,
+    context: &QueryContext,
+    work: impl FnOnce() -> T,
+) -> (T, File) {
     // SQLite has one random number generator per process, and tests run several nodes in a process.
     static TURN: Mutex<()> = Mutex::new(());
     static INSTALLED: Once = Once::new();
@@ -66,12 +71,23 @@ pub fn run<T>(stored: Stored<'_>, length: u64, context: &QueryContext, work: imp
     INSTALLED.call_once(install);
     // SAFETY: only `SYSTEM` has the longer lifetime. It is emptied below, even if `work` panics.
     let stored = unsafe { mem::transmute::<Stored<'_>, Stored<'static>>(stored) };
-    let files = vec![File { length, ..File::default() }];
-    SYSTEM.set(Some(System { stored, context: *context, files, written_pages: 0, panic: None }));
+    let files = vec![File {
+        length,
+        ..File::default()
+    }];
+    SYSTEM.set(Some(System {
+        stored,
+        context: *context,
+        files,
+        written_pages: 0,
+        panic: None,
+    }));
     // SAFETY: these are the documented arguments that make the generator ask for a new seed.
     unsafe { ffi::sqlite3_randomness(0, ptr::null_mut()) };
     let result = catch_unwind(AssertUnwindSafe(work));
-    let mut system = SYSTEM.take().expect("only this function removes the system");
+    let mut system = SYSTEM
+        .take()
+        .expect("only this function removes the system");
     match system.panic.map_or(result, Err) {
         Ok(result) => (result, system.files.swap_remove(0)),
         Err(panic) => resume_unwind(panic),
@@ -81,7 +97,9 @@ pub fn run<T>(stored: Stored<'_>, length: u64, context: &QueryContext, work: imp
 /// Runs the body of a callback. A panic must not unwind through C, so SQLite gets an error instead.
 fn callback(body: impl FnOnce(&mut System) -> c_int) -> c_int {
     SYSTEM.with_borrow_mut(|system| {
-        let Some(system) = system.as_mut().filter(|system| system.panic.is_none()) else { return ffi::SQLITE_IOERR };
+        let Some(system) = system.as_mut().filter(|system| system.panic.is_none()) else {
+            return ffi::SQLITE_IOERR;
+        };
         catch_unwind(AssertUnwindSafe(|| body(system))).unwrap_or_else(|panic| {
             system.panic = Some(panic);
             ffi::SQLITE_IOERR
@@ -92,32 +110,50 @@ fn callback(body: impl FnOnce(&mut System) -> c_int) -> c_int {
 impl System {
     fn page(&self, file: usize, number: u64) -> Vec<u8> {
         let stored = || (file == 0).then(|| (self.stored)(number))?.map(Vec::from);
-        self.files[file].written.get(&number).cloned().or_else(stored).unwrap_or_else(|| vec![0; PAGE])
+        self.files[file]
+            .written
+            .get(&number)
+            .cloned()
+            .or_else(stored)
+            .unwrap_or_else(|| vec![0; PAGE])
     }
 
     fn read(&self, file: usize, mut offset: u64, buffer: &mut [u8]) -> c_int {
-        let present = self.files[file].length.saturating_sub(offset).min(buffer.len() as u64);
+        let present = self.files[file]
+            .length
+            .saturating_sub(offset)
+            .min(buffer.len() as u64);
         let (mut rest, missing) = buffer.split_at_mut(present as usize);
         while !rest.is_empty() {
-            let (number, start) = (offset / PAGE as u64, offset as usize % PAGE);
+            let number = offset / PAGE as u64;
+            let start = offset as usize % PAGE;
             let part;
             (part, rest) = rest.split_at_mut(rest.len().min(PAGE - start));
             part.copy_from_slice(&self.page(file, number)[start..][..part.len()]);
             offset += part.len() as u64;
         }
-        if missing.is_empty() { SQLITE_OK } else { ffi::SQLITE_IOERR_SHORT_READ }
+        if missing.is_empty() {
+            SQLITE_OK
+        } else {
+            ffi::SQLITE_IOERR_SHORT_READ
+        }
     }
 
     fn write(&mut self, file: usize, mut offset: u64, mut rest: &[u8]) -> c_int {
         while !rest.is_empty() {
-            let (number, start) = (offset / PAGE as u64, offset as usize % PAGE);
+            let number = offset / PAGE as u64;
+            let start = offset as usize % PAGE;
             self.written_pages += usize::from(!self.files[file].written.contains_key(&number));
             if self.written_pages > WRITTEN_PAGES_MAX {
                 return ffi::SQLITE_FULL;
             }
             let part;
             (part, rest) = rest.split_at(rest.len().min(PAGE - start));
-            let mut page = if part.len() == PAGE { vec![0; PAGE] } else { self.page(file, number) };
+            let mut page = if part.len() == PAGE {
+                vec![0; PAGE]
+            } else {
+                self.page(file, number)
+            };
             page[start..][..part.len()].copy_from_slice(part);
             offset += part.len() as u64;
             let file = &mut self.files[file];
@@ -153,7 +189,11 @@ fn install() {
     }));
     // SAFETY: the VFS is never freed, and this operation of `test_control` takes one integer.
     unsafe {
-        assert_eq!(ffi::sqlite3_vfs_register(vfs, 1), SQLITE_OK, "SQLite cannot be initialised");
+        assert_eq!(
+            ffi::sqlite3_vfs_register(vfs, 1),
+            SQLITE_OK,
+            "SQLite cannot be initialised"
+        );
         // Time zones differ between machines, and bypass the VFS. This makes 'localtime' an error.
         ffi::sqlite3_test_control(ffi::SQLITE_TESTCTRL_LOCALTIME_FAULT, 1 as c_int);
     }
@@ -194,7 +234,10 @@ unsafe extern "C" fn open(
         }
         // SAFETY: `handle` has `szOsFile` aligned bytes, and `granted` is null or writable.
         unsafe {
-            handle.cast::<Handle>().write(Handle { base: sqlite3_file { pMethods: &METHODS }, file });
+            handle.cast::<Handle>().write(Handle {
+                base: sqlite3_file { pMethods: &METHODS },
+                file,
+            });
             if !granted.is_null() {
                 granted.write(flags);
             }
@@ -203,18 +246,36 @@ unsafe extern "C" fn open(
     })
 }
 
-unsafe extern "C" fn read(handle: *mut sqlite3_file, buffer: *mut c_void, count: c_int, offset: i64) -> c_int {
+unsafe extern "C" fn read(
+    handle: *mut sqlite3_file,
+    buffer: *mut c_void,
+    count: c_int,
+    offset: i64,
+) -> c_int {
     // SAFETY: `open` has filled the handle. The buffer has `count` bytes, and is zeroed here.
     let (file, buffer) = unsafe {
         buffer.cast::<u8>().write_bytes(0, count as usize);
-        ((*handle.cast::<Handle>()).file, slice::from_raw_parts_mut(buffer.cast(), count as usize))
+        (
+            (*handle.cast::<Handle>()).file,
+            slice::from_raw_parts_mut(buffer.cast(), count as usize),
+        )
     };
     callback(|system| system.read(file, offset as u64, buffer))
 }
 
-unsafe extern "C" fn write(handle: *mut sqlite3_file, data: *const c_void, count: c_int, offset: i64) -> c_int {
+unsafe extern "C" fn write(
+    handle: *mut sqlite3_file,
+    data: *const c_void,
+    count: c_int,
+    offset: i64,
+) -> c_int {
     // SAFETY: `open` has filled the handle, and the data have `count` bytes.
-    let (file, data) = unsafe { ((*handle.cast::<Handle>()).file, slice::from_raw_parts(data.cast(), count as usize)) };
+    let (file, data) = unsafe {
+        (
+            (*handle.cast::<Handle>()).file,
+            slice::from_raw_parts(data.cast(), count as usize),
+        )
+    };
     callback(|system| system.write(file, offset as u64, data))
 }
 
@@ -228,19 +289,29 @@ unsafe extern "C" fn truncate(handle: *mut sqlite3_file, length: i64) -> c_int {
 
 unsafe extern "C" fn length(handle: *mut sqlite3_file, length: *mut i64) -> c_int {
     // SAFETY: `open` has filled the handle, and SQLite passes a place for the result.
-    callback(|system| unsafe { answer(length, system.files[(*handle.cast::<Handle>()).file].length as i64) })
+    callback(|system| unsafe {
+        answer(
+            length,
+            system.files[(*handle.cast::<Handle>()).file].length as i64,
+        )
+    })
 }
 
 unsafe extern "C" fn time(_: *mut sqlite3_vfs, now: *mut i64) -> c_int {
     // SAFETY: SQLite passes a place for the result.
     callback(|system| unsafe {
-        answer(now, UNIX_EPOCH_MS + (system.context.wall_clock().as_nanos() / 1_000_000) as i64)
+        answer(
+            now,
+            UNIX_EPOCH_MS + (system.context.wall_clock().as_nanos() / 1_000_000) as i64,
+        )
     })
 }
 
 unsafe extern "C" fn seed(_: *mut sqlite3_vfs, count: c_int, buffer: *mut c_char) -> c_int {
     callback(|system| {
-        for (at, byte) in (0..count as usize).zip(system.context.seed().to_le_bytes().into_iter().cycle()) {
+        for (at, byte) in
+            (0..count as usize).zip(system.context.seed().to_le_bytes().into_iter().cycle())
+        {
             // SAFETY: the buffer has `count` bytes.
             unsafe { buffer.add(at).write(byte as c_char) };
         }
@@ -248,14 +319,24 @@ unsafe extern "C" fn seed(_: *mut sqlite3_vfs, count: c_int, buffer: *mut c_char
     })
 }
 
-unsafe extern "C" fn full_path(_: *mut sqlite3_vfs, _: *const c_char, _: c_int, path: *mut c_char) -> c_int {
+unsafe extern "C" fn full_path(
+    _: *mut sqlite3_vfs,
+    _: *const c_char,
+    _: c_int,
+    path: *mut c_char,
+) -> c_int {
     // SAFETY: `path` has more than `mxPathname` bytes.
     unsafe { answer(path.cast(), *b"main\0") }
 }
 
 /// Implements `xAccess`: reports that the file does not exist, because no journal outlives its
 /// request.
-unsafe extern "C" fn access(_: *mut sqlite3_vfs, _: *const c_char, _: c_int, exists: *mut c_int) -> c_int {
+unsafe extern "C" fn access(
+    _: *mut sqlite3_vfs,
+    _: *const c_char,
+    _: c_int,
+    exists: *mut c_int,
+) -> c_int {
     // SAFETY: SQLite passes a place for the result.
     unsafe { answer(exists, 0) }
 }

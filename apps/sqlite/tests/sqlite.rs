@@ -7,7 +7,9 @@ use hovercraft::config::{Durability, FanOut, LocalPorts, ReplierChoice};
 use hovercraft::node::{Node, NodeErrorKind};
 use hovercraft::rand::Rng;
 use hovercraft::service::{AgreedClock, decode, encode};
-use hovercraft::{CallError, Client, ClusterConfig, Context, NodeId, QueryContext, Service, UnixTime, simulator};
+use hovercraft::{
+    CallError, Client, ClusterConfig, Context, NodeId, QueryContext, Service, UnixTime, simulator,
+};
 use hovercraft_control::admin::status;
 use hovercraft_core::service::Effects;
 use hovercraft_sqlite::Value::{Blob, Integer, Null, Real, Text};
@@ -18,20 +20,35 @@ type Rows = Result<Vec<Vec<Value>>, String>;
 const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
 
 fn apply(database: &mut Database, request: Request, at: QueryContext) -> Rows {
-    database.apply(request, &mut Context::new(at, &mut Effects::default())).map(|result| result.rows)
+    database
+        .apply(request, &mut Context::new(at, &mut Effects::default()))
+        .map(|result| result.rows)
 }
 
 fn write(database: &mut Database, sql: &str) -> Rows {
-    apply(database, Request::Write(sql.to_owned(), Vec::new()), QueryContext::at(1))
+    apply(
+        database,
+        Request::Write(sql.to_owned(), Vec::new()),
+        QueryContext::at(1),
+    )
 }
 
 fn read(database: &Database, sql: &str) -> Rows {
-    database.query(Request::Read(sql.to_owned(), Vec::new()), &QueryContext::at(1)).map(|result| result.rows)
+    database
+        .query(
+            Request::Read(sql.to_owned(), Vec::new()),
+            &QueryContext::at(1),
+        )
+        .map(|result| result.rows)
 }
 
 fn with_one_row() -> Database {
     let mut database = Database::default();
-    write(&mut database, "CREATE TABLE t (id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'one')").unwrap();
+    write(
+        &mut database,
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'one')",
+    )
+    .unwrap();
     database
 }
 
@@ -39,17 +56,33 @@ fn with_one_row() -> Database {
 #[track_caller]
 fn assert_fails(sql: &str, message: &str) {
     let mut database = with_one_row();
-    let error = write(&mut database, &format!("INSERT INTO t VALUES (2, 'two'); {sql}")).expect_err(sql);
+    let error = write(
+        &mut database,
+        &format!("INSERT INTO t VALUES (2, 'two'); {sql}"),
+    )
+    .expect_err(sql);
     assert!(error.contains(message), "{sql}: {error}");
     assert_eq!(database, with_one_row(), "{sql}");
 }
 
 #[test]
 fn values_of_all_types_come_back() {
-    let values = vec![Null, Integer(-1), Real(0.5), Text("a\0ä".to_owned()), Blob(vec![7; 10_000])];
-    let sql = "CREATE TABLE t (a, b, c, d, e); INSERT INTO t VALUES (?1, ?2, ?3, ?4, ?5); SELECT ?1";
+    let values = vec![
+        Null,
+        Integer(-1),
+        Real(0.5),
+        Text("a\0ä".to_owned()),
+        Blob(vec![7; 10_000]),
+    ];
+    let sql =
+        "CREATE TABLE t (a, b, c, d, e); INSERT INTO t VALUES (?1, ?2, ?3, ?4, ?5); SELECT ?1";
     let mut database = Database::default();
-    apply(&mut database, Request::Write(sql.to_owned(), values.clone()), QueryContext::at(1)).unwrap();
+    apply(
+        &mut database,
+        Request::Write(sql.to_owned(), values.clone()),
+        QueryContext::at(1),
+    )
+    .unwrap();
     assert_eq!(read(&database, "SELECT * FROM t"), Ok(vec![values]));
 }
 
@@ -65,8 +98,14 @@ fn schema_changes_savepoints_and_temporary_files_work() {
     ] {
         write(&mut database, sql).expect(sql);
     }
-    assert_eq!(read(&database, "SELECT count(DISTINCT v || 'x') FROM u"), Ok(vec![vec![Integer(2001)]]));
-    assert_eq!(read(&database, "PRAGMA integrity_check"), Ok(vec![vec![Text("ok".to_owned())]]));
+    assert_eq!(
+        read(&database, "SELECT count(DISTINCT v || 'x') FROM u"),
+        Ok(vec![vec![Integer(2001)]])
+    );
+    assert_eq!(
+        read(&database, "PRAGMA integrity_check"),
+        Ok(vec![vec![Text("ok".to_owned())]])
+    );
 }
 
 #[test]
@@ -75,7 +114,10 @@ fn a_failed_request_changes_nothing() {
     assert_fails("SELEC", "syntax");
     assert_fails("SELECT ?1", "parameters");
     assert_fails("\0", "zero byte");
-    assert_fails("CREATE TABLE c (p REFERENCES t DEFERRABLE INITIALLY DEFERRED); INSERT INTO c VALUES (9)", "FOREIGN");
+    assert_fails(
+        "CREATE TABLE c (p REFERENCES t DEFERRABLE INITIALLY DEFERRED); INSERT INTO c VALUES (9)",
+        "FOREIGN",
+    );
 }
 
 #[test]
@@ -105,15 +147,24 @@ fn statements_that_escape_the_transaction_or_differ_between_nodes_are_refused() 
 fn endless_requests_end_at_a_limit() {
     assert_fails(&format!("{ENDLESS} SELECT count(*) FROM n"), "steps");
     assert_fails(&format!("{ENDLESS} SELECT i FROM n"), "the result exceeds");
-    assert_fails(&format!("{ENDLESS} INSERT INTO t (v) SELECT zeroblob(100000) FROM n"), "may write");
-    assert_fails(&format!("{ENDLESS} SELECT zeroblob(100000) || i FROM n ORDER BY 1"), "may write");
+    assert_fails(
+        &format!("{ENDLESS} INSERT INTO t (v) SELECT zeroblob(100000) FROM n"),
+        "may write",
+    );
+    assert_fails(
+        &format!("{ENDLESS} SELECT zeroblob(100000) || i FROM n ORDER BY 1"),
+        "may write",
+    );
 }
 
 #[test]
 fn results_and_values_may_reach_their_limits() {
     // The column name takes 3 bytes, and the row 5 beside its blob.
     let result = |length: usize| format!("SELECT zeroblob({}) AS b", length - 8);
-    let reply = Database::default().query(Request::Read(result(RESULT_BYTES_MAX), Vec::new()), &QueryContext::at(1));
+    let reply = Database::default().query(
+        Request::Read(result(RESULT_BYTES_MAX), Vec::new()),
+        &QueryContext::at(1),
+    );
     assert!(reply.is_ok() && encode(&reply).len() <= ClusterConfig::default().limits.reply_max);
     assert_fails(&result(RESULT_BYTES_MAX + 1), "the result exceeds");
 
@@ -124,24 +175,48 @@ fn results_and_values_may_reach_their_limits() {
 
 #[test]
 fn a_read_cannot_write() {
-    assert!(read(&with_one_row(), "DELETE FROM t").unwrap_err().contains("readonly"));
+    assert!(
+        read(&with_one_row(), "DELETE FROM t")
+            .unwrap_err()
+            .contains("readonly")
+    );
 }
 
 #[test]
 fn no_state_of_the_connection_outlives_a_request() {
     let mut database = with_one_row();
-    write(&mut database, "CREATE TEMP TABLE gone (a); INSERT INTO t VALUES (2, 2)").unwrap();
-    assert!(write(&mut database, "SELECT * FROM gone").unwrap_err().contains("no such table"));
-    assert_eq!(write(&mut database, "SELECT last_insert_rowid(), total_changes()"), Ok(vec![vec![Integer(0); 2]]));
+    write(
+        &mut database,
+        "CREATE TEMP TABLE gone (a); INSERT INTO t VALUES (2, 2)",
+    )
+    .unwrap();
+    assert!(
+        write(&mut database, "SELECT * FROM gone")
+            .unwrap_err()
+            .contains("no such table")
+    );
+    assert_eq!(
+        write(&mut database, "SELECT last_insert_rowid(), total_changes()"),
+        Ok(vec![vec![Integer(0); 2]])
+    );
 }
 
 #[test]
 fn the_time_comes_from_the_context() {
     let zero = UnixTime::from_nanos(1_000_000_000_250_000_000);
     let at = QueryContext::at(1).with_clock(AgreedClock { zero, floor: zero });
-    let request = Request::Write("SELECT CURRENT_TIMESTAMP, strftime('%f', 'now')".to_owned(), Vec::new());
-    let expected = vec![Text("2001-09-09 01:46:40".to_owned()), Text("40.250".to_owned())];
-    assert_eq!(apply(&mut Database::default(), request, at), Ok(vec![expected]));
+    let request = Request::Write(
+        "SELECT CURRENT_TIMESTAMP, strftime('%f', 'now')".to_owned(),
+        Vec::new(),
+    );
+    let expected = vec![
+        Text("2001-09-09 01:46:40".to_owned()),
+        Text("40.250".to_owned()),
+    ];
+    assert_eq!(
+        apply(&mut Database::default(), request, at),
+        Ok(vec![expected])
+    );
 }
 
 #[test]
@@ -151,12 +226,21 @@ fn random_numbers_depend_only_on_the_seed_also_beside_other_threads() {
         INSERT INTO t (v) VALUES (random()) RETURNING id, v, randomblob(8)";
     let run = |seed| {
         let mut database = with_one_row();
-        let rows =
-            apply(&mut database, Request::Write(sql.to_owned(), Vec::new()), QueryContext::at(2).with_seed(seed));
+        let rows = apply(
+            &mut database,
+            Request::Write(sql.to_owned(), Vec::new()),
+            QueryContext::at(2).with_seed(seed),
+        );
         (rows.unwrap().concat(), database)
     };
     let expected = [run(0), run(1)];
-    assert!(expected[0].0.iter().zip(&expected[1].0).all(|(first, second)| first != second));
+    assert!(
+        expected[0]
+            .0
+            .iter()
+            .zip(&expected[1].0)
+            .all(|(first, second)| first != second)
+    );
     std::thread::scope(|scope| {
         for (seed, expected) in (0..).zip(&expected) {
             scope.spawn(move || (0..50).for_each(|_| assert_eq!(run(seed), *expected)));
@@ -167,12 +251,20 @@ fn random_numbers_depend_only_on_the_seed_also_beside_other_threads() {
 #[test]
 fn a_failed_read_of_the_disk_unwinds_only_after_sqlite_has_returned() {
     let mut seen = None;
-    let select =
-        || seen = rusqlite::Connection::open("main").and_then(|open| open.execute_batch("SELECT * FROM t")).err();
+    let select = || {
+        seen = rusqlite::Connection::open("main")
+            .and_then(|open| open.execute_batch("SELECT * FROM t"))
+            .err()
+    };
     let unreadable = |_| resume_unwind(Box::new("unreadable"));
-    let panic = catch_unwind(AssertUnwindSafe(|| vfs::run(&unreadable, 8192, &QueryContext::at(1), select)));
+    let panic = catch_unwind(AssertUnwindSafe(|| {
+        vfs::run(&unreadable, 8192, &QueryContext::at(1), select)
+    }));
     assert_eq!(panic.unwrap_err().downcast_ref(), Some(&"unreadable"));
-    assert_eq!(seen.unwrap().sqlite_error_code(), Some(rusqlite::ErrorCode::SystemIoFailure));
+    assert_eq!(
+        seen.unwrap().sqlite_error_code(),
+        Some(rusqlite::ErrorCode::SystemIoFailure)
+    );
     read(&with_one_row(), "SELECT * FROM t").unwrap();
 }
 
@@ -187,17 +279,24 @@ fn a_copy_from_a_snapshot_continues_like_the_original() {
 
 #[test]
 fn transfers_keep_the_sum_under_faults() {
-    const TRANSFER: &str = "CREATE TABLE IF NOT EXISTS a (id INTEGER PRIMARY KEY, balance CHECK (balance > -20), note);
+    const TRANSFER: &str = "CREATE TABLE IF NOT EXISTS a (id INTEGER PRIMARY KEY, balance CHECK \
+                            (balance > -20), note);
         INSERT OR IGNORE INTO a VALUES (?1, 0, ''), (?2, 0, '');
         UPDATE a SET balance = balance + ?3 WHERE id = ?1;
-        UPDATE a SET balance = balance - ?3, note = random() || datetime() WHERE id = ?2 RETURNING *";
+        UPDATE a SET balance = balance - ?3, note = random() || datetime() WHERE id = ?2 RETURNING \
+                            *";
     const SUM: &str = "SELECT sum(balance) FROM a";
     simulator::check(Database::default)
         .requests(|rng, _| match rng.random() {
             true => Request::Read(SUM.to_owned(), Vec::new()),
-            false => Request::Write(TRANSFER.to_owned(), (0..3).map(|_| Integer(rng.random_range(0..9))).collect()),
+            false => Request::Write(
+                TRANSFER.to_owned(),
+                (0..3).map(|_| Integer(rng.random_range(0..9))).collect(),
+            ),
         })
-        .invariant(|database| *database == Database::default() || read(database, SUM) == Ok(vec![vec![Integer(0)]]))
+        .invariant(|database| {
+            *database == Database::default() || read(database, SUM) == Ok(vec![vec![Integer(0)]])
+        })
         .runs(3);
 }
 
@@ -211,7 +310,8 @@ struct Cluster {
 
 impl Cluster {
     fn new(test: &str) -> Self {
-        let directory = std::env::temp_dir().join(format!("hovercraft-sqlite-{test}-{}", std::process::id()));
+        let directory =
+            std::env::temp_dir().join(format!("hovercraft-sqlite-{test}-{}", std::process::id()));
         let mut config = ClusterConfig::local(3, &LocalPorts::free(3).unwrap());
         config.fan_out = FanOut::Unicast;
         config.durability = Some(Durability::Sync);
@@ -222,7 +322,12 @@ impl Cluster {
         config.limits.snapshot_bytes = 64 << 10;
         config.faults.duplicate = 0.2;
         config.client.operation_timeout_ms = 60_000;
-        Self { config, nodes: Vec::new(), directory, has_begun: false }
+        Self {
+            config,
+            nodes: Vec::new(),
+            directory,
+            has_begun: false,
+        }
     }
 
     fn start(&mut self, ids: impl IntoIterator<Item = u16>) {
@@ -242,23 +347,43 @@ impl Cluster {
     fn read_until(&self, counter: &str, before: [u64; 3], sql: &str, expected: &[Vec<Value>]) {
         let mut client = self.client();
         for _ in 0..10_000 {
-            assert_eq!(rows(client.call(&Request::Read(sql.to_owned(), Vec::new()))), expected);
-            if self.counters(counter).iter().zip(before).all(|(now, before)| *now > before) {
+            assert_eq!(
+                rows(client.call(&Request::Read(sql.to_owned(), Vec::new()))),
+                expected
+            );
+            if self
+                .counters(counter)
+                .iter()
+                .zip(before)
+                .all(|(now, before)| *now > before)
+            {
                 return;
             }
         }
-        panic!("{counter} has not risen on every node: {:?}", self.counters(counter));
+        panic!(
+            "{counter} has not risen on every node: {:?}",
+            self.counters(counter)
+        );
     }
 
     fn counters(&self, name: &str) -> [u64; 3] {
         [1, 2, 3].map(|id| {
             let report = status(&self.config.client_options(), NodeId(id)).unwrap();
-            report.counters.iter().find(|counter| counter.name == name).map_or(0, |counter| counter.value)
+            report
+                .counters
+                .iter()
+                .find(|counter| counter.name == name)
+                .map_or(0, |counter| counter.value)
         })
     }
 
     fn assert_every_node_reads(&self, sql: &str, expected: &[Vec<Value>]) {
-        self.read_until("applier.reads_executed", self.counters("applier.reads_executed"), sql, expected);
+        self.read_until(
+            "applier.reads_executed",
+            self.counters("applier.reads_executed"),
+            sql,
+            expected,
+        );
     }
 }
 
@@ -281,7 +406,13 @@ fn three_rows_stay_the_same_on_all_nodes_after_restarts() {
     const INSERT: &str = "CREATE TABLE IF NOT EXISTS t (dice, at);
         INSERT INTO t VALUES (random(), julianday()) RETURNING *";
     const SELECT: &str = "SELECT * FROM t";
-    let insert = |cluster: &Cluster| rows(cluster.client().call(&Request::Write(INSERT.to_owned(), Vec::new())));
+    let insert = |cluster: &Cluster| {
+        rows(
+            cluster
+                .client()
+                .call(&Request::Write(INSERT.to_owned(), Vec::new())),
+        )
+    };
     let mut cluster = Cluster::new("restart");
     cluster.start(1..=3);
     let mut expected = insert(&cluster);
@@ -292,7 +423,10 @@ fn three_rows_stay_the_same_on_all_nodes_after_restarts() {
     cluster.config.limits.snapshot_bytes = 1 << 30;
     cluster.start(1..=3);
     expected.extend([insert(&cluster), insert(&cluster)].concat());
-    assert!(expected.len() == 3 && expected[1][0] != expected[2][0], "{expected:?}");
+    assert!(
+        expected.len() == 3 && expected[1][0] != expected[2][0],
+        "{expected:?}"
+    );
     cluster.assert_every_node_reads(SELECT, &expected);
 
     for _ in 0..2 {
@@ -308,12 +442,21 @@ fn a_node_with_another_sqlite_is_refused() {
     let other = "sqlite-3.0.0-00000000";
     let assert_refused = |cluster: &Cluster, id| {
         let started = Node::spawn(&cluster.config, NodeId(id), other, Database::default);
-        let error = started.and_then(|node| node.blocking_stopped()).expect_err("it ran");
-        assert!(error.kind() == NodeErrorKind::Incompatible && error.to_string().contains(&name()), "{error}");
+        let error = started
+            .and_then(|node| node.blocking_stopped())
+            .expect_err("it ran");
+        assert!(
+            error.kind() == NodeErrorKind::Incompatible && error.to_string().contains(&name()),
+            "{error}"
+        );
     };
     let mut cluster = Cluster::new("versions");
     cluster.start(1..=3);
-    rows(cluster.client().call(&Request::Write("CREATE TABLE t (a)".to_owned(), Vec::new())));
+    rows(
+        cluster
+            .client()
+            .call(&Request::Write("CREATE TABLE t (a)".to_owned(), Vec::new())),
+    );
     cluster.assert_every_node_reads("SELECT * FROM t", &[]);
 
     // The running cluster refuses a node without data.

@@ -43,7 +43,8 @@ struct Counting;
 
 impl Counting {
     fn count() {
-        ALLOCATIONS[ROLE_AT_WORK.load(Ordering::Relaxed) % ALLOCATIONS.len()].fetch_add(1, Ordering::Relaxed);
+        ALLOCATIONS[ROLE_AT_WORK.load(Ordering::Relaxed) % ALLOCATIONS.len()]
+            .fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -87,7 +88,12 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
         };
         return repeat(name, count.parse()?);
     }
-    if Command::new("valgrind").arg("--version").stdout(Stdio::null()).status().is_err() {
+    if Command::new("valgrind")
+        .arg("--version")
+        .stdout(Stdio::null())
+        .status()
+        .is_err()
+    {
         println!("skipped: valgrind is not installed (apt-get install valgrind)");
         return Ok(ExitCode::SUCCESS);
     }
@@ -96,24 +102,54 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
         Err(_) => Written::default(),
     };
     let compiler = compiler()?;
-    let tolerance = if compiler == known.compiler { TOLERANCE } else { TOLERANCE_OTHER_COMPILER };
-    let (mut written, mut worse) = (Written { compiler, ..Written::default() }, Vec::new());
-    println!("{:<26} {:>32} {:>32}", "", "instructions", "allocations in 100");
-    println!("{:<26}{}", "", format!(" {:>11} {:>11} {:>8}", "now", "recorded", "change").repeat(2));
+    let tolerance = if compiler == known.compiler {
+        TOLERANCE
+    } else {
+        TOLERANCE_OTHER_COMPILER
+    };
+    let mut written = Written {
+        compiler,
+        ..Written::default()
+    };
+    let mut worse = Vec::new();
+    println!(
+        "{:<26} {:>32} {:>32}",
+        "", "instructions", "allocations in 100"
+    );
+    println!(
+        "{:<26}{}",
+        "",
+        format!(" {:>11} {:>11} {:>8}", "now", "recorded", "change").repeat(2)
+    );
     let pieces = PIECES.iter().map(|piece| (piece.name, None, 1));
-    let loads = LOADS.iter().flat_map(|load| ROLES.map(|(role, count)| (load.name, Some(role), count * BUNDLED)));
+    let loads = LOADS
+        .iter()
+        .flat_map(|load| ROLES.map(|(role, count)| (load.name, Some(role), count * BUNDLED)));
     for (piece, role, each) in pieces.chain(loads) {
         let name = role.map_or(piece.to_owned(), |role| format!("{piece}_{role}"));
-        let (long, short, divisor) =
-            (count(piece, role, FIRST + MORE)?, count(piece, role, FIRST)?, MORE * each as u64);
+        let long = count(piece, role, FIRST + MORE)?;
+        let short = count(piece, role, FIRST)?;
+        let divisor = MORE * each as u64;
         print!("{name:<26}");
         for (now, recorded, found) in [
-            ((long.0 - short.0) / divisor, &known.instructions, &mut written.instructions),
-            (100 * (long.1 - short.1) / divisor, &known.allocations, &mut written.allocations),
+            (
+                (long.0 - short.0) / divisor,
+                &known.instructions,
+                &mut written.instructions,
+            ),
+            (
+                100 * (long.1 - short.1) / divisor,
+                &known.allocations,
+                &mut written.allocations,
+            ),
         ] {
             let then = recorded.get(&name).copied();
             let change = then.map_or(0.0, |then| (now as f64 - then as f64) / then.max(1) as f64);
-            print!(" {now:>11} {:>11} {:>+6.1} %", then.unwrap_or(0), change * 100.0);
+            print!(
+                " {now:>11} {:>11} {:>+6.1} %",
+                then.unwrap_or(0),
+                change * 100.0
+            );
             worse.extend((change > tolerance).then(|| name.clone()));
             found.insert(name.clone(), now);
         }
@@ -121,10 +157,9 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
     }
     worse.dedup();
     if arguments.iter().any(|argument| argument == "--write") {
-        let note =
-            "# Written by `cargo bench -p hovercraft-bench --bench instructions -- --write`. Instructions are for one
-\
-                    # repetition or bundled write, and allocations for 100. A commit that raises a figure says why.
+        let note = "# Written by `cargo bench -p hovercraft-bench --bench instructions -- \
+                    --write`. Instructions are for one
+# repetition or bundled write, and allocations for 100. A commit that raises a figure says why.
 ";
         std::fs::write(FILE, format!("{note}{}", toml::to_string(&written)?))?;
         println!("results written to {}", Path::new(FILE).display());
@@ -141,7 +176,11 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
 
 /// Version of the `rustc` on the path, which is normally the one that cargo has just used.
 fn compiler() -> Result<String, Box<dyn Error>> {
-    Ok(String::from_utf8(Command::new("rustc").arg("--version").output()?.stdout)?.trim().to_owned())
+    Ok(
+        String::from_utf8(Command::new("rustc").arg("--version").output()?.stdout)?
+            .trim()
+            .to_owned(),
+    )
 }
 
 /// Repeats a piece, and prints the allocations. This is the part that runs under callgrind.
@@ -155,7 +194,14 @@ fn repeat(name: &str, count: u64) -> Result<ExitCode, Box<dyn Error>> {
     for _ in 0..count {
         operation();
     }
-    println!("{}", serde_json::to_string(&ALLOCATIONS.each_ref().map(|count| count.load(Ordering::Relaxed)))?);
+    println!(
+        "{}",
+        serde_json::to_string(
+            &ALLOCATIONS
+                .each_ref()
+                .map(|count| count.load(Ordering::Relaxed))
+        )?
+    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -169,11 +215,16 @@ fn count(name: &str, role: Option<&str>, repetitions: u64) -> Result<(u64, u64),
         .args(["--piece", name, &repetitions.to_string()])
         .output()?;
     let said = String::from_utf8_lossy(&output.stderr);
-    let collected = said.lines().find_map(|line| line.split_once("Collected : ")?.1.trim().parse().ok());
+    let collected = said
+        .lines()
+        .find_map(|line| line.split_once("Collected : ")?.1.trim().parse().ok());
     let instructions = collected
         .filter(|collected| *collected > 0 && output.status.success())
         .ok_or_else(|| format!("callgrind reported no instructions for {name}:\n{said}"))?;
     let allocations: [u64; 4] = serde_json::from_slice(&output.stdout)?;
-    let own = ROLES.iter().position(|(name, _)| Some(*name) == role).map(|at| allocations[at + 1]);
+    let own = ROLES
+        .iter()
+        .position(|(name, _)| Some(*name) == role)
+        .map(|at| allocations[at + 1]);
     Ok((instructions, own.unwrap_or(allocations.iter().sum())))
 }

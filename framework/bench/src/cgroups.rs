@@ -48,13 +48,15 @@ impl Controller {
     /// Finds the controller among the mounted file systems.
     pub fn find(resource: Resource) -> Result<Self, Failure> {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        let mut found =
-            Self::among(&mounts, resource).ok_or_else(|| resource.unusable("no hierarchy of cgroups is mounted"))?;
+        let mut found = Self::among(&mounts, resource)
+            .ok_or_else(|| resource.unusable("no hierarchy of cgroups is mounted"))?;
         // Version 1 permits cgroups inside that of this program, so its memory limit stays in
         // force.
         if (resource, found.version) == (Resource::Memory, Version::One) {
             let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-            let own = own.lines().find_map(|line| Some(found.root.join(line.split_once(":memory:/")?.1)));
+            let own = own
+                .lines()
+                .find_map(|line| Some(found.root.join(line.split_once(":memory:/")?.1)));
             found.root = own.filter(|own| own.is_dir()).unwrap_or(found.root);
         }
         Ok(found)
@@ -65,12 +67,21 @@ impl Controller {
     fn among(mounts: &str, resource: Resource) -> Option<Self> {
         let find = |version| {
             mounts.lines().find_map(|line| {
-                let [_, root, kind, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
+                let [_, root, kind, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else {
+                    return None;
+                };
                 let fits = match version {
-                    Version::One => kind == "cgroup" && options.split(',').any(|option| option == resource.name()),
+                    Version::One => {
+                        kind == "cgroup"
+                            && options.split(',').any(|option| option == resource.name())
+                    }
                     Version::Two => kind == "cgroup2",
                 };
-                fits.then(|| Self { root: root.into(), version, resource })
+                fits.then(|| Self {
+                    root: root.into(),
+                    version,
+                    resource,
+                })
             })
         };
         find(Version::One).or_else(|| find(Version::Two))
@@ -105,13 +116,22 @@ impl Controller {
     }
 
     /// Creates a cgroup with these settings, and moves the process `pid` into it.
-    fn create(&self, pid: u32, settings: impl IntoIterator<Item = (&'static str, String)>) -> Result<Cgroup, Failure> {
+    fn create(
+        &self,
+        pid: u32,
+        settings: impl IntoIterator<Item = (&'static str, String)>,
+    ) -> Result<Cgroup, Failure> {
         let resource = self.resource;
-        let path = self.root.join(format!("{PREFIX}{}-{pid}", std::process::id()));
-        fs::create_dir_all(&path)
-            .map_err(|error| resource.unusable(format!("cannot create {}: {error}", path.display())))?;
+        let path = self
+            .root
+            .join(format!("{PREFIX}{}-{pid}", std::process::id()));
+        fs::create_dir_all(&path).map_err(|error| {
+            resource.unusable(format!("cannot create {}: {error}", path.display()))
+        })?;
         let cgroup = Cgroup { path, resource };
-        settings.into_iter().try_for_each(|(name, value)| cgroup.set(name, &value))?;
+        settings
+            .into_iter()
+            .try_for_each(|(name, value)| cgroup.set(name, &value))?;
         cgroup.add(pid)?;
         Ok(cgroup)
     }
@@ -126,14 +146,22 @@ impl Cgroup {
     /// Highest memory usage so far in bytes, including the page cache. `None` with version 2 before
     /// Linux 5.19.
     pub fn peak_memory(&self) -> Option<u64> {
-        let read = |name| fs::read_to_string(self.path.join(name)).ok()?.trim().parse().ok();
+        let read = |name| {
+            fs::read_to_string(self.path.join(name))
+                .ok()?
+                .trim()
+                .parse()
+                .ok()
+        };
         read("memory.max_usage_in_bytes").or_else(|| read("memory.peak"))
     }
 
     fn set(&self, name: &str, value: &str) -> Result<(), Failure> {
         let file = self.path.join(name);
-        fs::write(&file, value)
-            .map_err(|error| self.resource.unusable(format!("cannot write {}: {error}", file.display())))
+        fs::write(&file, value).map_err(|error| {
+            self.resource
+                .unusable(format!("cannot write {}: {error}", file.display()))
+        })
     }
 }
 
@@ -147,15 +175,20 @@ impl Resource {
     }
 
     fn unusable(self, why: impl std::fmt::Display) -> Failure {
-        let (name, (what, instead)) = (
-            self.name(),
-            match self {
-                Self::Cpu => ("processor time", "limit only the links: --cpu none --link 100mbit"),
-                Self::Memory => ("memory", "measure without a limit: --memory-mib 0"),
-            },
-        );
+        let name = self.name();
+        let (what, instead) = match self {
+            Self::Cpu => (
+                "processor time",
+                "limit only the links: --cpu none --link 100mbit",
+            ),
+            Self::Memory => ("memory", "measure without a limit: --memory-mib 0"),
+        };
         Failure::new(format!("cannot limit the {what} of the nodes: {why}"))
-            .means(format!("That needs writable cgroups with the {name} controller, which most containers lack. With cgroups v2, the file cgroup.subtree_control of the root must list `{name}`."))
+            .means(format!(
+                "That needs writable cgroups with the {name} controller, which most containers \
+                 lack. With cgroups v2, the file cgroup.subtree_control of the root must list \
+                 `{name}`."
+            ))
             .todo(format!("Run this outside the container, or {instead}."))
     }
 }
@@ -165,7 +198,10 @@ impl Version {
     fn settings(self, percent: u32) -> Vec<(&'static str, String)> {
         let quota_us = percent * PERIOD_US / 100;
         match self {
-            Self::One => vec![("cpu.cfs_period_us", PERIOD_US.to_string()), ("cpu.cfs_quota_us", quota_us.to_string())],
+            Self::One => vec![
+                ("cpu.cfs_period_us", PERIOD_US.to_string()),
+                ("cpu.cfs_quota_us", quota_us.to_string()),
+            ],
             Self::Two => vec![("cpu.max", format!("{quota_us} {PERIOD_US}"))],
         }
     }
@@ -190,26 +226,54 @@ mod tests {
     fn version_1_is_chosen_only_if_it_has_the_controller() {
         let two = "cgroup2 /c/unified cgroup2 rw 0 0\ncgroup /c/cpuset cgroup rw,cpuset 0 0\n";
         let both = format!("{two}cgroup /c/cpu,cpuacct cgroup rw,cpu,cpuacct 0 0\n");
-        let among = |mounts, resource| Controller::among(mounts, resource).map(|found| (found.root, found.version));
-        assert_eq!(among(two, Resource::Cpu), Some(("/c/unified".into(), Version::Two)));
-        assert_eq!(among(&both, Resource::Cpu), Some(("/c/cpu,cpuacct".into(), Version::One)));
-        assert_eq!(among(&both, Resource::Memory), Some(("/c/unified".into(), Version::Two)));
+        let among = |mounts, resource| {
+            Controller::among(mounts, resource).map(|found| (found.root, found.version))
+        };
+        assert_eq!(
+            among(two, Resource::Cpu),
+            Some(("/c/unified".into(), Version::Two))
+        );
+        assert_eq!(
+            among(&both, Resource::Cpu),
+            Some(("/c/cpu,cpuacct".into(), Version::One))
+        );
+        assert_eq!(
+            among(&both, Resource::Memory),
+            Some(("/c/unified".into(), Version::Two))
+        );
         assert_eq!(among("proc /proc proc rw 0 0\n", Resource::Cpu), None);
     }
 
     #[test]
     fn a_share_becomes_a_quota() {
-        assert_eq!(Version::One.settings(15)[1], ("cpu.cfs_quota_us", "1500".to_owned()));
-        assert_eq!(Version::Two.settings(200), [("cpu.max", "20000 10000".to_owned())]);
+        assert_eq!(
+            Version::One.settings(15)[1],
+            ("cpu.cfs_quota_us", "1500".to_owned())
+        );
+        assert_eq!(
+            Version::Two.settings(200),
+            [("cpu.max", "20000 10000".to_owned())]
+        );
     }
 
     #[test]
     fn only_orphans_of_this_command_are_removed() {
-        let root = std::env::temp_dir().join(format!("hovercraft-test-cgroups-{}", std::process::id()));
-        let names =
-            [format!("{PREFIX}{}-7", u32::MAX), format!("{PREFIX}{}-7", std::process::id()), "other-1-7".into()];
-        names.iter().for_each(|name| fs::create_dir_all(root.join(name)).expect("the directory is writable"));
-        Controller { root: root.clone(), version: Version::Two, resource: Resource::Cpu }.remove_orphans();
+        let root =
+            std::env::temp_dir().join(format!("hovercraft-test-cgroups-{}", std::process::id()));
+        let names = [
+            format!("{PREFIX}{}-7", u32::MAX),
+            format!("{PREFIX}{}-7", std::process::id()),
+            "other-1-7".into(),
+        ];
+        names.iter().for_each(|name| {
+            fs::create_dir_all(root.join(name)).expect("the directory is writable")
+        });
+        Controller {
+            root: root.clone(),
+            version: Version::Two,
+            resource: Resource::Cpu,
+        }
+        .remove_orphans();
         let left = names.map(|name| root.join(name).exists());
         fs::remove_dir_all(&root).expect("the directory is writable");
         assert_eq!(left, [false, true, true]);

@@ -65,25 +65,49 @@ const COLOURS: [RGBColor; 8] = [
 pub fn lines(labels: Labels<'_>, lines: &[Line], slo: Option<f64>) -> Result<String, ChartError> {
     let all = || lines.iter().flat_map(|line| line.points.iter().copied());
     let x = all().map(|(x, _)| x).fold(0.0, f64::max);
-    let values: Vec<f64> = all().map(|(_, y)| y).chain(slo).filter(|y| *y > 0.0).collect();
+    let values: Vec<f64> = all()
+        .map(|(_, y)| y)
+        .chain(slo)
+        .filter(|y| *y > 0.0)
+        .collect();
     if x <= 0.0 || values.is_empty() || all().next().is_none() {
         return Err(ChartError::Empty);
     }
-    let (low, high) = values.iter().fold((f64::MAX, 0.0_f64), |(low, high), &y| (low.min(y), high.max(y)));
-    let (width, y) = (x * 1.05, low / 1.5..high * 1.5);
+    let (low, high) = values.iter().fold((f64::MAX, 0.0_f64), |(low, high), &y| {
+        (low.min(y), high.max(y))
+    });
+    let width = x * 1.05;
+    let y = low / 1.5..high * 1.5;
     render(labels, SIZE, |frame| {
         let mut chart = frame.build_cartesian_2d(0.0..width, y.log_scale())?;
-        chart.configure_mesh().x_desc(labels.x).y_desc(labels.y).light_line_style(WHITE).draw()?;
+        chart
+            .configure_mesh()
+            .x_desc(labels.x)
+            .y_desc(labels.y)
+            .light_line_style(WHITE)
+            .draw()?;
         for (line, colour) in lines.iter().zip(COLOURS.iter().cycle()) {
             chart
-                .draw_series(LineSeries::new(line.points.iter().copied(), colour.stroke_width(2)))?
+                .draw_series(LineSeries::new(
+                    line.points.iter().copied(),
+                    colour.stroke_width(2),
+                ))?
                 .label(&line.name)
-                .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2)));
-            chart.draw_series(line.points.iter().map(|&point| Circle::new(point, 3, colour.filled())))?;
+                .legend(move |(x, y)| {
+                    PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2))
+                });
+            chart.draw_series(
+                line.points
+                    .iter()
+                    .map(|&point| Circle::new(point, 3, colour.filled())),
+            )?;
         }
         if let Some(slo) = slo {
             chart
-                .draw_series(LineSeries::new([(0.0, slo), (width, slo)], BLACK.stroke_width(1)))?
+                .draw_series(LineSeries::new(
+                    [(0.0, slo), (width, slo)],
+                    BLACK.stroke_width(1),
+                ))?
                 .label("SLO")
                 .legend(|(x, y)| PathElement::new([(x, y), (x + 18, y)], BLACK.stroke_width(1)));
         }
@@ -96,19 +120,36 @@ pub fn lines(labels: Labels<'_>, lines: &[Line], slo: Option<f64>) -> Result<Str
 /// # Errors
 /// If there are no positive values, or if drawing fails.
 pub fn amounts(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError> {
-    let most = |of: fn(&(f64, f64)) -> f64| lines.iter().flat_map(|line| &line.points).map(of).fold(0.0, f64::max);
-    let (x, y) = (most(|(x, _)| *x), most(|(_, y)| *y));
+    let most = |of: fn(&(f64, f64)) -> f64| {
+        lines
+            .iter()
+            .flat_map(|line| &line.points)
+            .map(of)
+            .fold(0.0, f64::max)
+    };
+    let x = most(|(x, _)| *x);
+    let y = most(|(_, y)| *y);
     if x <= 0.0 || y <= 0.0 {
         return Err(ChartError::Empty);
     }
     render(labels, SIZE, |frame| {
         let mut chart = frame.build_cartesian_2d(0.0..x, 0.0..y * 1.3)?;
-        chart.configure_mesh().x_desc(labels.x).y_desc(labels.y).light_line_style(WHITE).draw()?;
+        chart
+            .configure_mesh()
+            .x_desc(labels.x)
+            .y_desc(labels.y)
+            .light_line_style(WHITE)
+            .draw()?;
         for (line, colour) in lines.iter().zip(COLOURS.iter().cycle()) {
             chart
-                .draw_series(LineSeries::new(line.points.iter().copied(), colour.stroke_width(1)))?
+                .draw_series(LineSeries::new(
+                    line.points.iter().copied(),
+                    colour.stroke_width(1),
+                ))?
                 .label(&line.name)
-                .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2)));
+                .legend(move |(x, y)| {
+                    PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2))
+                });
         }
         add_legend(&mut chart)
     })
@@ -118,9 +159,17 @@ pub fn amounts(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError>
 pub fn grid(charts: &[String]) -> String {
     let (width, height) = SIZE;
     let rows = charts.len().div_ceil(2) as u32;
-    let mut svg = format!(r#"<svg viewBox="0 0 {} {}" xmlns="http://www.w3.org/2000/svg">"#, 2 * width, rows * height);
+    let mut svg = format!(
+        r#"<svg viewBox="0 0 {} {}" xmlns="http://www.w3.org/2000/svg">"#,
+        2 * width,
+        rows * height
+    );
     for (at, chart) in (0..).zip(charts) {
-        svg += &format!("\n<g transform=\"translate({} {})\">\n{chart}</g>", at % 2 * width, at / 2 * height);
+        svg += &format!(
+            "\n<g transform=\"translate({} {})\">\n{chart}</g>",
+            at % 2 * width,
+            at / 2 * height
+        );
     }
     svg + "\n</svg>\n"
 }
@@ -157,15 +206,21 @@ pub fn bars(
             .light_line_style(WHITE)
             .draw()?;
         let bar = 0.8 / series.len().max(1) as f64;
-        for (number, ((name, values), colour)) in series.iter().zip(COLOURS.iter().cycle()).enumerate() {
+        for (number, ((name, values), colour)) in
+            series.iter().zip(COLOURS.iter().cycle()).enumerate()
+        {
             let rectangle = |(group, value): (usize, &Option<f64>)| {
                 let left = group as f64 + 0.1 + number as f64 * bar;
-                value.map(|value| Rectangle::new([(left, 0.0), (left + bar * 0.92, value)], colour.filled()))
+                value.map(|value| {
+                    Rectangle::new([(left, 0.0), (left + bar * 0.92, value)], colour.filled())
+                })
             };
             chart
                 .draw_series(values.iter().enumerate().filter_map(rectangle))?
                 .label(name)
-                .legend(move |(x, y)| Rectangle::new([(x, y - 5), (x + 14, y + 5)], colour.filled()));
+                .legend(move |(x, y)| {
+                    Rectangle::new([(x, y - 5), (x + 14, y + 5)], colour.filled())
+                });
         }
         add_legend(&mut chart)
     })
@@ -182,12 +237,19 @@ pub fn multiples(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartErro
     if high <= 0.0 {
         return Err(ChartError::Empty);
     }
-    let (left, right) =
-        all().fold((f64::MAX, f64::MIN), |(left, right), (x, _)| (left.min(x - 0.25), right.max(x + 0.25)));
+    let (left, right) = all().fold((f64::MAX, f64::MIN), |(left, right), (x, _)| {
+        (left.min(x - 0.25), right.max(x + 0.25))
+    });
     render(labels, SIZE, |frame| {
         // The space above the lines is for the legend.
         let mut chart = frame.build_cartesian_2d(left..right, 0.0..high.max(1.0) * 1.25)?;
-        let name = |x: &f64| if all().any(|(at, _)| (at - x).abs() < 1e-6) { format!("{x:.0}") } else { String::new() };
+        let name = |x: &f64| {
+            if all().any(|(at, _)| (at - x).abs() < 1e-6) {
+                format!("{x:.0}")
+            } else {
+                String::new()
+            }
+        };
         chart
             .configure_mesh()
             .disable_x_mesh()
@@ -197,14 +259,20 @@ pub fn multiples(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartErro
             .y_desc(labels.y)
             .light_line_style(WHITE)
             .draw()?;
-        chart.draw_series(LineSeries::new([(left, 1.0), (right, 1.0)], BLACK.stroke_width(1)))?;
+        chart.draw_series(LineSeries::new(
+            [(left, 1.0), (right, 1.0)],
+            BLACK.stroke_width(1),
+        ))?;
         for (line, colour) in lines.iter().zip(COLOURS.iter().cycle()) {
             chart
                 .draw_series(
-                    LineSeries::new(line.points.iter().copied(), colour.filled().stroke_width(2)).point_size(4),
+                    LineSeries::new(line.points.iter().copied(), colour.filled().stroke_width(2))
+                        .point_size(4),
                 )?
                 .label(&line.name)
-                .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2)));
+                .legend(move |(x, y)| {
+                    PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2))
+                });
         }
         add_legend(&mut chart)
     })
@@ -221,10 +289,13 @@ pub fn horizontal_bars(
     series: &[(String, Vec<Option<f64>>)],
 ) -> Result<String, ChartError> {
     let high = longest_bar(groups, series)?;
-    let (size, top) = ((SIZE.0, SIZE.1.max(ROW_HEIGHT * groups.len() as u32 + 110)), groups.len() as f64);
+    let size = (SIZE.0, SIZE.1.max(ROW_HEIGHT * groups.len() as u32 + 110));
+    let top = groups.len() as f64;
     render(labels, size, |frame| {
         // The space beside the bars is for the legend.
-        let mut chart = frame.y_label_area_size(ROW_NAME_WIDTH).build_cartesian_2d(0.0..high * 1.35, 0.0..top)?;
+        let mut chart = frame
+            .y_label_area_size(ROW_NAME_WIDTH)
+            .build_cartesian_2d(0.0..high * 1.35, 0.0..top)?;
         chart
             .configure_mesh()
             .disable_y_mesh()
@@ -237,27 +308,45 @@ pub fn horizontal_bars(
         // Unlike a series, the plotting area draws outside the axes.
         for (group, name) in groups.iter().enumerate() {
             let text = Text::new(name.clone(), (-8, 0), font.clone());
-            chart.plotting_area().draw(&(EmptyElement::at((0.0, top - group as f64 - 0.5)) + text))?;
+            chart
+                .plotting_area()
+                .draw(&(EmptyElement::at((0.0, top - group as f64 - 0.5)) + text))?;
         }
         let bar = 0.8 / series.len().max(1) as f64;
-        for (number, ((name, values), colour)) in series.iter().zip(COLOURS.iter().cycle()).enumerate() {
+        for (number, ((name, values), colour)) in
+            series.iter().zip(COLOURS.iter().cycle()).enumerate()
+        {
             let rectangle = |(group, value): (usize, &Option<f64>)| {
                 let upper = top - group as f64 - 0.1 - number as f64 * bar;
-                value.map(|value| Rectangle::new([(0.0, upper), (value, upper - bar * 0.92)], colour.filled()))
+                value.map(|value| {
+                    Rectangle::new([(0.0, upper), (value, upper - bar * 0.92)], colour.filled())
+                })
             };
             chart
                 .draw_series(values.iter().enumerate().filter_map(rectangle))?
                 .label(name)
-                .legend(move |(x, y)| Rectangle::new([(x, y - 5), (x + 14, y + 5)], colour.filled()));
+                .legend(move |(x, y)| {
+                    Rectangle::new([(x, y - 5), (x + 14, y + 5)], colour.filled())
+                });
         }
         add_legend_at(&mut chart, SeriesLabelPosition::UpperRight)
     })
 }
 
 /// Returns the highest value of a bar chart, if the chart has anything to draw.
-fn longest_bar(groups: &[String], series: &[(String, Vec<Option<f64>>)]) -> Result<f64, ChartError> {
-    let high = series.iter().flat_map(|(_, values)| values.iter().flatten().copied()).fold(0.0, f64::max);
-    if groups.is_empty() || high <= 0.0 { Err(ChartError::Empty) } else { Ok(high) }
+fn longest_bar(
+    groups: &[String],
+    series: &[(String, Vec<Option<f64>>)],
+) -> Result<f64, ChartError> {
+    let high = series
+        .iter()
+        .flat_map(|(_, values)| values.iter().flatten().copied())
+        .fold(0.0, f64::max);
+    if groups.is_empty() || high <= 0.0 {
+        Err(ChartError::Empty)
+    } else {
+        Ok(high)
+    }
 }
 
 /// Returns the SVG of a chart. `draw` adds the axes and the data to a frame that has the title and
@@ -271,14 +360,22 @@ fn render(
     let area = SVGBackend::with_string(&mut svg, size).into_drawing_area();
     area.fill(&WHITE)?;
     let mut frame = ChartBuilder::on(&area);
-    draw(frame.caption(labels.title, ("sans-serif", 18)).margin(14).x_label_area_size(44).y_label_area_size(70))?;
+    draw(
+        frame
+            .caption(labels.title, ("sans-serif", 18))
+            .margin(14)
+            .x_label_area_size(44)
+            .y_label_area_size(70),
+    )?;
     area.present()?;
     drop(frame);
     drop(area);
     Ok(svg)
 }
 
-fn add_legend<'a, 'b: 'a, C: CoordTranslate>(chart: &mut ChartContext<'a, SVGBackend<'b>, C>) -> Drawn {
+fn add_legend<'a, 'b: 'a, C: CoordTranslate>(
+    chart: &mut ChartContext<'a, SVGBackend<'b>, C>,
+) -> Drawn {
     add_legend_at(chart, SeriesLabelPosition::UpperLeft)
 }
 
@@ -298,19 +395,34 @@ fn add_legend_at<'a, 'b: 'a, C: CoordTranslate>(
 mod tests {
     use super::*;
 
-    const LABELS: Labels<'static> = Labels { title: "latency", x: "operations/s", y: "µs" };
+    const LABELS: Labels<'static> = Labels {
+        title: "latency",
+        x: "operations/s",
+        y: "µs",
+    };
 
     #[test]
     fn charts_contain_titles_labels_and_series_names() {
-        let line = Line { name: "p99 of hovercraft".into(), points: vec![(1000.0, 80.0), (2000.0, 900.0)] };
+        let line = Line {
+            name: "p99 of hovercraft".into(),
+            points: vec![(1000.0, 80.0), (2000.0, 900.0)],
+        };
         let svg = lines(LABELS, &[line], Some(500.0)).expect("a chart with data can be drawn");
         for word in ["<svg", "p99 of hovercraft", "operations/s", "SLO"] {
             assert!(svg.contains(word), "{word}");
         }
-        let line = Line { name: "disk of n1".into(), points: vec![(0.0, 10.0), (1.0, 0.0), (2.0, 12.0)] };
-        assert!(amounts(LABELS, &[line]).expect("a chart with data can be drawn").contains("disk of n1"));
+        let line = Line {
+            name: "disk of n1".into(),
+            points: vec![(0.0, 10.0), (1.0, 0.0), (2.0, 12.0)],
+        };
+        assert!(
+            amounts(LABELS, &[line])
+                .expect("a chart with data can be drawn")
+                .contains("disk of n1")
+        );
         let series = [("leader".to_owned(), vec![Some(1.0), None])];
-        let svg = bars(LABELS, &["raft 3".into(), "raft 5".into()], &series).expect("a chart with data can be drawn");
+        let svg = bars(LABELS, &["raft 3".into(), "raft 5".into()], &series)
+            .expect("a chart with data can be drawn");
         for word in ["raft 3", "raft 5", "leader"] {
             assert!(svg.contains(word), "{word}");
         }
@@ -318,10 +430,16 @@ mod tests {
 
     #[test]
     fn charts_without_data_are_refused() {
-        assert!(matches!(lines(LABELS, &[], Some(1.0)), Err(ChartError::Empty)));
+        assert!(matches!(
+            lines(LABELS, &[], Some(1.0)),
+            Err(ChartError::Empty)
+        ));
         assert!(matches!(amounts(LABELS, &[]), Err(ChartError::Empty)));
         assert!(matches!(multiples(LABELS, &[]), Err(ChartError::Empty)));
-        assert!(matches!(horizontal_bars(LABELS, &[], &[]), Err(ChartError::Empty)));
+        assert!(matches!(
+            horizontal_bars(LABELS, &[], &[]),
+            Err(ChartError::Empty)
+        ));
         assert!(matches!(bars(LABELS, &[], &[]), Err(ChartError::Empty)));
     }
 }

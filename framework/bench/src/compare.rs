@@ -34,10 +34,11 @@ use crate::chart::{self, Labels};
 /// Each system also serves one client with one operation in flight, with everything on a single
 /// core. With more cores, wake-ups across cores would take longer than everything else and hide it.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  \
-        hovercraft bench compare                             three modes with 3 nodes\n  \
-        hovercraft bench compare --nodes 3,5,7 --out bench/nodes\n  \
-        hovercraft bench compare --clients 1 --window 1      latency without queueing")]
+#[command(
+    after_help = "Examples:\n  hovercraft bench compare                             three modes \
+                  with 3 nodes\n  hovercraft bench compare --nodes 3,5,7 --out bench/nodes\n  \
+                  hovercraft bench compare --clients 1 --window 1      latency without queueing"
+)]
 pub struct Args {
     /// Modes to compare, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',', default_values = ["unreplicated", "raft", "hovercraft"])]
@@ -98,15 +99,23 @@ pub struct Extras {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     args.load.check()?;
-    let (machine, events) = (Machine::this(), Events::listen()?);
-    let Some(rows) = measure(args, &events)? else { return Ok(ExitCode::from(EXIT_FAILED)) };
+    let machine = Machine::this();
+    let events = Events::listen()?;
+    let Some(rows) = measure(args, &events)? else {
+        return Ok(ExitCode::from(EXIT_FAILED));
+    };
     report(args, &machine, &rows, Extras::default())
 }
 
 /// Measures all systems. `None` if this program is asked to end.
 pub fn measure(args: &Args, events: &Events) -> Result<Option<Vec<Row>>, Failure> {
     let pace = args.pace();
-    let bench = |load, placement| Bench { load, placement, events, demands: Demands::default() };
+    let bench = |load, placement| Bench {
+        load,
+        placement,
+        events,
+        demands: Demands::default(),
+    };
     let (lone_load, lone_place) = args.on_one_core();
     let mut passes = vec![(bench(&args.load, &args.placement), pace)];
     // Only Linux can keep processes on one core.
@@ -121,7 +130,9 @@ pub fn measure(args: &Args, events: &Events) -> Result<Option<Vec<Row>>, Failure
         for (group, trials) in systems.iter().zip(&mut trials) {
             for ((bench, pace), trials) in passes.iter().zip(trials) {
                 let service = args.load.service()?;
-                let Some(system) = System::start(*group, service, bench.placement, bench.load, events)? else {
+                let Some(system) =
+                    System::start(*group, service, bench.placement, bench.load, events)?
+                else {
                     return Ok(None);
                 };
                 bar.set_name(format!("round {round} of {}: {}", args.rounds, system.name));
@@ -132,21 +143,33 @@ pub fn measure(args: &Args, events: &Events) -> Result<Option<Vec<Row>>, Failure
         }
     }
     bar.clear();
-    Ok(Some(trials.into_iter().map(|[loaded, lone]| Row::new(loaded, lone)).collect()))
+    Ok(Some(
+        trials
+            .into_iter()
+            .map(|[loaded, lone]| Row::new(loaded, lone))
+            .collect(),
+    ))
 }
 
 /// Prints the results, and writes the files of `--out`.
-pub fn report(args: &Args, machine: &Machine, rows: &[Row], extras: Extras) -> Result<ExitCode, Failure> {
+pub fn report(
+    args: &Args,
+    machine: &Machine,
+    rows: &[Row],
+    extras: Extras,
+) -> Result<ExitCode, Failure> {
     let pace = args.pace();
-    let mut results =
-        json!({ "load": args.load.json(), "pace": pace, "placement": args.placement.describe(), "systems": rows });
+    let mut results = json!({ "load": args.load.json(), "pace": pace, "placement": args.placement.describe(), "systems": rows });
     for (name, value) in extras.json {
         results[name] = value;
     }
     let document = super::document(machine, results);
     if let Some(directory) = &args.out {
         super::write(&directory.join("compare.json"), &format!("{document:#}\n"))?;
-        for (name, svg) in [("costs.svg", args.costs_chart(rows)), ("throughput.svg", args.throughput_chart(rows))] {
+        for (name, svg) in [
+            ("costs.svg", args.costs_chart(rows)),
+            ("throughput.svg", args.throughput_chart(rows)),
+        ] {
             match svg {
                 Ok(svg) => super::write(&directory.join(name), &svg)?,
                 Err(error) => tell(format_args!("cannot draw {name}: {error}")),
@@ -165,7 +188,12 @@ pub fn report(args: &Args, machine: &Machine, rows: &[Row], extras: Extras) -> R
         counted(args.rounds.into(), "round"),
         args.load.duration.as_secs_f64()
     ));
-    for table in extras.before.into_iter().chain(rows::tables(rows, &extras.baselines)).chain(extras.after) {
+    for table in extras
+        .before
+        .into_iter()
+        .chain(rows::tables(rows, &extras.baselines))
+        .chain(extras.after)
+    {
         say(format_args!("\n{table}"));
     }
     if let Some(doubts) = rows::doubts(rows) {
@@ -195,14 +223,25 @@ impl Args {
     /// Systems to compare, without duplicates.
     fn systems(&self) -> Vec<GroupArgs> {
         let mut systems = Vec::new();
-        let is_portable_extra = !self.no_portable && Provider::default().name() != Provider::PORTABLE;
+        let is_portable_extra =
+            !self.no_portable && Provider::default().name() != Provider::PORTABLE;
         for &mode in &self.modes {
             for &nodes in &self.nodes {
                 for &durability in &self.durability {
-                    let nodes = if mode == ModeArg::Unreplicated { 1 } else { nodes };
+                    let nodes = if mode == ModeArg::Unreplicated {
+                        1
+                    } else {
+                        nodes
+                    };
                     let system = GroupArgs::new(mode, nodes, durability);
-                    let insecure = self.insecure.then_some(GroupArgs { insecure: true, ..system });
-                    let portable = is_portable_extra.then_some(GroupArgs { portable: true, ..system });
+                    let insecure = self.insecure.then_some(GroupArgs {
+                        insecure: true,
+                        ..system
+                    });
+                    let portable = is_portable_extra.then_some(GroupArgs {
+                        portable: true,
+                        ..system
+                    });
                     for system in [system].into_iter().chain(insecure).chain(portable) {
                         if !systems.contains(&system) {
                             systems.push(system);
@@ -217,7 +256,12 @@ impl Args {
     fn costs_chart(&self, rows: &[Row]) -> Result<String, chart::ChartError> {
         let names: Vec<String> = rows.iter().map(|row| row.name.clone()).collect();
         let of = |name: &str, value: fn(&Row) -> Option<Spread>| {
-            (name.to_owned(), rows.iter().map(|row| value(row).map(|it| it.median)).collect())
+            (
+                name.to_owned(),
+                rows.iter()
+                    .map(|row| value(row).map(|it| it.median))
+                    .collect(),
+            )
         };
         let series = [
             of("leader", |row| row.leader_us),
@@ -225,13 +269,32 @@ impl Args {
             of("all nodes", |row| row.all_us),
         ];
         let title = format!("Cost per operation: {}", self.load.describe());
-        chart::bars(Labels { title: &title, x: "", y: "processor time per operation, µs" }, &names, &series)
+        chart::bars(
+            Labels {
+                title: &title,
+                x: "",
+                y: "processor time per operation, µs",
+            },
+            &names,
+            &series,
+        )
     }
 
     fn throughput_chart(&self, rows: &[Row]) -> Result<String, chart::ChartError> {
         let names: Vec<String> = rows.iter().map(|row| row.name.clone()).collect();
-        let series = [("replies".to_owned(), rows.iter().map(|row| Some(row.rate.median)).collect())];
+        let series = [(
+            "replies".to_owned(),
+            rows.iter().map(|row| Some(row.rate.median)).collect(),
+        )];
         let title = format!("Throughput: {}", self.load.describe());
-        chart::bars(Labels { title: &title, x: "", y: "replies per second" }, &names, &series)
+        chart::bars(
+            Labels {
+                title: &title,
+                x: "",
+                y: "replies per second",
+            },
+            &names,
+            &series,
+        )
     }
 }

@@ -29,10 +29,12 @@ const PRECISION: f64 = 0.05;
 /// the system cannot keep up. Then the search halves the remaining interval. Points that fail a
 /// check are listed with their uncertain latencies, which begin with ~. They are not drawn.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if no rate meets the objective.\n\nExamples:\n  \
-        hovercraft bench curve                             objective: p99 of at most 500 µs\n  \
-        hovercraft bench curve --slo-us 1000 --mode raft --out bench/raft\n  \
-        hovercraft bench curve --rates 5k,10k,20k          these rates only")]
+#[command(
+    after_help = "Exit code 1 if no rate meets the objective.\n\nExamples:\n  hovercraft bench \
+                  curve                             objective: p99 of at most 500 µs\n  \
+                  hovercraft bench curve --slo-us 1000 --mode raft --out bench/raft\n  hovercraft \
+                  bench curve --rates 5k,10k,20k          these rates only"
+)]
 pub struct Args {
     /// Latency objective: upper limit of the percentile, in µs.
     #[arg(long, value_name = "US", default_value_t = 500.0)]
@@ -71,7 +73,8 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     args.load.check()?;
     let machine = Machine::this();
     let events = Events::listen()?;
-    let (group, service) = (args.group, args.load.service()?);
+    let group = args.group;
+    let service = args.load.service()?;
     let Some(system) = System::start(group, service, &args.placement, &args.load, &events)? else {
         return Ok(ExitCode::from(EXIT_FAILED));
     };
@@ -79,14 +82,24 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         load: &args.load,
         placement: &args.placement,
         events: &events,
-        demands: Demands { quantile: args.percentile / 100.0, ..Demands::default() },
+        demands: Demands {
+            quantile: args.percentile / 100.0,
+            ..Demands::default()
+        },
     };
     let bar = progress::bar(system.name.clone());
     bench.fill(&system, &bar)?;
     let mut points = Vec::new();
     let mut measure = |rate: f64| {
-        bar.set_name(format!("{}, {} operations/s", system.name, grouped(rate as u64)));
-        let pace = Pace::Open { process: args.load.arrivals, rate };
+        bar.set_name(format!(
+            "{}, {} operations/s",
+            system.name,
+            grouped(rate as u64)
+        ));
+        let pace = Pace::Open {
+            process: args.load.arrivals,
+            rate,
+        };
         let trial = bench.run(&system, pace, args.attempts, &bar)?;
         let finding = args.finding(&trial);
         if !args.json {
@@ -115,7 +128,9 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     bar.clear();
     system.stop(&events);
     points.sort_by(|(a, ..), (b, ..)| a.total_cmp(b));
-    let name = &points.first().map_or_else(String::new, |(_, trial, _)| trial.system.clone());
+    let name = &points
+        .first()
+        .map_or_else(String::new, |(_, trial, _)| trial.system.clone());
 
     let trials: Vec<&Trial> = points.iter().map(|(_, trial, _)| trial).collect();
     let document = super::document(
@@ -135,9 +150,15 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         say(document);
     } else {
         say(format_args!("{machine}"));
-        say(format_args!("{name}; {}; {}", args.load.describe(), args.placement.describe()));
+        say(format_args!(
+            "{name}; {}; {}",
+            args.load.describe(),
+            args.placement.describe()
+        ));
         say(args.table(&points));
-        let rates = points.iter().map(|(rate, trial, _)| (grouped(*rate as u64), std::slice::from_ref(trial)));
+        let rates = points
+            .iter()
+            .map(|(rate, trial, _)| (grouped(*rate as u64), std::slice::from_ref(trial)));
         if let Some(table) = class_table("offered/s", rates) {
             say(format_args!("\n{table}"));
         }
@@ -146,11 +167,18 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
         let objective = format!("p{} of at most {} µs", args.percentile, args.slo_us);
         say(match knee {
-            Some(knee) => format!("knee: {} operations/s with a {objective}", grouped(knee as u64)),
+            Some(knee) => format!(
+                "knee: {} operations/s with a {objective}",
+                grouped(knee as u64)
+            ),
             None => format!("no measured rate has a {objective}"),
         });
     }
-    Ok(if knee.is_some() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) })
+    Ok(if knee.is_some() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(EXIT_FAILED)
+    })
 }
 
 type Point = (f64, Trial, Finding);
@@ -182,14 +210,27 @@ impl Args {
         let mut cells = vec![grouped(rate as u64), grouped(trial.rate as u64)];
         if trial.latency.count > 0 {
             let latency = &trial.latency;
-            let interval = trial.verdict.interval(self.percentile / 100.0).filter(|_| trial.usable);
-            cells.extend([latency.p50_us, latency.p99_us, latency.p999_us].map(|us| marked(us, 0, !trial.usable)));
-            cells.push(interval.map_or_else(|| "-".to_owned(), |it| format!("{:.0} to {:.0}", it.low_us, it.high_us)));
+            let interval = trial
+                .verdict
+                .interval(self.percentile / 100.0)
+                .filter(|_| trial.usable);
+            cells.extend(
+                [latency.p50_us, latency.p99_us, latency.p999_us]
+                    .map(|us| marked(us, 0, !trial.usable)),
+            );
+            cells.push(interval.map_or_else(
+                || "-".to_owned(),
+                |it| format!("{:.0} to {:.0}", it.low_us, it.high_us),
+            ));
         } else {
             cells.extend(["-", "-", "-", "-"].map(str::to_owned));
         }
         let costs = trial.costs.as_ref();
-        cells.push(costs.and_then(|costs| costs.busiest_us).map_or_else(|| "?".to_owned(), |us| format!("{us:.1}")));
+        cells.push(
+            costs
+                .and_then(|costs| costs.busiest_us)
+                .map_or_else(|| "?".to_owned(), |us| format!("{us:.1}")),
+        );
         cells.push(outcome(trial, finding));
         cells
     }
@@ -197,13 +238,25 @@ impl Args {
     /// Line of progress for one rate.
     fn line(&self, rate: f64, trial: &Trial, finding: Finding) -> String {
         let latency = if trial.usable {
-            format!("p{} {:.0} µs, objective ", self.percentile, self.value(trial))
+            format!(
+                "p{} {:.0} µs, objective ",
+                self.percentile,
+                self.value(trial)
+            )
         } else if trial.latency.count > 0 && self.value(trial).is_finite() {
-            format!("p{} {} µs, ", self.percentile, marked(self.value(trial), 0, true))
+            format!(
+                "p{} {} µs, ",
+                self.percentile,
+                marked(self.value(trial), 0, true)
+            )
         } else {
             String::new()
         };
-        format!("{} operations/s: {latency}{}", grouped(rate as u64), outcome(trial, finding))
+        format!(
+            "{} operations/s: {latency}{}",
+            grouped(rate as u64),
+            outcome(trial, finding)
+        )
     }
 
     fn table(&self, points: &[Point]) -> Table {
@@ -243,7 +296,11 @@ impl Args {
             lines.insert(0, line(&objective, &|trial| self.value(trial)));
         }
         let title = format!("{name}: {}", self.load.describe());
-        let labels = Labels { title: &title, x: "operations per second", y: "latency from the due time, µs" };
+        let labels = Labels {
+            title: &title,
+            x: "operations per second",
+            y: "latency from the due time, µs",
+        };
         chart::lines(labels, &lines, Some(self.slo_us))
     }
 }
@@ -259,11 +316,17 @@ fn outcome(trial: &Trial, finding: Finding) -> String {
 }
 
 fn parse_percentile(text: &str) -> Result<f64, String> {
-    let percentile = text.parse::<f64>().ok().filter(|percentile| (1.0..=99.99).contains(percentile));
+    let percentile = text
+        .parse::<f64>()
+        .ok()
+        .filter(|percentile| (1.0..=99.99).contains(percentile));
     percentile.ok_or_else(|| "expected a percentile from 1 to 99.99".to_owned())
 }
 
 fn parse_factor(text: &str) -> Result<f64, String> {
-    let factor = text.parse::<f64>().ok().filter(|factor| (1.01..=100.0).contains(factor));
+    let factor = text
+        .parse::<f64>()
+        .ok()
+        .filter(|factor| (1.01..=100.0).contains(factor));
     factor.ok_or_else(|| "expected a factor from 1.01 to 100".to_owned())
 }

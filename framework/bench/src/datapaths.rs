@@ -40,7 +40,10 @@ impl Datapaths {
 
     /// Returns `options` for the load generator.
     pub(crate) fn for_load(&self, options: ClientOptions) -> ClientOptions {
-        ClientOptions { datapath: self.clients.clone(), ..options }
+        ClientOptions {
+            datapath: self.clients.clone(),
+            ..options
+        }
     }
 
     /// Whether both are `auto`.
@@ -50,13 +53,20 @@ impl Datapaths {
 
     /// The suffix for the name of a cluster, which already includes the datapath of its servers.
     pub(crate) fn name_suffix(&self) -> String {
-        if self.clients == self.servers { String::new() } else { format!(", clients on {}", self.clients) }
+        if self.clients == self.servers {
+            String::new()
+        } else {
+            format!(", clients on {}", self.clients)
+        }
     }
 }
 
 impl Default for Datapaths {
     fn default() -> Self {
-        Self { servers: Provider::AUTO.to_owned(), clients: Provider::AUTO.to_owned() }
+        Self {
+            servers: Provider::AUTO.to_owned(),
+            clients: Provider::AUTO.to_owned(),
+        }
     }
 }
 
@@ -68,7 +78,10 @@ impl FromStr for Datapaths {
         if servers.is_empty() || clients.is_empty() || clients.contains(':') {
             return Err(ParseDatapathsError);
         }
-        Ok(Self { servers: servers.to_owned(), clients: clients.to_owned() })
+        Ok(Self {
+            servers: servers.to_owned(),
+            clients: clients.to_owned(),
+        })
     }
 }
 
@@ -84,13 +97,21 @@ impl fmt::Display for Datapaths {
 
 /// A value of `--datapath` has the wrong form.
 #[derive(Debug, thiserror::Error)]
-#[error("expected a datapath such as xdp, or one for the nodes and one for the clients such as xdp:linux")]
+#[error(
+    "expected a datapath such as xdp, or one for the nodes and one for the clients such as \
+     xdp:linux"
+)]
 pub struct ParseDatapathsError;
 
 fn provider(name: &str) -> Result<Provider, Failure> {
     Provider::named(name).map_err(|_| {
-        Failure::usage(format!("this build has no datapath `{name}` on this system"))
-            .todo("Choose linux or portable. For xdp, use the packaged binary, or build with `--features xdp`.")
+        Failure::usage(format!(
+            "this build has no datapath `{name}` on this system"
+        ))
+        .todo(
+            "Choose linux or portable. For xdp, use the packaged binary, or build with \
+             `--features xdp`.",
+        )
     })
 }
 
@@ -115,7 +136,10 @@ impl Datagrams {
     pub(crate) fn of<'a>(counters: impl IntoIterator<Item = &'a CounterValue>) -> Self {
         let mut sum = Self::default();
         for CounterValue { name, value } in counters {
-            match name.strip_prefix("socket.").and_then(|name| name.split('.').next()) {
+            match name
+                .strip_prefix("socket.")
+                .and_then(|name| name.split('.').next())
+            {
                 Some("received_datagrams") => sum.received += value,
                 Some("ring_received_datagrams") => sum.ring_received += value,
                 Some("transmitted_datagrams") => sum.transmitted += value,
@@ -131,7 +155,9 @@ impl Datagrams {
             received: self.received.saturating_sub(before.received),
             ring_received: self.ring_received.saturating_sub(before.ring_received),
             transmitted: self.transmitted.saturating_sub(before.transmitted),
-            ring_transmitted: self.ring_transmitted.saturating_sub(before.ring_transmitted),
+            ring_transmitted: self
+                .ring_transmitted
+                .saturating_sub(before.ring_transmitted),
         }
     }
 
@@ -156,8 +182,11 @@ pub(crate) fn expect_rings(who: &str, received_share: f64) -> Result<(), Failure
     if received_share >= RING_SHARE_MIN {
         return Ok(());
     }
-    Err(Failure::new(format!("{who} received only {:.0} % of the datagrams through rings", received_share * 100.0))
-        .means("The run has measured sockets instead of kernel bypass, so there is no result."))
+    Err(Failure::new(format!(
+        "{who} received only {:.0} % of the datagrams through rings",
+        received_share * 100.0
+    ))
+    .means("The run has measured sockets instead of kernel bypass, so there is no result."))
 }
 
 #[cfg(test)]
@@ -166,9 +195,18 @@ mod tests {
 
     #[test]
     fn clients_use_the_datapath_of_the_servers_unless_they_have_their_own() {
-        for (text, clients, suffix) in [("xdp", "xdp", ""), ("xdp:linux", "linux", ", clients on linux")] {
+        for (text, clients, suffix) in [
+            ("xdp", "xdp", ""),
+            ("xdp:linux", "linux", ", clients on linux"),
+        ] {
             let datapaths: Datapaths = text.parse().unwrap();
-            assert_eq!(datapaths, Datapaths { servers: "xdp".to_owned(), clients: clients.to_owned() });
+            assert_eq!(
+                datapaths,
+                Datapaths {
+                    servers: "xdp".to_owned(),
+                    clients: clients.to_owned()
+                }
+            );
             assert_eq!(datapaths.to_string(), text);
             assert_eq!(datapaths.name_suffix(), suffix);
         }
@@ -180,7 +218,10 @@ mod tests {
     #[test]
     fn the_ring_share_covers_all_sockets_since_the_first_reading() {
         let datagrams = |counters: &[(&str, u64)]| {
-            let counter = |&(name, value): &(&str, u64)| CounterValue { name: name.to_owned(), value };
+            let counter = |&(name, value): &(&str, u64)| CounterValue {
+                name: name.to_owned(),
+                value,
+            };
             Datagrams::of(&counters.iter().map(counter).collect::<Vec<_>>())
         };
         let before = datagrams(&[("socket.received_datagrams.peers", 100)]);
@@ -192,12 +233,23 @@ mod tests {
             ("socket.ring_transmitted_datagrams.peers", 2),
             ("faults.received_datagrams_lost.peers", 1000),
         ]);
-        assert_eq!(after.since(before).ring_share(), RingShare { received: 0.75, transmitted: 0.25 });
+        assert_eq!(
+            after.since(before).ring_share(),
+            RingShare {
+                received: 0.75,
+                transmitted: 0.25
+            }
+        );
     }
 
     #[test]
     fn a_run_that_has_mostly_used_sockets_is_rejected() {
         assert!(expect_rings("the nodes", RING_SHARE_MIN).is_ok());
-        assert!(expect_rings("the nodes", 0.49).unwrap_err().what().contains("the nodes received only 49 %"));
+        assert!(
+            expect_rings("the nodes", 0.49)
+                .unwrap_err()
+                .what()
+                .contains("the nodes received only 49 %")
+        );
     }
 }

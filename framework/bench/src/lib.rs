@@ -87,20 +87,39 @@ pub fn command() -> hovercraft_commands::Command {
 /// Returns the `bench` command with the subcommands `S` in place of the standard ones.
 pub fn command_with<S: Subcommands>() -> hovercraft_commands::Command {
     // Without a workload, `bench` explains that if it is used, but is not advertised.
-    hovercraft_commands::Command::new("bench", |args: Args<S>| args.command.run())
-        .adapted(|bench| bench.hide(workloads().iter().next().is_none()).mut_subcommands(hide_unread))
+    hovercraft_commands::Command::new("bench", |args: Args<S>| args.command.run()).adapted(
+        |bench| {
+            bench
+                .hide(workloads().iter().next().is_none())
+                .mut_subcommands(hide_unread)
+        },
+    )
 }
 
 /// Hides the options that no workload of this program reads, and the examples that use them.
 fn hide_unread(mut command: clap::Command) -> clap::Command {
     let options = <WorkloadOptions as clap::Args>::augment_args(clap::Command::new(""));
-    let unread: Vec<_> = options.get_arguments().filter(|arg| !workloads().has_option(arg.get_id().as_str())).collect();
-    let is_unread = |word: &str| word.starts_with("--") && unread.iter().any(|arg| arg.get_long() == Some(&word[2..]));
+    let unread: Vec<_> = options
+        .get_arguments()
+        .filter(|arg| !workloads().has_option(arg.get_id().as_str()))
+        .collect();
+    let is_unread = |word: &str| {
+        word.starts_with("--") && unread.iter().any(|arg| arg.get_long() == Some(&word[2..]))
+    };
     if let Some(help) = command.get_after_help().map(ToString::to_string) {
-        let lines: Vec<_> = help.lines().filter(|line| !line.split(' ').any(is_unread)).collect();
+        let lines: Vec<_> = help
+            .lines()
+            .filter(|line| !line.split(' ').any(is_unread))
+            .collect();
         command = command.after_help(lines.join("\n"));
     }
-    command.mut_args(|arg| if unread.iter().any(|other| other.get_id() == arg.get_id()) { arg.hide(true) } else { arg })
+    command.mut_args(|arg| {
+        if unread.iter().any(|other| other.get_id() == arg.get_id()) {
+            arg.hide(true)
+        } else {
+            arg
+        }
+    })
 }
 
 /// JSON document of a `bench` command: command line, version and machine, then `results`.
@@ -114,8 +133,16 @@ pub fn document(machine: &Machine, results: Value) -> Value {
 }
 
 /// Writes a result as `<name>.json`, and its chart as `<name>.svg` if that could be drawn.
-pub fn save(directory: &Path, name: &str, document: &Value, chart: Result<String, ChartError>) -> Result<(), Failure> {
-    write(&directory.join(format!("{name}.json")), &format!("{document:#}\n"))?;
+pub fn save(
+    directory: &Path,
+    name: &str,
+    document: &Value,
+    chart: Result<String, ChartError>,
+) -> Result<(), Failure> {
+    write(
+        &directory.join(format!("{name}.json")),
+        &format!("{document:#}\n"),
+    )?;
     match chart {
         Ok(svg) => write(&directory.join(format!("{name}.svg")), &svg)?,
         Err(error) => tell(format_args!("cannot draw the chart: {error}")),
@@ -145,18 +172,31 @@ fn write(path: &Path, text: &str) -> Result<(), Failure> {
 
 /// Parses a duration in seconds, such as `0.5` or `5`; at most one day.
 pub fn parse_seconds(text: &str) -> Result<Duration, String> {
-    let seconds = text.parse::<f64>().ok().filter(|seconds| (0.0..=86_400.0).contains(seconds));
-    Ok(Duration::from_secs_f64(seconds.ok_or("expected seconds from 0 to 86400, such as 5 or 0.5")?))
+    let seconds = text
+        .parse::<f64>()
+        .ok()
+        .filter(|seconds| (0.0..=86_400.0).contains(seconds));
+    Ok(Duration::from_secs_f64(seconds.ok_or(
+        "expected seconds from 0 to 86400, such as 5 or 0.5",
+    )?))
 }
 
 /// Parses a rate in operations per second, such as `500`, `20k` or `1.5M`.
 pub fn parse_rate(text: &str) -> Result<f64, String> {
     let (number, unit) = match text.strip_suffix(['k', 'K']) {
         Some(number) => (number, 1e3),
-        None => text.strip_suffix('M').map_or((text, 1.0), |number| (number, 1e6)),
+        None => text
+            .strip_suffix('M')
+            .map_or((text, 1.0), |number| (number, 1e6)),
     };
-    let rate = number.parse::<f64>().ok().map(|number| number * unit).filter(|rate| (1.0..=1e9).contains(rate));
-    rate.ok_or_else(|| "expected operations per second from 1 to 1000M, such as 500, 20k or 1.5M".to_owned())
+    let rate = number
+        .parse::<f64>()
+        .ok()
+        .map(|number| number * unit)
+        .filter(|rate| (1.0..=1e9).contains(rate));
+    rate.ok_or_else(|| {
+        "expected operations per second from 1 to 1000M, such as 500, 20k or 1.5M".to_owned()
+    })
 }
 
 #[cfg(test)]

@@ -57,7 +57,10 @@ impl LoadArgs {
     /// The workload, and the service that executes it.
     pub fn workload(&self) -> Result<(&'static AnyApp, &'static dyn Workload), Failure> {
         let name = self.workload.as_deref().unwrap_or_default();
-        workloads().iter().find(|(_, workload)| workload.name() == name).ok_or_else(|| missing_requests("bench"))
+        workloads()
+            .iter()
+            .find(|(_, workload)| workload.name() == name)
+            .ok_or_else(|| missing_requests("bench"))
     }
 
     /// Arguments that start a node with the service of the workload.
@@ -70,43 +73,85 @@ impl LoadArgs {
         let wrong = |why: String| Err(Failure::usage(why));
         let (_, workload) = self.workload()?;
         if self.load_threads > self.clients {
-            return wrong(format!("--load-threads {} exceeds --clients {}", self.load_threads, self.clients));
+            return wrong(format!(
+                "--load-threads {} exceeds --clients {}",
+                self.load_threads, self.clients
+            ));
         }
         if self.duration.is_zero() {
             return wrong("--duration must be greater than 0".to_owned());
         }
-        workload.prepare(&self.operations).or_else(|error| wrong(error.to_string()))
+        workload
+            .prepare(&self.operations)
+            .or_else(|error| wrong(error.to_string()))
     }
 
     /// Adapts the options of a client to this load.
     pub(crate) fn client(&self, options: ClientOptions) -> ClientOptions {
-        let (direct_reads, bundles) = (options.direct_reads && !self.as_in_paper, !self.as_in_paper);
-        ClientOptions { timeout: self.timeout, direct_reads, bundles, ..options }
+        let direct_reads = options.direct_reads && !self.as_in_paper;
+        let bundles = !self.as_in_paper;
+        ClientOptions {
+            timeout: self.timeout,
+            direct_reads,
+            bundles,
+            ..options
+        }
     }
 
     /// Options of the load generator.
     pub fn options(&self, target: Target, pace: Pace, placement: &PlacementArgs) -> Options {
-        let base = placement.place(Options::new(target, pace, self.clients as usize, self.duration));
-        Options { threads: self.load_threads as usize, warm_up: self.warm_up, seed: self.seed, ..base }
+        let base = placement.place(Options::new(
+            target,
+            pace,
+            self.clients as usize,
+            self.duration,
+        ));
+        Options {
+            threads: self.load_threads as usize,
+            warm_up: self.warm_up,
+            seed: self.seed,
+            ..base
+        }
     }
 
     /// Returns an open loop at `rate` if that is given. Otherwise returns a closed loop with
     /// `window` operations per client, by default 4.
     pub fn pace(&self, rate: Option<f64>, window: Option<u64>) -> Pace {
-        let closed = Pace::Closed { window: window.unwrap_or(4) as usize };
-        rate.map_or(closed, |rate| Pace::Open { process: self.arrivals, rate })
+        let closed = Pace::Closed {
+            window: window.unwrap_or(4) as usize,
+        };
+        rate.map_or(closed, |rate| Pace::Open {
+            process: self.arrivals,
+            rate,
+        })
     }
 
     /// Returns the share of the load for the generator thread `number`.
     pub fn part(&self, number: usize) -> Part {
-        Part { number: number as u64, parts: self.load_threads, clients: self.clients, seed: self.seed }
+        Part {
+            number: number as u64,
+            parts: self.load_threads,
+            clients: self.clients,
+            seed: self.seed,
+        }
     }
 
     /// One-line description of the load.
     pub fn describe(&self) -> String {
-        let what = self.workload().map_or_else(|_| String::new(), |(_, workload)| workload.describe(&self.operations));
-        let way = if self.as_in_paper { ", without bundles and direct reads" } else { "" };
-        format!("{what}{way}; {} on {}", counted(self.clients, "client"), counted(self.load_threads, "thread"))
+        let what = self.workload().map_or_else(
+            |_| String::new(),
+            |(_, workload)| workload.describe(&self.operations),
+        );
+        let way = if self.as_in_paper {
+            ", without bundles and direct reads"
+        } else {
+            ""
+        };
+        format!(
+            "{what}{way}; {} on {}",
+            counted(self.clients, "client"),
+            counted(self.load_threads, "thread")
+        )
     }
 
     /// The load in the JSON document.

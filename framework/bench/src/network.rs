@@ -64,14 +64,30 @@ pub(crate) struct Network {
 impl Network {
     /// Connects the hosts to the switch. The links of the nodes carry `link_mbit` in each
     /// direction. `clients` is the datapath of the load generator.
-    pub(crate) fn new(hosts: Hosts, link_mbit: Option<u32>, clients: &Provider) -> Result<Self, Failure> {
+    pub(crate) fn new(
+        hosts: Hosts,
+        link_mbit: Option<u32>,
+        clients: &Provider,
+    ) -> Result<Self, Failure> {
         let home = Home::current()?;
         let switch = Switch::shared()?;
-        let load = if clients.bypasses_kernel() { &switch.bypass_load } else { &switch.socket_load };
-        let mut network = Self { switch, load, nodes: BTreeMap::new(), aggregator: None, _home: home };
+        let load = if clients.bypasses_kernel() {
+            &switch.bypass_load
+        } else {
+            &switch.socket_load
+        };
+        let mut network = Self {
+            switch,
+            load,
+            nodes: BTreeMap::new(),
+            aggregator: None,
+            _home: home,
+        };
 
         for id in 1..=hosts.nodes {
-            network.nodes.insert(id, switch.add_cluster_host(id, link_mbit)?);
+            network
+                .nodes
+                .insert(id, switch.add_cluster_host(id, link_mbit)?);
         }
         if hosts.has_aggregator {
             network.aggregator = Some(switch.add_cluster_host(AGGREGATOR_HOST, None)?);
@@ -86,12 +102,17 @@ impl Network {
 
     /// Id of each node, with a path by which another process can enter its namespace.
     pub(crate) fn namespaces(&self) -> impl Iterator<Item = (u16, String)> {
-        self.nodes.iter().map(|(id, namespace)| (*id, namespace.path()))
+        self.nodes
+            .iter()
+            .map(|(id, namespace)| (*id, namespace.path()))
     }
 
     /// Calls `start` on the aggregator's host, if there is one, so that a new aggregator process
     /// runs there.
-    pub(crate) fn on_aggregator_host<T>(&self, start: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
+    pub(crate) fn on_aggregator_host<T>(
+        &self,
+        start: impl FnOnce() -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         self.aggregator.as_ref().unwrap_or(self.load).enter()?;
         let started = start();
         self.load.enter()?;
@@ -101,8 +122,14 @@ impl Network {
     /// Bytes that the link of each node has carried so far, with one number for each direction.
     pub(crate) fn carried(&self) -> Vec<u64> {
         let mut file = &self.switch.devices;
-        let devices = file.rewind().and_then(|()| io::read_to_string(file)).unwrap_or_default();
-        self.nodes.keys().flat_map(|id| carried_by(&devices, &port(*id)).unwrap_or_default()).collect()
+        let devices = file
+            .rewind()
+            .and_then(|()| io::read_to_string(file))
+            .unwrap_or_default();
+        self.nodes
+            .keys()
+            .flat_map(|id| carried_by(&devices, &port(*id)).unwrap_or_default())
+            .collect()
     }
 
     /// Datagrams that the UDP sockets on the load generator's host have received so far.
@@ -145,25 +172,39 @@ impl Switch {
 
     fn new() -> Result<Self, Failure> {
         let namespace = Namespace::enter_new()?;
-        let devices = File::open("/proc/thread-self/net/dev").map_err(|error| forbidden("inspect", &error))?;
-        execute(&format!("ip link add {BRIDGE} up type bridge mcast_snooping 0"))?;
+        let devices = File::open("/proc/thread-self/net/dev")
+            .map_err(|error| forbidden("inspect", &error))?;
+        execute(&format!(
+            "ip link add {BRIDGE} up type bridge mcast_snooping 0"
+        ))?;
         // If the `br_netfilter` module is loaded, its work would count as CPU time of the senders.
         _ = fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0");
 
         let add_load_host = |number| {
             let host = add_host(&namespace, number, None)?;
             // Clients join no group, and each flooded copy would cost its sender CPU time.
-            execute(&format!("ip link set {} type bridge_slave mcast_flood off", port(number)))?;
+            execute(&format!(
+                "ip link set {} type bridge_slave mcast_flood off",
+                port(number)
+            ))?;
             Ok::<_, Failure>(host)
         };
         let socket_load = add_load_host(SOCKET_LOAD_HOST)?;
         let bypass_load = add_load_host(BYPASS_LOAD_HOST)?;
-        Ok(Self { namespace, devices, socket_load, bypass_load })
+        Ok(Self {
+            namespace,
+            devices,
+            socket_load,
+            bypass_load,
+        })
     }
 
     fn add_cluster_host(&self, number: u16, link_mbit: Option<u32>) -> Result<Namespace, Failure> {
         let host = add_host(&self.namespace, number, link_mbit)?;
-        execute(&format!("ip link set {} group {CLUSTER_PORTS}", port(number)))?;
+        execute(&format!(
+            "ip link set {} group {CLUSTER_PORTS}",
+            port(number)
+        ))?;
         Ok(host)
     }
 }
@@ -176,7 +217,10 @@ fn add_host(switch: &Namespace, number: u16, link_mbit: Option<u32>) -> Result<N
     // The load's hosts still have the hardware addresses of the previous cluster in their ARP
     // caches.
     let mac = format!("02:00:00:00:00:{number:02x}");
-    execute(&format!("ip link add {INTERFACE} address {mac} type veth peer name {port} netns {}", switch.path()))?;
+    execute(&format!(
+        "ip link add {INTERFACE} address {mac} type veth peer name {port} netns {}",
+        switch.path()
+    ))?;
     bring_up(address(number))?;
     shape(INTERFACE, link_mbit)?;
 
@@ -206,18 +250,28 @@ fn bring_up(address: Ipv4Addr) -> Result<(), Failure> {
 
 /// Limits the rate at which an interface of the current namespace sends.
 fn shape(interface: &str, mbit: Option<u32>) -> Result<(), Failure> {
-    mbit.map_or(Ok(()), |mbit| execute(&format!("tc qdisc add dev {interface} root {}", token_bucket(mbit))))
+    mbit.map_or(Ok(()), |mbit| {
+        execute(&format!(
+            "tc qdisc add dev {interface} root {}",
+            token_bucket(mbit)
+        ))
+    })
 }
 
 /// Arguments of `tc` for a link. A burst lasts at least 1 ms, which makes up for late timers.
 fn token_bucket(mbit: u32) -> String {
     let burst = (mbit * 1000 / 8).max(BURST_MIN);
-    format!("tbf rate {mbit}mbit burst {burst} limit {}", burst * QUEUE_BURSTS)
+    format!(
+        "tbf rate {mbit}mbit burst {burst} limit {}",
+        burst * QUEUE_BURSTS
+    )
 }
 
 /// Bytes that an interface has received and sent, according to the text of `/proc/net/dev`.
 fn carried_by(devices: &str, interface: &str) -> Option<[u64; 2]> {
-    let counters = devices.lines().find_map(|line| line.trim_start().strip_prefix(interface)?.strip_prefix(':'))?;
+    let counters = devices
+        .lines()
+        .find_map(|line| line.trim_start().strip_prefix(interface)?.strip_prefix(':'))?;
     let column = |index| counters.split_ascii_whitespace().nth(index)?.parse().ok();
     Some([column(0)?, column(8)?])
 }
@@ -225,7 +279,10 @@ fn carried_by(devices: &str, interface: &str) -> Option<[u64; 2]> {
 /// Returns the UDP counter `InDatagrams` in the text of `/proc/net/snmp`.
 fn udp_received(snmp: &str) -> Option<u64> {
     // The first line has the names of the columns.
-    let values = snmp.lines().filter_map(|line| line.strip_prefix("Udp: ")).nth(1)?;
+    let values = snmp
+        .lines()
+        .filter_map(|line| line.strip_prefix("Udp: "))
+        .nth(1)?;
     values.split(' ').next()?.parse().ok()
 }
 
@@ -233,13 +290,19 @@ fn udp_received(snmp: &str) -> Option<u64> {
 fn execute(line: &str) -> Result<(), Failure> {
     let mut words = line.split(' ');
     // In a process group of its own, the command does not fail because of Ctrl-C.
-    let why = match Command::new(words.next().unwrap_or_default()).args(words).process_group(0).output() {
+    let why = match Command::new(words.next().unwrap_or_default())
+        .args(words)
+        .process_group(0)
+        .output()
+    {
         Ok(output) if output.status.success() => return Ok(()),
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         Err(error) => error.to_string(),
     };
-    Err(Failure::new(format!("cannot build the network of the nodes: `{line}` failed: {why}"))
-        .todo("Check that the kernel has the modules bridge, veth and sch_tbf."))
+    Err(Failure::new(format!(
+        "cannot build the network of the nodes: `{line}` failed: {why}"
+    ))
+    .todo("Check that the kernel has the modules bridge, veth and sch_tbf."))
 }
 
 /// The original namespace of a thread, to which the thread returns when this is dropped.
@@ -251,7 +314,10 @@ struct Home {
 
 impl Home {
     fn current() -> Result<Self, Failure> {
-        Ok(Self { namespace: Namespace::current()?, _bound_to_thread: PhantomData })
+        Ok(Self {
+            namespace: Namespace::current()?,
+            _bound_to_thread: PhantomData,
+        })
     }
 }
 
@@ -268,7 +334,9 @@ struct Namespace(File);
 impl Namespace {
     /// The namespace of the calling thread.
     fn current() -> Result<Self, Failure> {
-        File::open("/proc/thread-self/ns/net").map(Self).map_err(|error| forbidden("open", &error))
+        File::open("/proc/thread-self/ns/net")
+            .map(Self)
+            .map_err(|error| forbidden("open", &error))
     }
 
     /// Moves the calling thread into a new namespace.
@@ -289,8 +357,9 @@ impl Namespace {
 }
 
 fn forbidden(verb: &str, error: &io::Error) -> Failure {
-    Failure::new(format!("cannot {verb} a network namespace: {error}"))
-        .todo("Run this outside a container, or in one with the capabilities SYS_ADMIN and NET_ADMIN.")
+    Failure::new(format!("cannot {verb} a network namespace: {error}")).todo(
+        "Run this outside a container, or in one with the capabilities SYS_ADMIN and NET_ADMIN.",
+    )
 }
 
 #[cfg(test)]
@@ -299,20 +368,28 @@ mod tests {
 
     #[test]
     fn burst_and_queue_grow_with_fast_links() {
-        assert_eq!(token_bucket(100), "tbf rate 100mbit burst 16384 limit 409600");
-        assert_eq!(token_bucket(10_000), "tbf rate 10000mbit burst 1250000 limit 31250000");
+        assert_eq!(
+            token_bucket(100),
+            "tbf rate 100mbit burst 16384 limit 409600"
+        );
+        assert_eq!(
+            token_bucket(10_000),
+            "tbf rate 10000mbit burst 1250000 limit 31250000"
+        );
     }
 
     #[test]
     fn the_bytes_of_an_interface_are_found() {
-        let devices = " face |bytes packets\n   n12: 1 0 0 0 0 0 0 0 2 0\n    n1:700 7 0 0 0 0 0 0 900 9\n";
+        let devices =
+            " face |bytes packets\n   n12: 1 0 0 0 0 0 0 0 2 0\n    n1:700 7 0 0 0 0 0 0 900 9\n";
         assert_eq!(carried_by(devices, "n1"), Some([700, 900]));
         assert_eq!(carried_by(devices, "n2"), None);
     }
 
     #[test]
     fn the_received_udp_datagrams_are_found() {
-        let snmp = "Tcp: MaxConn\nTcp: -1\nUdp: InDatagrams NoPorts\nUdp: 42 7\nUdpLite: InDatagrams\nUdpLite: 0\n";
+        let snmp = "Tcp: MaxConn\nTcp: -1\nUdp: InDatagrams NoPorts\nUdp: 42 7\nUdpLite: \
+                    InDatagrams\nUdpLite: 0\n";
         assert_eq!(udp_received(snmp), Some(42));
     }
 }

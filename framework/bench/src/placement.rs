@@ -44,34 +44,50 @@ pub(crate) struct Cores(Vec<usize>);
 impl PlacementArgs {
     /// Cores of the nodes; empty means any core.
     pub fn nodes(&self) -> Vec<usize> {
-        self.pin_nodes.as_ref().or(self.pin.as_ref()).map_or_else(Vec::new, |cores| cores.0.clone())
+        self.pin_nodes
+            .as_ref()
+            .or(self.pin.as_ref())
+            .map_or_else(Vec::new, |cores| cores.0.clone())
     }
 
     /// Cores of the load; empty means any core.
     pub fn load(&self) -> Vec<usize> {
-        self.pin_load.as_ref().or(self.pin.as_ref()).map_or_else(Vec::new, |cores| cores.0.clone())
+        self.pin_load
+            .as_ref()
+            .or(self.pin.as_ref())
+            .map_or_else(Vec::new, |cores| cores.0.clone())
     }
 
     /// Returns `options` with the cores, the priority and the spin time for the threads of the load
     /// generator.
     pub(crate) fn place(&self, options: Options) -> Options {
-        Options { cores: self.load(), realtime: self.realtime, spin: self.spin(), ..options }
+        Options {
+            cores: self.load(),
+            realtime: self.realtime,
+            spin: self.spin(),
+            ..options
+        }
     }
 
     /// How long idle threads poll before they block.
     pub fn spin(&self) -> Duration {
         let shared = self.nodes().len() == 1 && self.nodes() == self.load();
-        Duration::from_micros(self.spin_us.unwrap_or(if shared || !has_linux() { 0 } else { 20 }))
+        Duration::from_micros(
+            self.spin_us
+                .unwrap_or(if shared || !has_linux() { 0 } else { 20 }),
+        )
     }
 
     /// Runs `start` with this thread on the cores of the nodes: processes that it starts inherit
     /// them.
     pub fn on_node_cores<T>(&self, start: impl FnOnce() -> T) -> Result<T, Failure> {
         thread::on_cores(&self.nodes(), start).map_err(|error| {
-            Failure::new(format!("cannot run on the chosen cores: {error}")).todo(match has_linux() {
-                true => "Choose from the cores of this machine: `nproc` prints their number.",
-                false => "Leave out the options that begin with --pin.",
-            })
+            Failure::new(format!("cannot run on the chosen cores: {error}")).todo(
+                match has_linux() {
+                    true => "Choose from the cores of this machine: `nproc` prints their number.",
+                    false => "Leave out the options that begin with --pin.",
+                },
+            )
         })
     }
 
@@ -79,19 +95,38 @@ impl PlacementArgs {
     pub(crate) fn on_one_core(&self) -> Self {
         let first = match self.nodes().first() {
             Some(&core) => core,
-            None => thread::cores().ok().and_then(|cores| cores.first().copied()).unwrap_or(0),
+            None => thread::cores()
+                .ok()
+                .and_then(|cores| cores.first().copied())
+                .unwrap_or(0),
         };
-        Self { pin: Some(Cores(vec![first])), pin_nodes: None, pin_load: None, spin_us: None, ..self.clone() }
+        Self {
+            pin: Some(Cores(vec![first])),
+            pin_nodes: None,
+            pin_load: None,
+            spin_us: None,
+            ..self.clone()
+        }
     }
 
     /// One-line description.
     pub fn describe(&self) -> String {
         let name = |cores: &[usize]| {
             let cores: Vec<_> = cores.iter().map(usize::to_string).collect();
-            if cores.is_empty() { "any core".to_owned() } else { format!("core {}", cores.join(", ")) }
+            if cores.is_empty() {
+                "any core".to_owned()
+            } else {
+                format!("core {}", cores.join(", "))
+            }
         };
-        let (nodes, load, spin) = (name(&self.nodes()), name(&self.load()), self.spin().as_micros());
-        let first = if self.realtime { " with real-time priority" } else { "" };
+        let nodes = name(&self.nodes());
+        let load = name(&self.load());
+        let spin = self.spin().as_micros();
+        let first = if self.realtime {
+            " with real-time priority"
+        } else {
+            ""
+        };
         if nodes == load {
             format!("everything on {nodes}{first}, spinning {spin} µs")
         } else {
@@ -105,8 +140,10 @@ fn parse_cores(text: &str) -> Result<Cores, String> {
     let mut cores = Vec::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last): (usize, usize) =
-            (first.trim().parse().map_err(|_| wrong())?, last.trim().parse().map_err(|_| wrong())?);
+        let (first, last): (usize, usize) = (
+            first.trim().parse().map_err(|_| wrong())?,
+            last.trim().parse().map_err(|_| wrong())?,
+        );
         if first > last || last >= CORES_MAX {
             return Err(wrong());
         }

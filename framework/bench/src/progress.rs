@@ -29,8 +29,16 @@ struct State {
 
 /// Creates an empty bar with this name.
 pub fn bar(name: impl Into<String>) -> ProgressBar {
-    let state = State { name: name.into(), position: 0, length: STEPS, message: String::new() };
-    ProgressBar { state: Arc::new(Mutex::new(state)), is_visible: io::stderr().is_terminal() }
+    let state = State {
+        name: name.into(),
+        position: 0,
+        length: STEPS,
+        message: String::new(),
+    };
+    ProgressBar {
+        state: Arc::new(Mutex::new(state)),
+        is_visible: io::stderr().is_terminal(),
+    }
 }
 
 impl ProgressBar {
@@ -75,7 +83,11 @@ impl ProgressBar {
         change(&mut state);
         if self.is_visible {
             // A line that wraps could not be removed again.
-            let line: String = state.line().chars().take(terminal_width().saturating_sub(1)).collect();
+            let line: String = state
+                .line()
+                .chars()
+                .take(terminal_width().saturating_sub(1))
+                .collect();
             tell_progress(format_args!("\r\x1b[K{line}"));
         }
     }
@@ -83,9 +95,15 @@ impl ProgressBar {
 
 impl State {
     fn line(&self) -> String {
-        let (position, length) = (self.position.min(self.length), self.length.max(1));
+        let position = self.position.min(self.length);
+        let length = self.length.max(1);
         let full = "=".repeat((position * WIDTH / length) as usize);
-        format!("{} [{full:<32}] {:>3} % {}", self.name, position * 100 / length, self.message)
+        format!(
+            "{} [{full:<32}] {:>3} % {}",
+            self.name,
+            position * 100 / length,
+            self.message
+        )
     }
 }
 
@@ -103,7 +121,8 @@ pub struct Watch<'a> {
 impl Observer for Watch<'_> {
     fn progress(&mut self, share: f64, answered: u64) {
         self.bar.set_share(share);
-        self.bar.set_message(format!("{} operations", grouped(answered)));
+        self.bar
+            .set_message(format!("{} operations", grouped(answered)));
     }
 
     fn begins(&mut self, answered: u64) {
@@ -130,7 +149,10 @@ mod tests {
         (0..3).for_each(|_| bar.inc());
         bar.set_message("3 of 4");
         let line = |bar: &ProgressBar| bar.state.lock().expect("no test panics").line();
-        assert_eq!(line(&bar), format!("floor [{}{}]  75 % 3 of 4", "=".repeat(24), " ".repeat(8)));
+        assert_eq!(
+            line(&bar),
+            format!("floor [{}{}]  75 % 3 of 4", "=".repeat(24), " ".repeat(8))
+        );
         bar.set_position(9);
         assert!(line(&bar).contains("100 %"));
     }

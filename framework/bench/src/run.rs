@@ -23,11 +23,14 @@ use super::trial::{Bench, Trial, UNCERTAIN, marked};
 /// are, and latency counts from the due time. With --window it is a closed loop: every client keeps
 /// this many operations in flight.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if the result is not usable.\n\nExamples:\n  \
-        hovercraft bench run --rate 20k                       3 nodes, Poisson arrivals\n  \
-        hovercraft bench run --window 8 --mode raft           closed loop, 8 operations per client\n  \
-        hovercraft bench run --window 1 --clients 1 --pin 0   one client, everything on one core\n  \
-        hovercraft bench run --config cluster.toml            a running cluster")]
+#[command(
+    after_help = "Exit code 1 if the result is not usable.\n\nExamples:\n  hovercraft bench run \
+                  --rate 20k                       3 nodes, Poisson arrivals\n  hovercraft bench \
+                  run --window 8 --mode raft           closed loop, 8 operations per client\n  \
+                  hovercraft bench run --window 1 --clients 1 --pin 0   one client, everything on \
+                  one core\n  hovercraft bench run --config cluster.toml            a running \
+                  cluster"
+)]
 pub struct Args {
     /// Offered load in operations per second, such as 20k (open loop).
     #[arg(long, value_name = "RATE", value_parser = super::parse_rate, conflicts_with = "window")]
@@ -73,7 +76,12 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
             None => return Ok(ExitCode::from(EXIT_FAILED)),
         }
     };
-    let bench = Bench { load: &args.load, placement: &args.placement, events: &events, demands: Demands::default() };
+    let bench = Bench {
+        load: &args.load,
+        placement: &args.placement,
+        events: &events,
+        demands: Demands::default(),
+    };
     let pace = args.load.pace(args.rate, args.window);
     let bar = progress::bar(system.name.clone());
     bench.fill(&system, &bar)?;
@@ -85,30 +93,62 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         say(super::document(&machine, results));
     } else {
         say(format_args!("{machine}"));
-        say(format_args!("{}; {}", args.load.describe(), args.placement.describe()));
+        say(format_args!(
+            "{}; {}",
+            args.load.describe(),
+            args.placement.describe()
+        ));
         tell_trial(&trial);
     }
-    Ok(if trial.usable { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) })
+    Ok(if trial.usable {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(EXIT_FAILED)
+    })
 }
 
 /// Prints everything about one run.
 fn tell_trial(trial: &Trial) {
-    say(format_args!("{}: {}, attempt {}", trial.system, trial.pace, trial.attempts));
+    say(format_args!(
+        "{}: {}, attempt {}",
+        trial.system, trial.pace, trial.attempts
+    ));
     say("");
-    say(format_args!("throughput   {} operations/s", grouped(trial.rate as u64)));
+    say(format_args!(
+        "throughput   {} operations/s",
+        grouped(trial.rate as u64)
+    ));
     if trial.latency.count > 0 {
         let mut table = Table::new(&["latency, µs", "p50", "p90", "p99", "p99.9", "longest"]);
-        for (name, latency) in [("from due time", &trial.latency), ("from sending", &trial.latency_from_sent)] {
-            let values = [latency.p50_us, latency.p90_us, latency.p99_us, latency.p999_us, latency.max_us];
-            table.row([name.to_owned()].into_iter().chain(values.map(|us| marked(us, 1, !trial.usable))));
+        for (name, latency) in [
+            ("from due time", &trial.latency),
+            ("from sending", &trial.latency_from_sent),
+        ] {
+            let values = [
+                latency.p50_us,
+                latency.p90_us,
+                latency.p99_us,
+                latency.p999_us,
+                latency.max_us,
+            ];
+            table.row(
+                [name.to_owned()]
+                    .into_iter()
+                    .chain(values.map(|us| marked(us, 1, !trial.usable))),
+            );
         }
         let interval = |quantile| {
-            trial
-                .verdict
-                .interval(quantile)
-                .map_or_else(|| "-".to_owned(), |interval| format!("{:.1} to {:.1}", interval.low_us, interval.high_us))
+            trial.verdict.interval(quantile).map_or_else(
+                || "-".to_owned(),
+                |interval| format!("{:.1} to {:.1}", interval.low_us, interval.high_us),
+            )
         };
-        let intervals = [interval(0.5), String::new(), interval(0.99), interval(0.999)];
+        let intervals = [
+            interval(0.5),
+            String::new(),
+            interval(0.99),
+            interval(0.999),
+        ];
         // The intervals presume what the checks test.
         if trial.usable {
             table.row(["95 % CI".to_owned()].into_iter().chain(intervals));
@@ -128,54 +168,88 @@ fn tell_trial(trial: &Trial) {
         trial.failed,
         trial.overrun
     ));
-    let or_unknown = |count: Option<u64>| count.map_or_else(|| "?".to_owned(), |count| count.to_string());
+    let or_unknown =
+        |count: Option<u64>| count.map_or_else(|| "?".to_owned(), |count| count.to_string());
     say(format_args!(
-        "clients      {} retransmissions, {} DROP replies, {} datagrams lost in socket buffers, {:.2} µs of processor time per operation",
+        "clients      {} retransmissions, {} DROP replies, {} datagrams lost in socket buffers, \
+         {:.2} µs of processor time per operation",
         trial.client.retransmissions,
         trial.client.drops,
         or_unknown(trial.client.kernel_drops),
         trial.load_us
     ));
-    let replies: Vec<_> = trial.replies.iter().map(|(node, share)| format!("{node} {:.0} %", share * 100.0)).collect();
+    let replies: Vec<_> = trial
+        .replies
+        .iter()
+        .map(|(node, share)| format!("{node} {:.0} %", share * 100.0))
+        .collect();
     say(format_args!("replies      {}", replies.join(", ")));
     if let Some(costs) = &trial.costs {
         let us = |us: Option<f64>| us.map_or_else(|| "-".to_owned(), |us| format!("{us:.2} µs"));
         say(format_args!(
-            "cost         processor time per operation: leader {}, busiest node {}, aggregator {}, total {}",
+            "cost         processor time per operation: leader {}, busiest node {}, aggregator \
+             {}, total {}",
             us(costs.leader_us),
             us(costs.busiest_us),
             us(costs.aggregator_us),
             us(costs.all_us)
         ));
-        let number = |number: Option<f64>| number.map_or_else(|| "-".to_owned(), |number| format!("{number:.2}"));
+        let number = |number: Option<f64>| {
+            number.map_or_else(|| "-".to_owned(), |number| format!("{number:.2}"))
+        };
         say(format_args!(
             "batches      {} requests per batch; {} Appends and {} acknowledgements per operation",
             number(costs.batch),
             number(costs.appends),
             number(costs.acks)
         ));
-        let mut table =
-            Table::new(&["per operation", "µs", "packets in", "out", "bytes in", "out", "sleeps", "lost in buffers"]);
+        let mut table = Table::new(&[
+            "per operation",
+            "µs",
+            "packets in",
+            "out",
+            "bytes in",
+            "out",
+            "sleeps",
+            "lost in buffers",
+        ]);
         for node in &costs.nodes {
             let traffic = |value: fn(&Traffic) -> f64, digits: usize| {
-                node.traffic.as_ref().map_or_else(|| "?".to_owned(), |traffic| format!("{:.digits$}", value(traffic)))
+                node.traffic.as_ref().map_or_else(
+                    || "?".to_owned(),
+                    |traffic| format!("{:.digits$}", value(traffic)),
+                )
             };
             table.row([
                 format!("n{}{}", node.node, if node.leads { " leader" } else { "" }),
-                node.us.map_or_else(|| "?".to_owned(), |us| format!("{us:.2}")),
+                node.us
+                    .map_or_else(|| "?".to_owned(), |us| format!("{us:.2}")),
                 traffic(|it| it.packets_in, 2),
                 traffic(|it| it.packets_out, 2),
                 traffic(|it| it.bytes_in, 0),
                 traffic(|it| it.bytes_out, 0),
                 traffic(|it| it.sleeps, 3),
-                or_unknown(node.traffic.as_ref().and_then(|traffic| traffic.kernel_drops)),
+                or_unknown(
+                    node.traffic
+                        .as_ref()
+                        .and_then(|traffic| traffic.kernel_drops),
+                ),
             ]);
         }
         say(table);
     }
     say("");
     for check in &trial.verdict.checks {
-        say(format_args!("{}  {:<13} {}", if check.passed { "ok    " } else { "FAILED" }, check.name, check.says));
+        say(format_args!(
+            "{}  {:<13} {}",
+            if check.passed { "ok    " } else { "FAILED" },
+            check.name,
+            check.says
+        ));
     }
-    say(if trial.usable { "USABLE".to_owned() } else { format!("UNUSABLE: {}", trial.reasons.join("; ")) });
+    say(if trial.usable {
+        "USABLE".to_owned()
+    } else {
+        format!("UNUSABLE: {}", trial.reasons.join("; "))
+    });
 }

@@ -17,8 +17,16 @@ impl Spread {
         if values.is_empty() {
             return None;
         }
-        let (least, most) = values.iter().fold((f64::MAX, f64::MIN), |(least, most), &v| (least.min(v), most.max(v)));
-        Some(Self { median: median(values), least, most })
+        let (least, most) = values
+            .iter()
+            .fold((f64::MAX, f64::MIN), |(least, most), &v| {
+                (least.min(v), most.max(v))
+            });
+        Some(Self {
+            median: median(values),
+            least,
+            most,
+        })
     }
 }
 
@@ -29,6 +37,13 @@ mod tests {
     #[test]
     fn a_spread_has_median_and_range() {
         assert_eq!(Spread::of(&[]), None);
-        assert_eq!(Spread::of(&[3.0, 1.0, 2.0]), Some(Spread { median: 2.0, least: 1.0, most: 3.0 }));
+        assert_eq!(
+            Spread::of(&[3.0, 1.0, 2.0]),
+            Some(Spread {
+                median: 2.0,
+                least: 1.0,
+                most: 3.0
+            })
+        );
     }
 }

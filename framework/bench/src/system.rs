@@ -81,17 +81,27 @@ impl GroupArgs {
 
     /// Returns these options with another way to choose the node that answers a request.
     pub fn with_replier_choice(self, replier_choice: ReplierChoice) -> Self {
-        Self { replier_choice, ..self }
+        Self {
+            replier_choice,
+            ..self
+        }
     }
 
     /// Returns these options with a bound on the memory of each node, in bytes.
     pub fn with_memory(self, bytes: Option<u64>) -> Self {
-        Self { memory_bytes: bytes.map(|bytes| bytes as usize), ..self }
+        Self {
+            memory_bytes: bytes.map(|bytes| bytes as usize),
+            ..self
+        }
     }
 
     /// Number of nodes.
     pub fn nodes(&self) -> usize {
-        let default = if self.mode == ModeArg::Unreplicated { 1 } else { 3 };
+        let default = if self.mode == ModeArg::Unreplicated {
+            1
+        } else {
+            3
+        };
         usize::from(self.nodes.unwrap_or(default))
     }
 
@@ -144,15 +154,29 @@ impl System {
         load: &LoadArgs,
         events: &Events,
     ) -> Result<Option<Self>, Failure> {
-        start_cluster(group, node, placement, events)?.map(|cluster| Self::own(cluster, placement, load)).transpose()
+        start_cluster(group, node, placement, events)?
+            .map(|cluster| Self::own(cluster, placement, load))
+            .transpose()
     }
 
     /// A cluster that this program has started with the service of the workload.
-    pub(crate) fn own(cluster: LocalCluster, placement: &PlacementArgs, load: &LoadArgs) -> Result<Self, Failure> {
+    pub(crate) fn own(
+        cluster: LocalCluster,
+        placement: &PlacementArgs,
+        load: &LoadArgs,
+    ) -> Result<Self, Failure> {
         let service = Some(load.workload()?.0.name.clone());
-        let options = ClientOptions { spin: placement.spin(), service, ..load.client(cluster.client_options()) };
+        let options = ClientOptions {
+            spin: placement.spin(),
+            service,
+            ..load.client(cluster.client_options())
+        };
         let target = Target::Cluster(Box::new(options));
-        Ok(Self { name: name(&cluster.config), target, cluster: Some(cluster) })
+        Ok(Self {
+            name: name(&cluster.config),
+            target,
+            cluster: Some(cluster),
+        })
     }
 
     /// Makes the load generator use the client datapath of `datapaths`.
@@ -167,15 +191,28 @@ impl System {
     /// The running cluster of a configuration.
     pub(crate) fn running(path: &Path, load: &LoadArgs) -> Result<Self, Failure> {
         let config = hovercraft_commands::command::load_config(path)?;
-        let name = format!("{}, N = {} (of {})", config.mode.name(), config.nodes.len(), path.display());
+        let name = format!(
+            "{}, N = {} (of {})",
+            config.mode.name(),
+            config.nodes.len(),
+            path.display()
+        );
         let mut options = load.client(config.client_options());
         load.workload()?.0.introduce(&mut options)?;
-        Ok(Self { name, target: Target::Cluster(Box::new(options)), cluster: None })
+        Ok(Self {
+            name,
+            target: Target::Cluster(Box::new(options)),
+            cluster: None,
+        })
     }
 
     /// Creates a system for the plain R2P2 server at `address`, which has no sessions.
     pub(crate) fn plain(address: Address, timeout: Duration) -> Self {
-        Self { name: format!("R2P2 server {address}"), target: Target::Server { address, timeout }, cluster: None }
+        Self {
+            name: format!("R2P2 server {address}"),
+            target: Target::Server { address, timeout },
+            cluster: None,
+        }
     }
 
     /// Whether this program has started the system.
@@ -190,31 +227,65 @@ impl System {
 
     /// Fails if a process that this program has started for the system has ended.
     pub fn expect_all_alive(&mut self) -> Result<(), Failure> {
-        self.cluster.as_mut().map_or(Ok(()), |cluster| cluster.expect_all_alive("under load"))
+        self.cluster
+            .as_mut()
+            .map_or(Ok(()), |cluster| cluster.expect_all_alive("under load"))
     }
 
     /// Reads the resource usage of the nodes so far. `answered` is the number of operations that
     /// the load generator has completed by now.
     pub(crate) fn usage(&self, answered: u64) -> Usage {
-        let Some(options) = self.target.cluster() else { return Usage { answered, ..Usage::default() } };
+        let Some(options) = self.target.cluster() else {
+            return Usage {
+                answered,
+                ..Usage::default()
+            };
+        };
         // Processor times are read first, because they must match `answered`.
         let own = self.cluster.iter().flat_map(|cluster| &cluster.nodes);
-        let times = own.filter_map(|(id, node)| Some((*id, process::processor_time(node.pid()).ok()?))).collect();
-        let aggregator = self.cluster.as_ref().and_then(|cluster| cluster.aggregator.as_ref());
-        let aggregator = aggregator.and_then(|aggregator| process::processor_time(aggregator.pid()).ok());
+        let times = own
+            .filter_map(|(id, node)| Some((*id, process::processor_time(node.pid()).ok()?)))
+            .collect();
+        let aggregator = self
+            .cluster
+            .as_ref()
+            .and_then(|cluster| cluster.aggregator.as_ref());
+        let aggregator =
+            aggregator.and_then(|aggregator| process::processor_time(aggregator.pid()).ok());
         let ids: Vec<u16> = options.nodes.iter().map(|(id, _)| id.0).collect();
         // The load may bypass the kernel, but a status request should not set up rings during the
         // measurement.
-        let options = self.cluster.as_ref().map_or_else(|| options.clone(), LocalCluster::client_options);
-        let options = ClientOptions { timeout: STATUS_TIMEOUT, ..options };
-        let reports: Vec<StatusReport> = local::ask_all(&options, &ids).into_iter().filter_map(Result::ok).collect();
+        let options = self
+            .cluster
+            .as_ref()
+            .map_or_else(|| options.clone(), LocalCluster::client_options);
+        let options = ClientOptions {
+            timeout: STATUS_TIMEOUT,
+            ..options
+        };
+        let reports: Vec<StatusReport> = local::ask_all(&options, &ids)
+            .into_iter()
+            .filter_map(Result::ok)
+            .collect();
         let leader = local::leader_of(&reports);
-        Usage { answered, leader, ids, times, aggregator, reports }
+        Usage {
+            answered,
+            leader,
+            ids,
+            times,
+            aggregator,
+            reports,
+        }
     }
 
     /// The node that replies from this address.
     pub(crate) fn node_at(&self, address: Address) -> Option<NodeId> {
-        self.target.cluster()?.nodes.iter().find(|(_, at)| *at == address).map(|(id, _)| *id)
+        self.target
+            .cluster()?
+            .nodes
+            .iter()
+            .find(|(_, at)| *at == address)
+            .map(|(id, _)| *id)
     }
 
     /// Stops the cluster if it was started for the run.
@@ -236,24 +307,39 @@ pub(super) fn start_cluster(
     let (mut config, ports) = group.config(placement.fan_out, &files)?;
     config.spin_us = placement.spin().as_micros() as u64;
     config.realtime = placement.realtime;
-    let mut cluster = placement.on_node_cores(|| LocalCluster::start(config, Some(ports), files, node))??;
+    let mut cluster =
+        placement.on_node_cores(|| LocalCluster::start(config, Some(ports), files, node))??;
     Ok(cluster.wait_ready(events)?.map(|_| cluster))
 }
 
 /// Name of a cluster in tables and charts.
 pub(super) fn name(config: &ClusterConfig) -> String {
-    let by = if config.fan_out == FanOut::Unicast { " by unicast" } else { "" };
+    let by = if config.fan_out == FanOut::Unicast {
+        " by unicast"
+    } else {
+        ""
+    };
     let kept = match config.durability() {
         Durability::Memory => String::new(),
         durability => format!(", {}", durability.name()),
     };
     let insecure = if config.insecure { ", insecure" } else { "" };
     let datapath = match Provider::named(&config.datapath).map(|provider| provider.name()) {
-        Ok(name) if name == Provider::PORTABLE || config.datapath != Provider::AUTO => format!(", {name}"),
+        Ok(name) if name == Provider::PORTABLE || config.datapath != Provider::AUTO => {
+            format!(", {name}")
+        }
         _ => String::new(),
     };
-    let random = if config.replier_choice == ReplierChoice::Random { ", random" } else { "" };
-    format!("{}{by}, N = {}{kept}{insecure}{datapath}{random}", config.mode.name(), config.nodes.len())
+    let random = if config.replier_choice == ReplierChoice::Random {
+        ", random"
+    } else {
+        ""
+    };
+    format!(
+        "{}{by}, N = {}{kept}{insecure}{datapath}{random}",
+        config.mode.name(),
+        config.nodes.len()
+    )
 }
 
 /// Resource usage and counters of the nodes at one point in time.
@@ -322,12 +408,22 @@ pub(crate) struct Traffic {
 impl Usage {
     /// Cost since `before`; `None` if no operation was completed.
     pub(crate) fn since(&self, before: &Self) -> Option<Costs> {
-        let operations = self.answered.checked_sub(before.answered).filter(|operations| *operations > 0)?;
+        let operations = self
+            .answered
+            .checked_sub(before.answered)
+            .filter(|operations| *operations > 0)?;
         let per = |amount: u64| amount as f64 / operations as f64;
         let each = |time: Duration| time.as_nanos() as f64 / 1e3 / operations as f64;
-        let aggregator_us = self.aggregator.zip(before.aggregator).map(|(now, then)| each(now.saturating_sub(then)));
+        let aggregator_us = self
+            .aggregator
+            .zip(before.aggregator)
+            .map(|(now, then)| each(now.saturating_sub(then)));
         let node = |&node: &u16| {
-            let time = self.times.get(&node).zip(before.times.get(&node)).map(|(now, then)| now.saturating_sub(*then));
+            let time = self
+                .times
+                .get(&node)
+                .zip(before.times.get(&node))
+                .map(|(now, then)| now.saturating_sub(*then));
             NodeCosts {
                 node,
                 leads: self.leader == Some(node),
@@ -338,7 +434,9 @@ impl Usage {
                     bytes_in: per(activity.increase_of_all(&["socket.received_bytes."])),
                     bytes_out: per(activity.increase_of_all(&["socket.transmitted_bytes."])),
                     sleeps: per(activity.increase("runtime.sleeps")),
-                    kernel_drops: activity.has(DROPS).then(|| activity.increase_of_all(&[DROPS])),
+                    kernel_drops: activity
+                        .has(DROPS)
+                        .then(|| activity.increase_of_all(&[DROPS])),
                 }),
             }
         };
@@ -351,11 +449,18 @@ impl Usage {
         let times = times.filter(|times| !times.is_empty());
         Some(Costs {
             operations,
-            leader_us: nodes.iter().find(|node| node.leads).and_then(|node| node.us),
-            busiest_us: times.as_ref().map(|times| times.iter().copied().fold(0.0, f64::max)),
+            leader_us: nodes
+                .iter()
+                .find(|node| node.leads)
+                .and_then(|node| node.us),
+            busiest_us: times
+                .as_ref()
+                .map(|times| times.iter().copied().fold(0.0, f64::max)),
             aggregator_us,
             all_us: times.map(|times| times.iter().chain(&aggregator_us).sum()),
-            batch: of_leader("node.requests_ordered").zip(batches).map(|(all, batches)| all as f64 / batches as f64),
+            batch: of_leader("node.requests_ordered")
+                .zip(batches)
+                .map(|(all, batches)| all as f64 / batches as f64),
             appends: appends.map(|(shared, unicast)| per(shared + unicast)),
             acks: of_leader("node.acks_received").map(per),
             nodes,
@@ -364,8 +469,18 @@ impl Usage {
 
     /// Counters of a node at both times, if it reported them both times.
     fn activity(&self, before: &Self, node: u16) -> Option<Activity> {
-        let report = |usage: &Self| usage.reports.iter().find(|report| report.node == u32::from(node)).cloned();
-        Some(Activity { before: report(before)?, now: report(self)?, clock_ahead: 0.0 })
+        let report = |usage: &Self| {
+            usage
+                .reports
+                .iter()
+                .find(|report| report.node == u32::from(node))
+                .cloned()
+        };
+        Some(Activity {
+            before: report(before)?,
+            now: report(self)?,
+            clock_ahead: 0.0,
+        })
     }
 }
 
@@ -377,21 +492,41 @@ mod tests {
 
     /// Usage of a group of two nodes, of which the second does not report its counters.
     fn usage(answered: u64, nanos: u64, counters: &[(&str, u64)]) -> Usage {
-        let counters = counters.iter().map(|&(name, value)| CounterValue { name: name.to_owned(), value }).collect();
-        let report = StatusReport { node: 1, counters, ..StatusReport::default() };
+        let counters = counters
+            .iter()
+            .map(|&(name, value)| CounterValue {
+                name: name.to_owned(),
+                value,
+            })
+            .collect();
+        let report = StatusReport {
+            node: 1,
+            counters,
+            ..StatusReport::default()
+        };
         Usage {
             answered,
             leader: Some(1),
             ids: vec![1, 2],
             aggregator: Some(Duration::from_nanos(nanos / 4)),
-            times: BTreeMap::from([(1, Duration::from_nanos(nanos)), (2, Duration::from_nanos(2 * nanos))]),
+            times: BTreeMap::from([
+                (1, Duration::from_nanos(nanos)),
+                (2, Duration::from_nanos(2 * nanos)),
+            ]),
             reports: vec![report],
         }
     }
 
     #[test]
     fn costs_are_differences_per_operation() {
-        let before = usage(100, 5_000, &[("socket.received_datagrams.peers", 7), ("node.batches_proposed", 1)]);
+        let before = usage(
+            100,
+            5_000,
+            &[
+                ("socket.received_datagrams.peers", 7),
+                ("node.batches_proposed", 1),
+            ],
+        );
         let after = usage(
             300,
             805_000,
@@ -405,7 +540,10 @@ mod tests {
         );
         let costs = after.since(&before).expect("operations were answered");
         assert_eq!((costs.operations, costs.leader_us), (200, Some(4.0)));
-        assert_eq!((costs.busiest_us, costs.all_us, costs.batch), (Some(8.0), Some(13.0), Some(20.0)));
+        assert_eq!(
+            (costs.busiest_us, costs.all_us, costs.batch),
+            (Some(8.0), Some(13.0), Some(20.0))
+        );
         let traffic = costs.nodes[0].traffic.expect("n1 reported its counters");
         assert_eq!((traffic.packets_in, traffic.bytes_in), (3.0, 25.0));
         assert_eq!(costs.nodes[1].traffic, None, "unknown is not zero");

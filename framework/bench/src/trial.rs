@@ -93,25 +93,47 @@ impl Bench<'_> {
             silence_max: Some(SILENCE_MAX),
             ..self.options(system, Pace::Closed { window: 8 })
         };
-        let requests = |part| fill(part).expect("`fill` returned early for workloads without records");
-        let mut watch = Watch { bar: bar.clone(), events: self.events, on_boundary: Box::new(|_| {}) };
+        let requests =
+            |part| fill(part).expect("`fill` returned early for workloads without records");
+        let mut watch = Watch {
+            bar: bar.clone(),
+            events: self.events,
+            on_boundary: Box::new(|_| {}),
+        };
         let report = generator::run(&options, &requests, &mut watch).map_err(failure)?;
         let total = &report.measured.total;
         if let Some(why) = &report.failure {
-            return Err(Failure::new(format!("the records could not be written: {why}")));
+            return Err(Failure::new(format!(
+                "the records could not be written: {why}"
+            )));
         }
         if total.answered < total.offered {
-            return Err(Failure::new(format!("{} records could not be written", total.offered - total.answered))
-                .todo("Check the cluster with `hovercraft status`, or set a longer timeout, such as --timeout 10."));
+            return Err(Failure::new(format!(
+                "{} records could not be written",
+                total.offered - total.answered
+            ))
+            .todo(
+                "Check the cluster with `hovercraft status`, or set a longer timeout, such as \
+                 --timeout 10.",
+            ));
         }
         Ok(())
     }
 
     /// Runs the load, up to `attempts` times until a run is usable.
-    pub fn run(&self, system: &System, pace: Pace, attempts: u32, bar: &ProgressBar) -> Result<Trial, Failure> {
+    pub fn run(
+        &self,
+        system: &System,
+        pace: Pace,
+        attempts: u32,
+        bar: &ProgressBar,
+    ) -> Result<Trial, Failure> {
         let mut attempt = 1;
         loop {
-            let trial = Trial { attempts: attempt, ..self.once(system, pace, bar, attempt, &mut || {})? };
+            let trial = Trial {
+                attempts: attempt,
+                ..self.once(system, pace, bar, attempt, &mut || {})?
+            };
             if trial.usable || attempt >= attempts {
                 return Ok(trial);
             }
@@ -137,7 +159,11 @@ impl Bench<'_> {
             at_boundary();
             usages.borrow_mut().push(system.usage(answered));
         };
-        let mut watch = Watch { bar: bar.clone(), events: self.events, on_boundary: Box::new(on_boundary) };
+        let mut watch = Watch {
+            bar: bar.clone(),
+            events: self.events,
+            on_boundary: Box::new(on_boundary),
+        };
         let load = self.load;
         let (_, workload) = load.workload()?;
         let requests = |part| workload.requests(&load.operations, load.part(part));
@@ -151,7 +177,13 @@ impl Bench<'_> {
     }
 
     fn trial(&self, system: &System, pace: Pace, report: Report, costs: Option<Costs>) -> Trial {
-        let Report { measured, counts, processor_time, replies, failure } = report;
+        let Report {
+            measured,
+            counts,
+            processor_time,
+            replies,
+            failure,
+        } = report;
         let verdict = verdict::judge(&measured, &self.demands);
         let mut reasons = verdict.reasons();
         if let Some(why) = failure {
@@ -159,7 +191,11 @@ impl Bench<'_> {
         }
         let total = &measured.total;
         let all = replies.values().sum::<u64>().max(1) as f64;
-        let name = |address| system.node_at(address).map_or_else(|| address.to_string(), |node| format!("n{}", node.0));
+        let name = |address| {
+            system
+                .node_at(address)
+                .map_or_else(|| address.to_string(), |node| format!("n{}", node.0))
+        };
         Trial {
             system: system.name.clone(),
             pace,
@@ -168,7 +204,11 @@ impl Bench<'_> {
             attempts: 1,
             rate: measured.rate(),
             latency: total.from_due.summary(),
-            classes: total.classes.iter().map(|(class, of)| (*class, of.summary())).collect(),
+            classes: total
+                .classes
+                .iter()
+                .map(|(class, of)| (*class, of.summary()))
+                .collect(),
             latency_from_sent: total.from_sent.summary(),
             offered: total.offered,
             answered: total.answered,
@@ -178,7 +218,10 @@ impl Bench<'_> {
             overrun: total.overrun,
             client: counts,
             load_us: processor_time.as_nanos() as f64 / 1e3 / total.completed.max(1) as f64,
-            replies: replies.into_iter().map(|(address, count)| (name(address), count as f64 / all)).collect(),
+            replies: replies
+                .into_iter()
+                .map(|(address, count)| (name(address), count as f64 / all))
+                .collect(),
             costs,
             verdict,
         }
@@ -187,7 +230,12 @@ impl Bench<'_> {
     fn options(&self, system: &System, pace: Pace) -> Options {
         // A cluster of this program may be overloaded on purpose.
         let silence_max = (!system.is_own()).then_some(SILENCE_MAX);
-        Options { silence_max, ..self.load.options(system.target.clone(), pace, self.placement) }
+        Options {
+            silence_max,
+            ..self
+                .load
+                .options(system.target.clone(), pace, self.placement)
+        }
     }
 }
 
@@ -200,12 +248,21 @@ pub fn marked(latency: f64, digits: usize, is_uncertain: bool) -> String {
 /// usable trials or, if there is none, all that have measured an operation.
 pub(super) fn shown(trials: &[Trial]) -> (Vec<&Trial>, bool) {
     let is_uncertain = !trials.iter().any(|trial| trial.usable);
-    (trials.iter().filter(|trial| trial.usable || (is_uncertain && trial.latency.count > 0)).collect(), is_uncertain)
+    (
+        trials
+            .iter()
+            .filter(|trial| trial.usable || (is_uncertain && trial.latency.count > 0))
+            .collect(),
+        is_uncertain,
+    )
 }
 
 /// Table of the percentiles of each class, as medians over the [`shown`] trials of each named
 /// group. `None` if the workload has no classes.
-pub(super) fn class_table<'a>(title: &str, groups: impl Iterator<Item = (String, &'a [Trial])>) -> Option<Table> {
+pub(super) fn class_table<'a>(
+    title: &str,
+    groups: impl Iterator<Item = (String, &'a [Trial])>,
+) -> Option<Table> {
     let mut table = None;
     for (name, trials) in groups {
         let mut classes: BTreeMap<&str, Vec<Summary>> = BTreeMap::new();
@@ -218,8 +275,16 @@ pub(super) fn class_table<'a>(title: &str, groups: impl Iterator<Item = (String,
         for (class, rounds) in classes {
             // A percentile needs at least one operation above it.
             let cell = |count_min, value: fn(&Summary) -> f64| {
-                let values: Vec<f64> = rounds.iter().filter(|round| round.count >= count_min).map(value).collect();
-                if values.is_empty() { "-".to_owned() } else { marked(median(&values), 1, is_uncertain) }
+                let values: Vec<f64> = rounds
+                    .iter()
+                    .filter(|round| round.count >= count_min)
+                    .map(value)
+                    .collect();
+                if values.is_empty() {
+                    "-".to_owned()
+                } else {
+                    marked(median(&values), 1, is_uncertain)
+                }
             };
             let head = [title, "class", "operations", "p50 µs", "p99 µs", "p99.9 µs"];
             table.get_or_insert_with(|| Table::new(&head)).row([
@@ -238,10 +303,11 @@ pub(super) fn class_table<'a>(title: &str, groups: impl Iterator<Item = (String,
 /// Describes why the load generator failed.
 pub fn failure(error: GeneratorError) -> Failure {
     match error {
-        GeneratorError::GivenUp => {
-            Failure::new("interrupted").means("All processes that it had started are stopped; there is no result.")
+        GeneratorError::GivenUp => Failure::new("interrupted")
+            .means("All processes that it had started are stopped; there is no result."),
+        GeneratorError::Silent { .. } => {
+            Failure::new(error).means("The run was stopped; there is no result.")
         }
-        GeneratorError::Silent { .. } => Failure::new(error).means("The run was stopped; there is no result."),
         error => Failure::new(format!("the load generator failed: {error}")),
     }
 }
@@ -251,7 +317,13 @@ impl Trial {
     /// Creates a trial for tests, whose p50, p99 and p99.9 latencies are `us`. With `None`, the
     /// trial has no replies.
     pub(crate) fn with_latency(us: Option<f64>, usable: bool) -> Self {
-        let summary = |us| Summary { count: 1000, p50_us: us, p99_us: us, p999_us: us, ..Summary::default() };
+        let summary = |us| Summary {
+            count: 1000,
+            p50_us: us,
+            p99_us: us,
+            p999_us: us,
+            ..Summary::default()
+        };
         let latency = us.map(summary).unwrap_or_default();
         Self {
             system: "raft".to_owned(),
@@ -263,7 +335,12 @@ impl Trial {
             latency,
             classes: BTreeMap::from([("read", latency)]),
             latency_from_sent: latency,
-            verdict: Verdict { checks: Vec::new(), thinned_by: 1, independent: 0, intervals: Vec::new() },
+            verdict: Verdict {
+                checks: Vec::new(),
+                thinned_by: 1,
+                independent: 0,
+                intervals: Vec::new(),
+            },
             offered: latency.count,
             answered: latency.count,
             timed_out: 0,

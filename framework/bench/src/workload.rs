@@ -123,7 +123,10 @@ impl WorkloadOptions {
     /// Returns these options with the size of a value set to `bytes`.
     #[doc(hidden)]
     pub const fn with_value_size(self, bytes: usize) -> Self {
-        Self { value_size: Some(bytes), ..self }
+        Self {
+            value_size: Some(bytes),
+            ..self
+        }
     }
 
     /// Size of a value in bytes.
@@ -163,24 +166,30 @@ impl Workloads {
 
     /// Returns all workloads, each with the service that executes it.
     pub fn iter(&'static self) -> impl Iterator<Item = (&'static AnyApp, &'static dyn Workload)> {
-        self.of_apps.iter().filter_map(|(app, workload)| Some((catalog().find_app(app)?, &**workload)))
+        self.of_apps
+            .iter()
+            .filter_map(|(app, workload)| Some((catalog().find_app(app)?, &**workload)))
     }
 
     /// Returns the parser of `--workload`.
     pub(crate) fn names(&'static self) -> PossibleValuesParser {
         PossibleValuesParser::new(
-            self.iter().map(|(_, workload)| PossibleValue::new(workload.name()).help(workload.about())),
+            self.iter()
+                .map(|(_, workload)| PossibleValue::new(workload.name()).help(workload.about())),
         )
     }
 
     /// Returns the name of the workload that is used without `--workload`.
     pub(crate) fn default_name(&'static self) -> Option<&'static str> {
-        self.default.as_deref().or_else(|| self.iter().next().map(|(_, workload)| workload.name()))
+        self.default
+            .as_deref()
+            .or_else(|| self.iter().next().map(|(_, workload)| workload.name()))
     }
 
     /// Returns whether any workload reads the option with this name.
     pub(crate) fn has_option(&'static self, name: &str) -> bool {
-        self.iter().any(|(_, workload)| workload.options().contains(&name))
+        self.iter()
+            .any(|(_, workload)| workload.options().contains(&name))
     }
 }
 
@@ -197,18 +206,30 @@ impl Workload for Drawn {
     }
 
     fn requests(&self, _: &WorkloadOptions, part: Part) -> Box<dyn Requests> {
-        Box::new(RandomRequests::new(self.0.clone(), part.own_seed(), part.clients))
+        Box::new(RandomRequests::new(
+            self.0.clone(),
+            part.own_seed(),
+            part.clients,
+        ))
     }
 }
 
 /// Parses a share, which may be 100 %.
 fn parse_whole_share(text: &str) -> Result<f64, String> {
-    if matches!(text.trim(), "1" | "100%") { Ok(1.0) } else { hovercraft_commands::command::parse_share(text) }
+    if matches!(text.trim(), "1" | "100%") {
+        Ok(1.0)
+    } else {
+        hovercraft_commands::command::parse_share(text)
+    }
 }
 
 fn parse_service_time(text: &str) -> Result<ServiceTime, String> {
     let number = |text: &str| {
-        let number = text.trim().parse::<f64>().ok().filter(|number| (0.0..=100_000.0).contains(number));
+        let number = text
+            .trim()
+            .parse::<f64>()
+            .ok()
+            .filter(|number| (0.0..=100_000.0).contains(number));
         number.ok_or_else(|| format!("{text:?} is not a time in µs from 0 to 100000"))
     };
     match text.split_once(':') {
@@ -234,12 +255,28 @@ mod tests {
     #[test]
     fn service_times_are_parsed() {
         assert_eq!(parse_service_time("0"), Ok(ServiceTime::Fixed { us: 0.0 }));
-        assert_eq!(parse_service_time("exp:2.5"), Ok(ServiceTime::Exponential { us: 2.5 }));
+        assert_eq!(
+            parse_service_time("exp:2.5"),
+            Ok(ServiceTime::Exponential { us: 2.5 })
+        );
         assert_eq!(
             parse_service_time("bimodal:1,100,10%"),
-            Ok(ServiceTime::Bimodal { us: 1.0, long_us: 100.0, share: 0.1 })
+            Ok(ServiceTime::Bimodal {
+                us: 1.0,
+                long_us: 100.0,
+                share: 0.1
+            })
         );
-        for wrong in ["", "x", "-1", "exp", "exp:", "bimodal:1,2", "bimodal:1,2,100%", "uniform:3"] {
+        for wrong in [
+            "",
+            "x",
+            "-1",
+            "exp",
+            "exp:",
+            "bimodal:1,2",
+            "bimodal:1,2,100%",
+            "uniform:3",
+        ] {
             assert!(parse_service_time(wrong).is_err(), "{wrong}");
         }
     }

@@ -207,11 +207,18 @@ impl AnyApp {
             return;
         }
         let new_recorded = Arc::clone(&new);
-        self.recording_factory = Some(ServiceFactory::new(move || Recorded::new(new_recorded().into_state_machine())));
+        self.recording_factory = Some(ServiceFactory::new(move || {
+            Recorded::new(new_recorded().into_state_machine())
+        }));
         self.checked = Some(Box::new(move |_| {
             let new = Arc::clone(&new);
             let replica = move || Replica::new(new().into_state_machine());
-            Box::new(Replay::new(Arc::clone(&draw), replica, request_text::<K, S>, reply_text::<K, S>))
+            Box::new(Replay::new(
+                Arc::clone(&draw),
+                replica,
+                request_text::<K, S>,
+                reply_text::<K, S>,
+            ))
         }));
     }
 
@@ -230,7 +237,11 @@ impl AnyApp {
             show_reply: |reply| to_json(&F::decode_reply(reply)?).map(Bytes::from),
             show_event: |event| to_json(&F::decode_event(event)?).map(Bytes::from),
             schemas: LazyLock::new(|| {
-                Some([Schema::of_text::<F::Request>(), Schema::of_text::<F::Reply>(), Schema::of_text::<F::Event>()])
+                Some([
+                    Schema::of_text::<F::Request>(),
+                    Schema::of_text::<F::Reply>(),
+                    Schema::of_text::<F::Event>(),
+                ])
             }),
         });
     }
@@ -245,15 +256,27 @@ impl AnyApp {
     /// empty or starts with a byte order mark, or if its first byte after any white space is
     /// printable. Otherwise it counts as already encoded.
     pub fn codec_for(&self, request: &[u8]) -> &Codec {
-        let is_text = request.trim_ascii_start().first().map_or(request.is_empty(), u8::is_ascii_graphic);
-        if is_text || request.starts_with("\u{feff}".as_bytes()) { self.codec() } else { &self.codec }
+        let is_text = request
+            .trim_ascii_start()
+            .first()
+            .map_or(request.is_empty(), u8::is_ascii_graphic);
+        if is_text || request.starts_with("\u{feff}".as_bytes()) {
+            self.codec()
+        } else {
+            &self.codec
+        }
     }
 
     /// Returns the formatter for writes that were executed while the version `active` was active.
     pub(crate) fn auditor(&self, active: &Descriptor) -> Auditor {
         // Across a migration, the same bytes may decode to a request that was never sent.
-        let is_compatible = (self.client_hello)().is_ok_and(|own| !matches!(own.fit(active), Fit::Foreign(_)));
-        Auditor::new(if is_compatible { self.audit_form } else { AuditForm::OPAQUE })
+        let is_compatible =
+            (self.client_hello)().is_ok_and(|own| !matches!(own.fit(active), Fit::Foreign(_)));
+        Auditor::new(if is_compatible {
+            self.audit_form
+        } else {
+            AuditForm::OPAQUE
+        })
     }
 
     /// Adds this service's name and message types to the client's `options`. The client presents
@@ -308,7 +331,9 @@ impl AnyApp {
         state: &mut StoredState,
     ) -> Result<(&'a Self, Arc<Descriptor>), String> {
         let apps = Vec::from_iter(apps);
-        let named = state.in_force().and_then(|stored| apps.iter().copied().find(|app| app.name == stored.name()));
+        let named = state
+            .in_force()
+            .and_then(|stored| apps.iter().copied().find(|app| app.name == stored.name()));
         let mut first_error = None;
         for app in named.map_or(apps, |app| vec![app]) {
             let config = app.offline_config(config);
@@ -316,7 +341,9 @@ impl AnyApp {
                 .and_then(|service| state.try_with(&config, node, &app.name, service))
             {
                 Ok(own) => return Ok((app, own)),
-                Err(error) => _ = first_error.get_or_insert(format!("service {}: {error}", app.name)),
+                Err(error) => {
+                    _ = first_error.get_or_insert(format!("service {}: {error}", app.name))
+                }
             }
         }
         Err(first_error.unwrap_or_else(|| "this program has no such service".to_owned()))
@@ -325,7 +352,10 @@ impl AnyApp {
     /// Returns the arguments of a command that the user can try on a new cluster, such as `call`
     /// with a sample request.
     pub(crate) fn suggest(&self) -> String {
-        self.suggestion.clone().or_else(|| self.sample_call()).unwrap_or_else(|| "status".to_owned())
+        self.suggestion
+            .clone()
+            .or_else(|| self.sample_call())
+            .unwrap_or_else(|| "status".to_owned())
     }
 
     /// Returns a `call` with a short random request. It prefers a read, because the cluster may
@@ -335,13 +365,18 @@ impl AnyApp {
         let mut rng = SmallRng::seed_from_u64(1);
         let samples = (0..SAMPLES).filter_map(|_| {
             let (class, request) = draw(&mut rng, 0);
-            let text = (self.show_request)(&request).filter(|text| text.len() < 100 && !text.contains('\''))?;
+            let text = (self.show_request)(&request)
+                .filter(|text| text.len() < 100 && !text.contains('\''))?;
             Some((class, text))
         });
         let (_, text) = samples.min_by_key(|(class, _)| *class != Class::Read)?;
 
         let is_word = text.chars().all(char::is_alphanumeric);
-        Some(if is_word { format!("call {text}") } else { format!("call '{text}'") })
+        Some(if is_word {
+            format!("call {text}")
+        } else {
+            format!("call '{text}'")
+        })
     }
 }
 
@@ -354,7 +389,9 @@ fn request_text<K, S: Runnable<K>>(request: &[u8]) -> String {
 fn reply_text<K, S: Runnable<K>>(reply: &[u8]) -> String {
     let reply = Bytes::copy_from_slice(reply);
     match S::show_reply(&reply) {
-        Ok(json) if S::MEDIA_TYPE == "application/json" => String::from_utf8_lossy(&json).into_owned(),
+        Ok(json) if S::MEDIA_TYPE == "application/json" => {
+            String::from_utf8_lossy(&json).into_owned()
+        }
         _ => format!("{reply:?}"),
     }
 }
@@ -363,7 +400,8 @@ fn reply_text<K, S: Runnable<K>>(reply: &[u8]) -> String {
 fn class<K, S: Runnable<K>>(request: &Bytes) -> Class {
     let request = &request[..];
     // After a panic only the cluster can say that the request has no effect.
-    std::panic::catch_unwind(|| <S::Machine as StateMachine>::classify(request)).unwrap_or(Class::Write)
+    std::panic::catch_unwind(|| <S::Machine as StateMachine>::classify(request))
+        .unwrap_or(Class::Write)
 }
 
 #[cfg(test)]
@@ -391,7 +429,11 @@ mod tests {
         type Event = ();
 
         fn classify(request: &Request) -> Class {
-            if matches!(request, Request::Show) { Class::Read } else { Class::Write }
+            if matches!(request, Request::Show) {
+                Class::Read
+            } else {
+                Class::Write
+            }
         }
 
         fn apply(&mut self, _: Request, _: &mut Context<'_>) -> Vec<u32> {
@@ -409,7 +451,11 @@ mod tests {
             let drawn = AtomicU32::new(0);
             let mut app = AnyApp::new("stock", |_| Ok(Stock::default()));
             app.set_requests(Arc::new(Stock::default), move |_, _| {
-                if drawn.fetch_add(1, Ordering::Relaxed) == read_at { Request::Show } else { Request::Reset }
+                if drawn.fetch_add(1, Ordering::Relaxed) == read_at {
+                    Request::Show
+                } else {
+                    Request::Reset
+                }
             });
             app.suggest()
         };
@@ -443,13 +489,23 @@ mod tests {
     fn a_write_of_an_incompatible_version_is_not_misread() {
         let app = AnyApp::new("stock", |_| Ok(Stock::default()));
         let shown = |versions: Versions| app.auditor(versions.own()).request(&encode(&0_u32)).json;
-        assert_eq!(shown(Typed::<Stock>::versions("stock").unwrap()), r#""Reset""#);
-        assert_eq!(shown(Typed::<Level>::versions("stock").unwrap()), r#"{"hex":"00"}"#);
+        assert_eq!(
+            shown(Typed::<Stock>::versions("stock").unwrap()),
+            r#""Reset""#
+        );
+        assert_eq!(
+            shown(Typed::<Level>::versions("stock").unwrap()),
+            r#"{"hex":"00"}"#
+        );
     }
 
     #[test]
     fn replies_are_shown_as_json() {
         assert_eq!(reply_text::<_, Stock>(&encode(&vec![3_u32, 4])), "[3,4]");
-        assert_eq!(reply_text::<_, Stock>(b"\x09"), r#"b"\t""#, "this is not a reply of the service");
+        assert_eq!(
+            reply_text::<_, Stock>(b"\x09"),
+            r#"b"\t""#,
+            "this is not a reply of the service"
+        );
     }
 }

@@ -21,7 +21,9 @@ impl ServiceArgs {
     /// The selected service.
     pub fn app(&self) -> Result<&'static AnyApp, Failure> {
         let name = self.app.as_deref().unwrap_or_default();
-        catalog().find_app(name).ok_or_else(|| Failure::usage("this program has no service to run"))
+        catalog()
+            .find_app(name)
+            .ok_or_else(|| Failure::usage("this program has no service to run"))
     }
 }
 
@@ -64,8 +66,11 @@ impl DurabilityArg {
     /// Returns a command-line parser for the durability modes that use a data directory: all except
     /// `memory`.
     pub(crate) fn on_disk() -> impl TypedValueParser<Value = Self> {
-        let all = Self::value_variants().iter().filter(|durability| **durability != Self::Memory);
-        PossibleValuesParser::new(all.filter_map(Self::to_possible_value)).try_map(|name| Self::from_str(&name, false))
+        let all = Self::value_variants()
+            .iter()
+            .filter(|durability| **durability != Self::Memory);
+        PossibleValuesParser::new(all.filter_map(Self::to_possible_value))
+            .try_map(|name| Self::from_str(&name, false))
     }
 }
 

@@ -31,7 +31,11 @@ impl AuditForm {
 
     /// Creates the form of a service without idempotency keys.
     pub(crate) const fn new(request: Show, reply: Show) -> Self {
-        Self { request, reply, idempotency_key: |_| None }
+        Self {
+            request,
+            reply,
+            idempotency_key: |_| None,
+        }
     }
 
     pub(crate) fn typed<S: Service>() -> Self {
@@ -64,10 +68,13 @@ impl Auditor {
 
     pub(crate) fn request(&self, request: &Bytes) -> AuditedRequest {
         let bytes = &request[..];
-        let key = catch_unwind(|| (self.form.idempotency_key)(bytes)).ok().flatten();
+        let key = catch_unwind(|| (self.form.idempotency_key)(bytes))
+            .ok()
+            .flatten();
         AuditedRequest {
             json: show_or_hex(self.form.request, request),
-            idempotency_key: key.map(|key| key.strip_prefix(KEY_OF_SESSION).unwrap_or(key).to_owned()),
+            idempotency_key: key
+                .map(|key| key.strip_prefix(KEY_OF_SESSION).unwrap_or(key).to_owned()),
         }
     }
 
@@ -84,7 +91,10 @@ pub fn hex(bytes: &[u8]) -> Value {
 
 fn show_or_hex(show: Show, bytes: &Bytes) -> String {
     // The log also has the requests that were refused because decoding them panics.
-    catch_unwind(|| show(bytes)).ok().flatten().unwrap_or_else(|| hex(bytes).to_string())
+    catch_unwind(|| show(bytes))
+        .ok()
+        .flatten()
+        .unwrap_or_else(|| hex(bytes).to_string())
 }
 
 fn plain_text(bytes: &Bytes) -> Option<String> {
@@ -142,21 +152,38 @@ mod tests {
 
         for key in ["order 7", "\0order 7"] {
             let shown = auditor.request(&with_key(&pay, key));
-            assert_eq!(shown.json, r#"{"Pay":340282366920938463463374607431768211455}"#);
+            assert_eq!(
+                shown.json,
+                r#"{"Pay":340282366920938463463374607431768211455}"#
+            );
             assert_eq!(shown.idempotency_key.as_deref(), Some("order 7"));
         }
-        assert_eq!(auditor.reply(&encode(&Ok::<_, String>(u64::MAX))), r#"{"Ok":18446744073709551615}"#);
+        assert_eq!(
+            auditor.reply(&encode(&Ok::<_, String>(u64::MAX))),
+            r#"{"Ok":18446744073709551615}"#
+        );
     }
 
     #[test]
     fn what_has_no_json_form_is_hex() {
         let typed = Auditor::new(AuditForm::typed::<Till>());
-        assert_eq!(typed.request(&Bytes::from_static(b"\xffa")).json, r#"{"hex":"ff61"}"#);
-        assert_eq!(typed.request(&encode(&Request::Place([((2, 3), 4)].into()))).json, r#"{"hex":"0101020304"}"#);
+        assert_eq!(
+            typed.request(&Bytes::from_static(b"\xffa")).json,
+            r#"{"hex":"ff61"}"#
+        );
+        assert_eq!(
+            typed
+                .request(&encode(&Request::Place([((2, 3), 4)].into())))
+                .json,
+            r#"{"hex":"0101020304"}"#
+        );
         assert_eq!(typed.reply(b"\x09"), r#"{"hex":"09"}"#);
 
         let panicking = Auditor::new(AuditForm::new(|_| panic!("a bug in a decoder"), |_| None));
-        assert_eq!(panicking.request(&Bytes::from_static(b"a")).json, r#"{"hex":"61"}"#);
+        assert_eq!(
+            panicking.request(&Bytes::from_static(b"a")).json,
+            r#"{"hex":"61"}"#
+        );
     }
 
     #[test]

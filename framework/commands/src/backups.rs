@@ -54,15 +54,24 @@ impl TrustArgs {
             return Ok(Trust::Everything);
         }
         let named = self.key.iter().cloned().map(KeySource::File);
-        let sources: Vec<_> = if self.key.is_empty() { vec![config.key_source()] } else { named.collect() };
+        let sources: Vec<_> = if self.key.is_empty() {
+            vec![config.key_source()]
+        } else {
+            named.collect()
+        };
 
         // The configuration may be that of an unrelated cluster, so `insecure` does not imply
         // trust.
         let load = |source: KeySource| -> Result<_, Failure> {
-            let keys = source.peek().map_err(Failure::new)?.ok_or_else(|| no_key(&source))?;
+            let keys = source
+                .peek()
+                .map_err(Failure::new)?
+                .ok_or_else(|| no_key(&source))?;
             Ok(TrustedKey { source, keys })
         };
-        Ok(Trust::SignedWith(sources.into_iter().map(load).collect::<Result<_, _>>()?))
+        Ok(Trust::SignedWith(
+            sources.into_iter().map(load).collect::<Result<_, _>>()?,
+        ))
     }
 }
 
@@ -83,7 +92,11 @@ impl Trust {
     /// Verifies the backup at `path`, and returns `config` with the key file that has signed it.
     /// The writes of a service may depend on that key: Redis derives the order of its hash tables
     /// from it.
-    pub(crate) fn config_for(&self, path: &Path, config: &ClusterConfig) -> Result<ClusterConfig, ArchiveError> {
+    pub(crate) fn config_for(
+        &self,
+        path: &Path,
+        config: &ClusterConfig,
+    ) -> Result<ClusterConfig, ArchiveError> {
         let mut config = config.clone();
         if let Some(KeySource::File(key_file)) = self.signer_of(path)? {
             config.key_file = Some(key_file.clone());
@@ -94,7 +107,9 @@ impl Trust {
 
     /// Returns the key that has signed the backup at `path`, or `None` if everything is trusted.
     fn signer_of(&self, path: &Path) -> Result<Option<&KeySource>, ArchiveError> {
-        let Self::SignedWith(trusted) = self else { return Ok(None) };
+        let Self::SignedWith(trusted) = self else {
+            return Ok(None);
+        };
         let verify = |key: &TrustedKey| key.keys.verify_backup(path);
 
         let (last, others) = trusted.split_last().expect("there is at least one key");
@@ -109,7 +124,9 @@ impl Verifier for Trust {
     fn accepts_segment(&self, contents: &[u8], signature: &Signature) -> bool {
         match self {
             Self::Everything => true,
-            Self::SignedWith(trusted) => trusted.iter().any(|key| key.keys.verify_segment(contents, signature)),
+            Self::SignedWith(trusted) => trusted
+                .iter()
+                .any(|key| key.keys.verify_segment(contents, signature)),
         }
     }
 
@@ -124,19 +141,32 @@ pub(crate) struct CurrentKeys(pub(crate) KeySource);
 impl CurrentKeys {
     /// Returns the files that these keys would accept as their own.
     pub(crate) fn trust(&self) -> Result<Trust, ArchiveError> {
-        let keys = self.0.load().map_err(key_error)?.filter(Keys::can_sign_backups);
-        Ok(keys.map_or(Trust::Everything, |keys| Trust::SignedWith(vec![TrustedKey { source: self.0.clone(), keys }])))
+        let keys = self
+            .0
+            .load()
+            .map_err(key_error)?
+            .filter(Keys::can_sign_backups);
+        Ok(keys.map_or(Trust::Everything, |keys| {
+            Trust::SignedWith(vec![TrustedKey {
+                source: self.0.clone(),
+                keys,
+            }])
+        }))
     }
 }
 
 impl Signer for CurrentKeys {
     fn sign_segment(&self, contents: &[u8]) -> Result<Signature, ArchiveError> {
         let keys = self.0.load().map_err(key_error)?;
-        Ok(keys.and_then(|keys| keys.segment_signatures(contents).next()).unwrap_or_default())
+        Ok(keys
+            .and_then(|keys| keys.segment_signatures(contents).next())
+            .unwrap_or_default())
     }
 
     fn sign_backup(&self, directory: &Path, snapshot: &SnapshotInfo) -> Result<(), ArchiveError> {
-        let Some(keys) = self.0.load().map_err(key_error)? else { return Ok(()) };
+        let Some(keys) = self.0.load().map_err(key_error)? else {
+            return Ok(());
+        };
         keys.sign_backup(directory, snapshot).map_err(key_error)
     }
 }
@@ -147,10 +177,14 @@ fn key_error(error: impl std::error::Error + Send + Sync + 'static) -> ArchiveEr
 
 fn no_key(source: &KeySource) -> Failure {
     let what = match source.path() {
-        Some(key_file) => format!("there is no key file {} to check the backup with", key_file.display()),
+        Some(key_file) => format!(
+            "there is no key file {} to check the backup with",
+            key_file.display()
+        ),
         None => "the configuration has no key to check the backup with".to_owned(),
     };
-    Failure::new(what).todo("Name the key file of the cluster that was backed up with --key, or pass --trust.")
+    Failure::new(what)
+        .todo("Name the key file of the cluster that was backed up with --key, or pass --trust.")
 }
 
 /// Checks that the backups at `path` are signed with the key of `source`. An insecure cluster has
@@ -166,10 +200,16 @@ pub(crate) fn verify(source: &KeySource, path: &Path) -> Result<(), Failure> {
 /// Opens a backup whose reader shows its progress, and fails once `stop` is set.
 pub(crate) fn open(backup: &Backup, stop: &Arc<AtomicBool>) -> Result<Opened, OfflineError> {
     let opened = FileSnapshotStore::inspect(&files(), &backup.path)?.open(backup.info.id)?;
-    let opened = opened.ok_or_else(|| StorageError::Damaged("the file has disappeared".to_owned()))?;
+    let opened =
+        opened.ok_or_else(|| StorageError::Damaged("the file has disappeared".to_owned()))?;
 
     let bar = ProgressBar::new("loading", opened.info.len);
-    let state = Box::new(Watched { inner: opened.state, read: 0, bar, stop: Arc::clone(stop) });
+    let state = Box::new(Watched {
+        inner: opened.state,
+        read: 0,
+        bar,
+        stop: Arc::clone(stop),
+    });
     Ok(Opened { state, ..opened })
 }
 
@@ -180,13 +220,16 @@ pub(crate) fn load_failure(backup: &Backup, stop: &AtomicBool, error: &OfflineEr
     }
     let failure = Failure::new(format!("cannot read {}: {error}", backup.path.display()));
     match error {
-        OfflineError::Load(ArchiveError::Storage(StorageError::Full(_))) => failure.todo(ADVICE_ON_TMPDIR),
+        OfflineError::Load(ArchiveError::Storage(StorageError::Full(_))) => {
+            failure.todo(ADVICE_ON_TMPDIR)
+        }
         _ => failure,
     }
 }
 
 /// Advice for an offline command that runs out of disk space for its tables.
-pub(crate) const ADVICE_ON_TMPDIR: &str = "Set TMPDIR to a directory with enough disk space for a copy of the tables.";
+pub(crate) const ADVICE_ON_TMPDIR: &str =
+    "Set TMPDIR to a directory with enough disk space for a copy of the tables.";
 
 /// Tells the user if `backup`, which was chosen from `directory`, is the base of archived entries.
 pub(crate) fn mention_later_entries(directory: &Path, backup: &Backup) {
@@ -194,8 +237,8 @@ pub(crate) fn mention_later_entries(directory: &Path, backup: &Backup) {
     let last = archive.and_then(|archive| Some(archive.history(backup.cluster)?.last()));
     if let Some(last) = last.filter(|last| *last > backup.info.index) {
         tell(format_args!(
-            "note: this backup ends with entry {}, but the archive goes on to entry {last}. `hovercraft cluster replay` \
-             writes a backup that includes the later entries",
+            "note: this backup ends with entry {}, but the archive goes on to entry {last}. \
+             `hovercraft cluster replay` writes a backup that includes the later entries",
             backup.info.index
         ));
     }
@@ -223,9 +266,20 @@ impl Read for Watched {
 /// Returns the file of a backup, with its cluster, log entry, service and time.
 pub(crate) fn describe(backup: &Backup) -> String {
     let label = backup.label.as_ref();
-    let label = label.map(|label| format!(", service {}, written {}", label.service, utc(label.written_us)));
+    let label = label.map(|label| {
+        format!(
+            ", service {}, written {}",
+            label.service,
+            utc(label.written_us)
+        )
+    });
     let path = backup.path.display();
-    format!("{path} (cluster {}, log entry {}{})", backup.cluster, backup.info.index, label.unwrap_or_default())
+    format!(
+        "{path} (cluster {}, log entry {}{})",
+        backup.cluster,
+        backup.info.index,
+        label.unwrap_or_default()
+    )
 }
 
 /// Formats a time in microseconds since 1970 as an RFC 3339 timestamp in UTC.

@@ -38,12 +38,20 @@ impl Catalog {
     /// Returns the service called `name`, or the program's first service if no service has that
     /// name. Returns `None` only if the program has no services.
     pub fn find_app(&'static self, name: &str) -> Option<&'static AnyApp> {
-        self.apps.iter().find(|app| app.name == name).or(self.apps.first())
+        self.apps
+            .iter()
+            .find(|app| app.name == name)
+            .or(self.apps.first())
     }
 
     /// Returns the service called `name`, or all services if `name` is `None`.
-    pub(crate) fn apps_named(&'static self, name: Option<&str>) -> impl Iterator<Item = &'static AnyApp> {
-        self.apps.iter().filter(move |app| name.is_none_or(|name| app.name == name))
+    pub(crate) fn apps_named(
+        &'static self,
+        name: Option<&str>,
+    ) -> impl Iterator<Item = &'static AnyApp> {
+        self.apps
+            .iter()
+            .filter(move |app| name.is_none_or(|name| app.name == name))
     }
 
     /// Name of the service that is used without `--app`.
@@ -53,6 +61,8 @@ impl Catalog {
 
     /// Parser of `--app` for these services.
     pub fn names(apps: impl Iterator<Item = &'static AnyApp>) -> PossibleValuesParser {
-        PossibleValuesParser::new(apps.map(|app| PossibleValue::new(app.name.as_str()).help(app.about.as_str())))
+        PossibleValuesParser::new(
+            apps.map(|app| PossibleValue::new(app.name.as_str()).help(app.about.as_str())),
+        )
     }
 }

@@ -17,8 +17,8 @@ use r2p2_udp::Clock;
 use crate::any_app::AnyApp;
 pub use crate::logging::start as start_logging;
 pub use crate::output::{
-    EXIT_FAILED, Failure, Table, from_hex, has_stdout_failed, read_stdin, say, say_bytes, say_value, tell,
-    tell_progress, to_hex,
+    EXIT_FAILED, Failure, Table, from_hex, has_stdout_failed, read_stdin, say, say_bytes,
+    say_value, tell, tell_progress, to_hex,
 };
 use crate::place::find_config;
 pub use crate::signals::{StopSignals, is_ignored};
@@ -69,7 +69,10 @@ impl ClientArgs {
     /// Options of a client of the cluster.
     pub fn options(&self) -> Result<ClientOptions, Failure> {
         let config = self.cluster.load_within(self.timeout)?;
-        Ok(ClientOptions { timeout: self.timeout, ..config.client_options().without_bypass() })
+        Ok(ClientOptions {
+            timeout: self.timeout,
+            ..config.client_options().without_bypass()
+        })
     }
 
     /// See [`config_or_default`].
@@ -89,7 +92,10 @@ impl ClientArgs {
     ///
     /// # Errors
     /// As for [`connect`](Self::connect).
-    pub fn connect_with(&self, change: impl FnOnce(&mut ClientOptions)) -> Result<Connection, Failure> {
+    pub fn connect_with(
+        &self,
+        change: impl FnOnce(&mut ClientOptions),
+    ) -> Result<Connection, Failure> {
         let (mut options, left) = within(self.timeout, || self.options())?;
         options.timeout = left;
         change(&mut options);
@@ -103,7 +109,10 @@ impl ClientArgs {
         // The nodes do the same, which may raise the size limits of requests and replies.
         (app.configure)(&mut config);
 
-        let mut options = ClientOptions { timeout: left, ..config.client_options().without_bypass() };
+        let mut options = ClientOptions {
+            timeout: left,
+            ..config.client_options().without_bypass()
+        };
         app.introduce(&mut options)?;
         Connection::open(&options)
     }
@@ -114,7 +123,9 @@ impl Connection {
         if options.trace_one_in != 0 {
             crate::logging::subscribe(tracing::Level::WARN.into());
         }
-        Ok(Self { client: Client::connect(options)? })
+        Ok(Self {
+            client: Client::connect(options)?,
+        })
     }
 
     /// Sends a request, and waits for the reply.
@@ -129,9 +140,9 @@ impl Connection {
                 failure = failure.means("The command only reads, so nothing was changed.");
             }
             match error.diagnosis() {
-                Some(diagnosis) => {
-                    failure.todo(format!("Observed: {diagnosis}.\nTo wait longer, use --timeout SECONDS."))
-                }
+                Some(diagnosis) => failure.todo(format!(
+                    "Observed: {diagnosis}.\nTo wait longer, use --timeout SECONDS."
+                )),
                 None => failure,
             }
         })
@@ -143,7 +154,9 @@ impl Connection {
     /// # Errors
     /// The socket has failed.
     pub fn next_event(&mut self, timeout: Duration) -> Result<Option<Event>, Failure> {
-        self.client.next_event(timeout).map_err(|error| Failure::new(format!("the socket has failed: {error}")))
+        self.client
+            .next_event(timeout)
+            .map_err(|error| Failure::new(format!("the socket has failed: {error}")))
     }
 
     /// Why the client gets no replies, as far as it can see.
@@ -168,10 +181,14 @@ pub(crate) fn commit_quota(
     timeout: Duration,
 ) -> Result<QuotaStatus, Failure> {
     let mut quota = QuotaStatus::default();
-    operator.settle(&bytes.map_or(AdminCommand::DefaultQuota(()), AdminCommand::Quota), timeout, |status| {
-        quota = status.quota.unwrap_or_default();
-        quota.is_explicit.then_some(quota.bytes) == bytes
-    })?;
+    operator.settle(
+        &bytes.map_or(AdminCommand::DefaultQuota(()), AdminCommand::Quota),
+        timeout,
+        |status| {
+            quota = status.quota.unwrap_or_default();
+            quota.is_explicit.then_some(quota.bytes) == bytes
+        },
+    )?;
     Ok(quota)
 }
 
@@ -184,8 +201,12 @@ pub(crate) fn within<T>(
     let clock = Clock::new();
     let result = limit_look_ups(timeout, work)?;
     // Whole tenths of a second keep the time limit that messages name the same as the user's.
-    let spent = Duration::from_millis(clock.now().since(Instant::ZERO).as_millis() as u64 / 100 * 100);
-    Ok((result, timeout.saturating_sub(spent).max(Duration::from_millis(1))))
+    let spent =
+        Duration::from_millis(clock.now().since(Instant::ZERO).as_millis() as u64 / 100 * 100);
+    Ok((
+        result,
+        timeout.saturating_sub(spent).max(Duration::from_millis(1)),
+    ))
 }
 
 /// Reads the configuration for work that needs no cluster. Without a `path` and without a cluster
@@ -202,8 +223,14 @@ pub fn load_config(path: &Path) -> Result<ClusterConfig, Failure> {
     let config = ClusterConfig::load(path).map_err(Failure::usage)?;
     // A pipe can be read only once. The client reports all errors, including an expired key.
     let source = config.key_source();
-    let keys = source.path().filter(|path| path.is_file()).and_then(|_| source.load().ok().flatten());
-    if let Some(warning) = keys.filter(|keys| keys.check_expiry().is_ok()).and_then(|keys| keys.take_warning()) {
+    let keys = source
+        .path()
+        .filter(|path| path.is_file())
+        .and_then(|_| source.load().ok().flatten());
+    if let Some(warning) = keys
+        .filter(|keys| keys.check_expiry().is_ok())
+        .and_then(|keys| keys.take_warning())
+    {
         tell(format_args!("warning: {warning}"));
     }
     Ok(config)
@@ -211,7 +238,9 @@ pub fn load_config(path: &Path) -> Result<ClusterConfig, Failure> {
 
 /// Parses a timeout in seconds.
 pub fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let seconds: f64 = text.parse().map_err(|_| "expected seconds, such as 3 or 0.5")?;
+    let seconds: f64 = text
+        .parse()
+        .map_err(|_| "expected seconds, such as 3 or 0.5")?;
     if seconds > 0.0 && seconds <= 3600.0 {
         Ok(Duration::from_secs_f64(seconds))
     } else {
@@ -225,8 +254,11 @@ pub fn parse_share(text: &str) -> Result<f64, String> {
         Some(percent) => (percent, 0.01),
         None => (text, 1.0),
     };
-    let share =
-        number.trim().parse::<f64>().map_err(|_| "expected a percentage such as 1%, or a share such as 0.01")? * unit;
+    let share = number
+        .trim()
+        .parse::<f64>()
+        .map_err(|_| "expected a percentage such as 1%, or a share such as 0.01")?
+        * unit;
     if (0.0..1.0).contains(&share) {
         Ok(share)
     } else {

@@ -37,8 +37,12 @@ pub struct Command {
 
 impl Command {
     /// Creates a command. `A` defines its arguments, and the documentation of `A` is its help.
-    pub fn new<A: clap::Args + 'static>(name: &'static str, run: fn(A) -> Result<ExitCode, Failure>) -> Self {
-        let run = move |matches: &ArgMatches| run(A::from_arg_matches(matches).map_err(Failure::usage)?);
+    pub fn new<A: clap::Args + 'static>(
+        name: &'static str,
+        run: fn(A) -> Result<ExitCode, Failure>,
+    ) -> Self {
+        let run =
+            move |matches: &ArgMatches| run(A::from_arg_matches(matches).map_err(Failure::usage)?);
         Self {
             name,
             section: Section::Try,
@@ -66,13 +70,27 @@ impl Command {
     /// disabled. It accepts any arguments, and fails with a message that names the feature.
     pub(crate) fn left_out(name: &'static str) -> Self {
         let fail = move |_: &ArgMatches| {
-            Err(Failure::usage(format!("this program was built without the command `{name}`"))
-                .todo(format!("Build it with the feature `{name}` of the crate `hovercraft`.")))
+            Err(Failure::usage(format!(
+                "this program was built without the command `{name}`"
+            ))
+            .todo(format!(
+                "Build it with the feature `{name}` of the crate `hovercraft`."
+            )))
         };
         let accept_all = |command: clap::Command| {
-            let all = clap::Arg::new("arguments").num_args(0..).allow_hyphen_values(true).hide(true);
-            let about = format!("Needs the feature `{}` of the crate `hovercraft`", command.get_name());
-            command.about(about).arg(all).disable_help_flag(true).hide(true)
+            let all = clap::Arg::new("arguments")
+                .num_args(0..)
+                .allow_hyphen_values(true)
+                .hide(true);
+            let about = format!(
+                "Needs the feature `{}` of the crate `hovercraft`",
+                command.get_name()
+            );
+            command
+                .about(about)
+                .arg(all)
+                .disable_help_flag(true)
+                .hide(true)
         };
         Self {
             name,

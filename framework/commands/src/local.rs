@@ -56,7 +56,10 @@ impl LocalCluster {
             NodeCommand::Own(name) | NodeCommand::Recording(name) => Some(name.to_owned()),
             NodeCommand::Other(_) => None,
         };
-        ClientOptions { service, ..self.config.client_options() }
+        ClientOptions {
+            service,
+            ..self.config.client_options()
+        }
     }
 
     /// Starts all processes of `config`. `node` starts each node.
@@ -66,17 +69,24 @@ impl LocalCluster {
         files: ClusterFiles,
         node: NodeCommand,
     ) -> Result<Self, Failure> {
-        config.runtime_dir.get_or_insert_with(|| files.runtime_dir());
         config
-            .validate()
-            .map_err(|error| Failure::usage(format!("these options do not make a valid cluster: {error}")))?;
+            .runtime_dir
+            .get_or_insert_with(|| files.runtime_dir());
+        config.validate().map_err(|error| {
+            Failure::usage(format!(
+                "these options do not make a valid cluster: {error}"
+            ))
+        })?;
         let path = files.config();
-        place::create_private(&path).and_then(|mut file| file.write_all(config.to_toml().as_bytes())).map_err(
-            |error| {
-                Failure::new(format!("cannot write the cluster's configuration {}: {error}", path.display()))
-                    .todo("Free some disk space, or choose another directory with --dir DIRECTORY.")
-            },
-        )?;
+        place::create_private(&path)
+            .and_then(|mut file| file.write_all(config.to_toml().as_bytes()))
+            .map_err(|error| {
+                Failure::new(format!(
+                    "cannot write the cluster's configuration {}: {error}",
+                    path.display()
+                ))
+                .todo("Free some disk space, or choose another directory with --dir DIRECTORY.")
+            })?;
         let mut cluster = Self {
             nodes: BTreeMap::new(),
             aggregator: None,
@@ -97,8 +107,14 @@ impl LocalCluster {
     pub fn start_missing(&mut self) -> Result<(), Failure> {
         for id in self.config.nodes.iter().map(|entry| entry.id) {
             if !self.nodes.get(&id).is_some_and(Process::alive) {
-                let node = launch(Role::Node(id), &mut self.node.command(id, &self.files.config()), &self.files);
-                let stopped = |failure: Failure| failure.means("The processes that were already running are stopped.");
+                let node = launch(
+                    Role::Node(id),
+                    &mut self.node.command(id, &self.files.config()),
+                    &self.files,
+                );
+                let stopped = |failure: Failure| {
+                    failure.means("The processes that were already running are stopped.")
+                };
                 self.nodes.insert(id, node.map_err(stopped)?);
             }
         }
@@ -113,12 +129,23 @@ impl LocalCluster {
 
     /// Like [`start_roles`](Self::start_roles), but only for the roles in `wanted`.
     pub(crate) fn start_roles_among(&mut self, wanted: &[Role]) -> Result<(), Failure> {
-        let aggregator = self.config.aggregator().map(|_| (Role::Aggregator, &mut self.aggregator));
-        let gateway = self.config.gateway.as_ref().map(|_| (Role::Gateway, &mut self.gateway));
+        let aggregator = self
+            .config
+            .aggregator()
+            .map(|_| (Role::Aggregator, &mut self.aggregator));
+        let gateway = self
+            .config
+            .gateway
+            .as_ref()
+            .map(|_| (Role::Gateway, &mut self.gateway));
         for (role, process) in aggregator.into_iter().chain(gateway) {
             if wanted.contains(&role) && !process.as_ref().is_some_and(Process::alive) {
                 let mut command = processes::this_program();
-                *process = Some(launch(role, command.args(role.arguments(&self.files.config())), &self.files)?);
+                *process = Some(launch(
+                    role,
+                    command.args(role.arguments(&self.files.config())),
+                    &self.files,
+                )?);
             }
         }
         Ok(())
@@ -140,43 +167,69 @@ impl LocalCluster {
             self.expect_all_alive("while the cluster was starting")?;
             for report in self.reports() {
                 let older = reports.iter().find(|older| older.node == report.node);
-                if let Some(index) = report.halted.filter(|_| older.is_none_or(|older| older.halted.is_none())) {
+                if let Some(index) = report
+                    .halted
+                    .filter(|_| older.is_none_or(|older| older.halted.is_none()))
+                {
                     tell(format_args!(
-                        "n{} is not ready: its service has panicked on entry {index}; see `hovercraft cluster skip`",
+                        "n{} is not ready: its service has panicked on entry {index}; see \
+                         `hovercraft cluster skip`",
                         report.node
                     ));
                 }
                 // A long log takes its time, and only running nodes can skip an entry.
-                if report.halted.is_some() || older.is_some_and(|older| older.applied < report.applied) {
+                if report.halted.is_some()
+                    || older.is_some_and(|older| older.applied < report.applied)
+                {
                     deadline = clock.now() + START_TIMEOUT;
                 }
                 reports.retain(|older| older.node != report.node);
                 reports.push(report);
             }
-            if may_be_new && reports.len() == ids.len() && reports.iter().all(|report| report.boot_id.is_some()) {
+            if may_be_new
+                && reports.len() == ids.len()
+                && reports.iter().all(|report| report.boot_id.is_some())
+            {
                 may_be_new = false;
                 node::init(&self.config, START_TIMEOUT).or_else(|error| {
                     self.expect_all_alive("while the cluster was starting")?;
                     Err(Failure::new(format!("cannot begin the cluster: {error}")))
                 })?;
             }
-            let unready = |report: &StatusReport| Some(format!("n{}: {}", report.node, report.unready()?));
+            let unready =
+                |report: &StatusReport| Some(format!("n{}: {}", report.node, report.unready()?));
             let unready: Vec<String> = reports.iter().filter_map(unready).collect();
-            if let (Some(leader), true) = (leader_of(&reports), reports.len() == ids.len() && unready.is_empty()) {
+            if let (Some(leader), true) = (
+                leader_of(&reports),
+                reports.len() == ids.len() && unready.is_empty(),
+            ) {
                 return Ok(Some(leader));
             }
             if clock.now() >= deadline {
-                let silent: Vec<_> =
-                    ids.iter().filter(|id| !reports.iter().any(|report| report.node == u32::from(**id))).collect();
+                let silent: Vec<_> = ids
+                    .iter()
+                    .filter(|id| !reports.iter().any(|report| report.node == u32::from(**id)))
+                    .collect();
                 let why = if silent.is_empty() {
-                    format!("All nodes answer, but are not ready: {}.", unready.join("; "))
+                    format!(
+                        "All nodes answer, but are not ready: {}.",
+                        unready.join("; ")
+                    )
                 } else {
                     format!("These nodes do not answer: {silent:?}.")
                 };
                 let logs: Vec<_> = self.nodes.values().map(Process::log_tail).collect();
-                return Err(Failure::new(format!("the cluster was not ready within {START_TIMEOUT:?}"))
-                    .means(format!("{why} The nodes' logs end with:\n{}", logs.join("\n")))
-                    .todo("Try again if this machine is very busy. Try --fan-out unicast if a firewall filters multicast on loopback."));
+                return Err(Failure::new(format!(
+                    "the cluster was not ready within {START_TIMEOUT:?}"
+                ))
+                .means(format!(
+                    "{why} The nodes' logs end with:\n{}",
+                    logs.join("\n")
+                ))
+                .todo(
+                    "Try again if this machine is very busy. Try --fan-out unicast if a firewall \
+                     filters multicast on loopback.",
+                ));
             }
             if events.wait(PACE) == Some(Event::Stop) {
                 return Ok(None);
@@ -189,9 +242,11 @@ impl LocalCluster {
     pub fn expect_all_alive(&mut self, when: &str) -> Result<(), Failure> {
         for (role, node) in self.processes().filter(|(role, _)| *role != Role::Gateway) {
             if let Some(status) = node.just_ended() {
-                return Err(Failure::new(format!("{role} {} {when}", processes::describe(status)))
-                    .means(format!("Its log ends with:\n{}", node.log_tail()))
-                    .todo("The whole cluster is stopped. Fix the cause, then start it again."));
+                return Err(
+                    Failure::new(format!("{role} {} {when}", processes::describe(status)))
+                        .means(format!("Its log ends with:\n{}", node.log_tail()))
+                        .todo("The whole cluster is stopped. Fix the cause, then start it again."),
+                );
             }
         }
         Ok(())
@@ -199,14 +254,25 @@ impl LocalCluster {
 
     /// Status reports of the nodes that are not known to have ended, and that answer in time.
     pub fn reports(&self) -> Vec<StatusReport> {
-        let alive: Vec<u16> = self.nodes.iter().filter(|(_, node)| node.alive()).map(|(id, _)| *id).collect();
+        let alive: Vec<u16> = self
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.alive())
+            .map(|(id, _)| *id)
+            .collect();
         self.ask(&alive)
     }
 
     /// Status reports of those nodes of `ids` that answer in time.
     pub(crate) fn ask(&self, ids: &[u16]) -> Vec<StatusReport> {
-        let options = ClientOptions { timeout: STATUS_TIMEOUT, ..self.config.client_options() };
-        ask_all(&options, ids).into_iter().filter_map(Result::ok).collect()
+        let options = ClientOptions {
+            timeout: STATUS_TIMEOUT,
+            ..self.config.client_options()
+        };
+        ask_all(&options, ids)
+            .into_iter()
+            .filter_map(Result::ok)
+            .collect()
     }
 
     /// The current leader. `None` if no running node reports itself as the leader.
@@ -216,9 +282,19 @@ impl LocalCluster {
 
     /// All processes with their roles, including those that have ended.
     pub fn processes(&mut self) -> impl Iterator<Item = (Role, &mut Process)> {
-        let nodes = self.nodes.iter_mut().map(|(id, node)| (Role::Node(*id), node));
-        let aggregator = self.aggregator.as_mut().map(|process| (Role::Aggregator, process));
-        nodes.chain(aggregator).chain(self.gateway.as_mut().map(|process| (Role::Gateway, process)))
+        let nodes = self
+            .nodes
+            .iter_mut()
+            .map(|(id, node)| (Role::Node(*id), node));
+        let aggregator = self
+            .aggregator
+            .as_mut()
+            .map(|process| (Role::Aggregator, process));
+        nodes.chain(aggregator).chain(
+            self.gateway
+                .as_mut()
+                .map(|process| (Role::Gateway, process)),
+        )
     }
 
     /// Stops all processes gracefully. Returns the roles of those that had to be killed.
@@ -229,27 +305,44 @@ impl LocalCluster {
 
 /// Starts the process for `role` with `command`, and appends its output to a log in the cluster's
 /// directory.
-pub(crate) fn launch(role: Role, command: &mut Command, files: &ClusterFiles) -> Result<Process, Failure> {
+pub(crate) fn launch(
+    role: Role,
+    command: &mut Command,
+    files: &ClusterFiles,
+) -> Result<Process, Failure> {
     Process::launch(role, command, files.directory())
         .map_err(|error| Failure::new(format!("cannot start the process of {role}: {error}")))
 }
 
 /// Requests the status of several nodes in parallel.
-pub fn ask_all(options: &ClientOptions, ids: &[u16]) -> Vec<Result<StatusReport, admin::StatusError>> {
+pub fn ask_all(
+    options: &ClientOptions,
+    ids: &[u16],
+) -> Vec<Result<StatusReport, admin::StatusError>> {
     std::thread::scope(|scope| {
         let ask = |id: &u16| {
             let node = NodeId(*id);
             scope.spawn(move || admin::status(options, node))
         };
         let asked: Vec<_> = ids.iter().map(ask).collect();
-        asked.into_iter().map(|asked| asked.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+        asked
+            .into_iter()
+            .map(|asked| {
+                asked
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            })
+            .collect()
     })
 }
 
 /// The leader with the highest term, or the node of an unreplicated service.
 pub fn leader_of<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<u16> {
     let leads = |report: &&StatusReport| report.role == "leader" || report.role == "unreplicated";
-    let leader = reports.into_iter().filter(leads).max_by_key(|report| report.term)?;
+    let leader = reports
+        .into_iter()
+        .filter(leads)
+        .max_by_key(|report| report.term)?;
     u16::try_from(leader.node).ok()
 }
 
@@ -273,13 +366,16 @@ pub fn new_config(
                 config,
                 ports,
                 Some(format!(
-                    "IP multicast does not work here, so clients send each request to every node by unicast: {error}"
+                    "IP multicast does not work here, so clients send each request to every node \
+                     by unicast: {error}"
                 )),
             ))
         }
-        (Err(error), Some(_)) => Err(Failure::new(format!("IP multicast does not work here: {error}"))
-            .means("Requests would not reach the nodes.")
-            .todo("Use --fan-out unicast, or leave out --fan-out.")),
+        (Err(error), Some(_)) => Err(Failure::new(format!(
+            "IP multicast does not work here: {error}"
+        ))
+        .means("Requests would not reach the nodes.")
+        .todo("Use --fan-out unicast, or leave out --fan-out.")),
     }
 }
 
@@ -301,17 +397,32 @@ impl PortBlock {
 
     fn reserve() -> Result<Self, Failure> {
         // Stays below the range from which Linux assigns ephemeral ports.
-        let bases = (LocalPorts::BASE_DEFAULT..32_768 - LocalPorts::SPAN).step_by(usize::from(LocalPorts::SPAN));
+        let bases = (LocalPorts::BASE_DEFAULT..32_768 - LocalPorts::SPAN)
+            .step_by(usize::from(LocalPorts::SPAN));
         for base in bases {
-            let Ok(reserved) = TcpListener::bind((Ipv4Addr::LOCALHOST, base)) else { continue };
+            let Ok(reserved) = TcpListener::bind((Ipv4Addr::LOCALHOST, base)) else {
+                continue;
+            };
             let free = |port| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok();
             if (base..base + LocalPorts::SPAN).all(free) {
-                return Ok(Self { ports: LocalPorts::from_base(base).with_own_groups(), _reserved: reserved });
+                return Ok(Self {
+                    ports: LocalPorts::from_base(base).with_own_groups(),
+                    _reserved: reserved,
+                });
             }
         }
-        Err(Failure::new("no block of ports is free for a cluster on this machine")
-            .means(format!("Every block of {} UDP ports from {} to 32767 has a port in use.", LocalPorts::SPAN, LocalPorts::BASE_DEFAULT))
-            .todo("Stop other clusters (`ss -ulnp` lists the processes), or choose the ports in a configuration and start it with --config FILE."))
+        Err(
+            Failure::new("no block of ports is free for a cluster on this machine")
+                .means(format!(
+                    "Every block of {} UDP ports from {} to 32767 has a port in use.",
+                    LocalPorts::SPAN,
+                    LocalPorts::BASE_DEFAULT
+                ))
+                .todo(
+                    "Stop other clusters (`ss -ulnp` lists the processes), or choose the ports in \
+                     a configuration and start it with --config FILE.",
+                ),
+        )
     }
 }
 
@@ -322,9 +433,12 @@ pub(crate) fn majority_note(alive: usize, nodes: usize) -> String {
     let are = if alive == 1 { "is" } else { "are" };
     match (alive, alive >= majority) {
         (0, _) => format!("none of {nodes} nodes is left"),
-        (_, true) => format!("{alive} of {nodes} nodes {are} left, the cluster continues (a majority is {majority})"),
+        (_, true) => format!(
+            "{alive} of {nodes} nodes {are} left, the cluster continues (a majority is {majority})"
+        ),
         (_, false) => format!(
-            "{alive} of {nodes} nodes {are} left, fewer than a majority ({majority}): requests get no reply. Stop with Ctrl-C"
+            "{alive} of {nodes} nodes {are} left, fewer than a majority ({majority}): requests \
+             get no reply. Stop with Ctrl-C"
         ),
     }
 }
@@ -341,7 +455,8 @@ mod tests {
 
     #[test]
     fn two_clusters_reserve_different_ports() {
-        let (one, two) = (PortBlock::reserve().expect("ports"), PortBlock::reserve().expect("ports"));
+        let one = PortBlock::reserve().expect("ports");
+        let two = PortBlock::reserve().expect("ports");
         assert_ne!(one.ports, two.ports);
     }
 
@@ -355,8 +470,20 @@ mod tests {
 
     #[test]
     fn the_leader_of_the_highest_term_wins() {
-        let report = |node, role: &str, term| StatusReport { node, role: role.into(), term, ..StatusReport::default() };
-        assert_eq!(leader_of(&[report(1, "leader", 3), report(2, "leader", 4), report(3, "follower", 4)]), Some(2));
+        let report = |node, role: &str, term| StatusReport {
+            node,
+            role: role.into(),
+            term,
+            ..StatusReport::default()
+        };
+        assert_eq!(
+            leader_of(&[
+                report(1, "leader", 3),
+                report(2, "leader", 4),
+                report(3, "follower", 4)
+            ]),
+            Some(2)
+        );
         assert_eq!(leader_of(&[report(1, "candidate", 3)]), None);
         assert_eq!(leader_of(&[report(1, "unreplicated", 0)]), Some(1));
     }

@@ -44,7 +44,10 @@ struct Names {
 /// if the commands are nested in a host's parser. Only the first call counts.
 pub(crate) fn set_program_name(name: &str, path: &str) {
     let short = name.rsplit(' ').next().unwrap_or_default();
-    _ = NAMES.set(Names { path: path.to_owned(), short: short.to_owned() });
+    _ = NAMES.set(Names {
+        path: path.to_owned(),
+        short: short.to_owned(),
+    });
 }
 
 /// Returns the prefix of every command line: the name of the executable file, or several words such
@@ -71,11 +74,20 @@ fn rename<'a>(text: &'a str, name: &str) -> Cow<'a, str> {
     let mut parts = text.split(WRITTEN);
     let mut renamed = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let word = part.split(|c: char| !c.is_ascii_lowercase()).next().unwrap_or_default();
+        let word = part
+            .split(|c: char| !c.is_ascii_lowercase())
+            .next()
+            .unwrap_or_default();
         let is_command = word == "up" || COMMANDS.contains(&word);
         // A text may be renamed twice, and a name such as `shop hovercraft` must survive that.
-        let is_renamed = name.strip_suffix("hovercraft").is_some_and(|start| renamed.ends_with(start));
-        renamed += if is_command && !is_renamed { name } else { "hovercraft" };
+        let is_renamed = name
+            .strip_suffix("hovercraft")
+            .is_some_and(|start| renamed.ends_with(start));
+        renamed += if is_command && !is_renamed {
+            name
+        } else {
+            "hovercraft"
+        };
         renamed.push(' ');
         renamed += part;
     }
@@ -84,7 +96,9 @@ fn rename<'a>(text: &'a str, name: &str) -> Cow<'a, str> {
 
 /// Puts `name` into the commands that the help of `command` and of all its subcommands quotes.
 pub(crate) fn rename_in_help(mut command: clap::Command, name: &str) -> clap::Command {
-    let own = |text: Option<&clap::builder::StyledStr>| text.map(|text| rename(&text.to_string(), name).into_owned());
+    let own = |text: Option<&clap::builder::StyledStr>| {
+        text.map(|text| rename(&text.to_string(), name).into_owned())
+    };
     if name == "hovercraft" {
         return command;
     }
@@ -119,8 +133,17 @@ mod tests {
             rename("start it with `hovercraft up --mode hovercraft`", "book"),
             "start it with `book up --mode hovercraft`"
         );
-        assert_eq!(rename("hovercraft bench, or hovercraft sim run", "book"), "book bench, or book sim run");
-        for text in ["mode hovercraft and no more", "hovercraft uploads", "hovercraft", "", "the hovercraft program"] {
+        assert_eq!(
+            rename("hovercraft bench, or hovercraft sim run", "book"),
+            "book bench, or book sim run"
+        );
+        for text in [
+            "mode hovercraft and no more",
+            "hovercraft uploads",
+            "hovercraft",
+            "",
+            "the hovercraft program",
+        ] {
             assert_eq!(rename(text, "book"), text);
         }
         assert_eq!(rename("`hovercraft up`", "hovercraft"), "`hovercraft up`");

@@ -41,23 +41,38 @@ impl Failure {
     /// Creates the error for a command that has failed while it ran. `what` is the message for the
     /// user.
     pub fn new(what: impl fmt::Display) -> Self {
-        Self { code: EXIT_FAILED, what: what.to_string(), means: None, todo: None, ends_stream: false }
+        Self {
+            code: EXIT_FAILED,
+            what: what.to_string(),
+            means: None,
+            todo: None,
+            ends_stream: false,
+        }
     }
 
     /// Invalid arguments or configuration.
     pub fn usage(what: impl fmt::Display) -> Self {
-        Self { code: EXIT_USAGE, ..Self::new(what) }
+        Self {
+            code: EXIT_USAGE,
+            ..Self::new(what)
+        }
     }
 
     /// Creates the failure of a node whose program is incompatible with its data or its cluster. A
     /// restart does not help.
     pub(crate) fn incompatible(what: impl fmt::Display) -> Self {
-        Self { code: EXIT_INCOMPATIBLE, ..Self::new(what) }
+        Self {
+            code: EXIT_INCOMPATIBLE,
+            ..Self::new(what)
+        }
     }
 
     /// Creates the failure of a node whose disk is full.
     pub(crate) fn disk_full(what: impl fmt::Display) -> Self {
-        Self { code: EXIT_DISK_FULL, ..Self::new(what) }
+        Self {
+            code: EXIT_DISK_FULL,
+            ..Self::new(what)
+        }
     }
 
     /// Adds the consequence of the failure, such as whether the command was executed.
@@ -79,7 +94,10 @@ impl Failure {
     #[doc(hidden)]
     #[must_use]
     pub fn ending_stream(self) -> Self {
-        Self { ends_stream: true, ..self }
+        Self {
+            ends_stream: true,
+            ..self
+        }
     }
 
     /// First line of the message: what happened.
@@ -125,7 +143,9 @@ impl From<CallError> for Failure {
         };
         let failure = failure.means(match error.executed() {
             Executed::No => "The command was not executed.",
-            Executed::Maybe => "The outcome is unknown: the command may have been executed, or may still be.",
+            Executed::Maybe => {
+                "The outcome is unknown: the command may have been executed, or may still be."
+            }
             Executed::Yes => "The command was executed.",
         });
 
@@ -135,9 +155,16 @@ impl From<CallError> for Failure {
         let advice = match error.kind() {
             Kind::Overloaded => "`hovercraft doctor` shows whether the cluster is overloaded.",
             Kind::PermissionDenied => "Ask an operator for a key that may write.",
-            Kind::OverQuota => "Repeat it when `hovercraft cluster quota` shows a usage below the quota.",
-            Kind::Refused => "Compare this program with the service and the version that `hovercraft status` shows.",
-            Kind::SessionExpired | Kind::ClusterReplaced => "Read the state before you repeat a write.",
+            Kind::OverQuota => {
+                "Repeat it when `hovercraft cluster quota` shows a usage below the quota."
+            }
+            Kind::Refused => {
+                "Compare this program with the service and the version that `hovercraft status` \
+                 shows."
+            }
+            Kind::SessionExpired | Kind::ClusterReplaced => {
+                "Read the state before you repeat a write."
+            }
             Kind::ReplyLost => "Read the state; do not repeat the command.",
             _ => return failure,
         };
@@ -153,25 +180,28 @@ impl From<OperatorError> for Failure {
         let failure = Self::new(&error);
         match error {
             OperatorError::NoReply { .. } => failure
-                .means("The nodes that were asked are not running, do not know this key, or have left the cluster.")
+                .means(
+                    "The nodes that were asked are not running, do not know this key, or have \
+                     left the cluster.",
+                )
                 .todo("Start the cluster, or add a current member to the configuration."),
             OperatorError::Refused(refusal) => match refusal.reason {
                 RefusalReason::InvalidCommand => Self::usage(failure.what()),
-                RefusalReason::NoQuorum => {
-                    failure.todo("Read the logs of the nodes that are down, bring them back, and repeat the command.")
-                }
+                RefusalReason::NoQuorum => failure.todo(
+                    "Read the logs of the nodes that are down, bring them back, and repeat the \
+                     command.",
+                ),
                 RefusalReason::Busy | RefusalReason::NotLeader => failure
                     .means("The command was repeated until its timeout.")
                     .todo("Check `hovercraft status`, and repeat the command later."),
                 _ => failure,
             },
             OperatorError::Unready { .. } => failure.todo(
-                "If these nodes catch up, raise --timeout: `hovercraft status` shows `applied`, and with --counters \
-                 the transfer of a snapshot. If not, read their logs.",
+                "If these nodes catch up, raise --timeout: `hovercraft status` shows `applied`, \
+                 and with --counters the transfer of a snapshot. If not, read their logs.",
             ),
-            OperatorError::NotYet { .. } | OperatorError::Undecided(_) => {
-                failure.todo("Check `hovercraft status`, or repeat the command; repeating it is safe.")
-            }
+            OperatorError::NotYet { .. } | OperatorError::Undecided(_) => failure
+                .todo("Check `hovercraft status`, or repeat the command; repeating it is safe."),
             _ => failure,
         }
     }
@@ -221,7 +251,8 @@ pub fn say_value(bytes: &[u8]) {
 pub fn read_stdin() -> Result<Vec<u8>, Failure> {
     let mut input = Vec::new();
     let read = io::stdin().read_to_end(&mut input);
-    read.map(|_| input).map_err(|error| Failure::new(format!("cannot read standard input: {error}")))
+    read.map(|_| input)
+        .map_err(|error| Failure::new(format!("cannot read standard input: {error}")))
 }
 
 fn write_stdout(write: impl FnOnce(&mut StdoutLock<'static>) -> io::Result<()>) {
@@ -263,10 +294,15 @@ pub fn tell_progress(text: impl fmt::Display) {
 /// A closed pipe (`hovercraft status | head -1`) is not an error, because its reader has all that
 /// it wants.
 pub(crate) fn finish(code: ExitCode) -> ExitCode {
-    let error = STDOUT_ERROR.get().filter(|error| error.kind() != ErrorKind::BrokenPipe);
+    let error = STDOUT_ERROR
+        .get()
+        .filter(|error| error.kind() != ErrorKind::BrokenPipe);
     let code = error.map_or(code, |error| {
         Failure::new(format!("cannot write to standard output: {error}"))
-            .means("The output is incomplete. The command itself was carried out as far as its other messages say.")
+            .means(
+                "The output is incomplete. The command itself was carried out as far as its other \
+                 messages say.",
+            )
             .report()
     });
     log_output::flush(LAST_LINES_TIMEOUT);
@@ -275,13 +311,16 @@ pub(crate) fn finish(code: ExitCode) -> ExitCode {
 
 /// Number of columns of the terminal, or 100 without one.
 pub fn terminal_width() -> usize {
-    let size = [libc::STDOUT_FILENO, libc::STDERR_FILENO].into_iter().find_map(|stream| {
-        // SAFETY: an all-zero `winsize` is valid, and the kernel writes only into this one.
-        unsafe {
-            let mut size: libc::winsize = std::mem::zeroed();
-            (libc::ioctl(stream, libc::TIOCGWINSZ, &raw mut size) == 0 && size.ws_col > 0).then_some(size)
-        }
-    });
+    let size = [libc::STDOUT_FILENO, libc::STDERR_FILENO]
+        .into_iter()
+        .find_map(|stream| {
+            // SAFETY: an all-zero `winsize` is valid, and the kernel writes only into this one.
+            unsafe {
+                let mut size: libc::winsize = std::mem::zeroed();
+                (libc::ioctl(stream, libc::TIOCGWINSZ, &raw mut size) == 0 && size.ws_col > 0)
+                    .then_some(size)
+            }
+        });
     size.map_or(100, |size| size.ws_col.into())
 }
 
@@ -304,7 +343,8 @@ pub(crate) fn wrapped(text: &str, width: usize) -> String {
 /// Returns the byte position and the column of each visible character of a line. Escape sequences
 /// are left out, because terminals do not show them.
 fn visible(line: &str) -> impl Iterator<Item = (usize, usize, char)> {
-    let (mut column, mut is_escape) = (0, false);
+    let mut column = 0;
+    let mut is_escape = false;
     line.char_indices().filter_map(move |(at, c)| {
         if is_escape || c == '\x1b' {
             is_escape = c != 'm';
@@ -319,7 +359,9 @@ fn visible(line: &str) -> impl Iterator<Item = (usize, usize, char)> {
 /// where the text after the last gap of several spaces begins, or else where the line's text
 /// begins.
 fn hanging_indent(line: &str) -> usize {
-    let (mut indent, mut spaces, mut has_text) = (0, 0, false);
+    let mut indent = 0;
+    let mut spaces = 0;
+    let mut has_text = false;
     for (_, column, c) in visible(line) {
         if c == ' ' {
             spaces += 1;
@@ -338,7 +380,9 @@ fn hanging_indent(line: &str) -> usize {
 fn break_at(line: &str, indent: usize, width: usize) -> Option<usize> {
     visible(line).nth(width)?;
     let fits = visible(line).take_while(|(_, column, _)| *column <= width);
-    fits.filter(|(_, column, c)| *c == ' ' && *column > indent).map(|(at, ..)| at).last()
+    fits.filter(|(_, column, c)| *c == ' ' && *column > indent)
+        .map(|(at, ..)| at)
+        .last()
 }
 
 /// A table with a heading. Columns are as wide as their content, and numbers are right-aligned.
@@ -350,7 +394,9 @@ pub struct Table {
 impl Table {
     /// Creates a table with these names of columns.
     pub fn new(heading: &[&str]) -> Self {
-        Self { rows: vec![heading.iter().map(|&name| name.to_owned()).collect()] }
+        Self {
+            rows: vec![heading.iter().map(|&name| name.to_owned()).collect()],
+        }
     }
 
     /// Adds a row. Missing cells at its end stay empty.
@@ -363,14 +409,23 @@ impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let width = |column: usize| {
-            self.rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
+            self.rows
+                .iter()
+                .filter_map(|row| row.get(column))
+                .map(|cell| cell.chars().count())
+                .max()
+                .unwrap_or(0)
         };
         let widths: Vec<usize> = (0..columns).map(width).collect();
         for (number, row) in self.rows.iter().enumerate() {
             let mut line = String::new();
             for (cell, &width) in row.iter().zip(&widths) {
                 let right = cell.starts_with(|first: char| first.is_ascii_digit());
-                let cell = if right { format!("{cell:>width$}") } else { format!("{cell:<width$}") };
+                let cell = if right {
+                    format!("{cell:>width$}")
+                } else {
+                    format!("{cell:<width$}")
+                };
                 line.push_str(&cell);
                 line.push_str("  ");
             }
@@ -393,18 +448,26 @@ pub fn to_hex(bytes: &[u8]) -> String {
 /// # Errors
 /// The text has another character, or an odd number of digits.
 pub fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
-    let wrong =
-        |why: String| Failure::usage(why).todo("With --hex, write two hexadecimal digits per byte, such as 00ff7a.");
+    let wrong = |why: String| {
+        Failure::usage(why)
+            .todo("With --hex, write two hexadecimal digits per byte, such as 00ff7a.")
+    };
     let mut nibbles = Vec::new();
     for digit in text.chars().filter(|digit| !digit.is_whitespace()) {
-        let value =
-            digit.to_digit(16).ok_or_else(|| wrong(format!("{digit:?} in {text:?} is not a hexadecimal digit")))?;
+        let value = digit
+            .to_digit(16)
+            .ok_or_else(|| wrong(format!("{digit:?} in {text:?} is not a hexadecimal digit")))?;
         nibbles.push(value as u8);
     }
     if nibbles.len() % 2 != 0 {
-        return Err(wrong(format!("{text:?} has an odd number of hexadecimal digits")));
+        return Err(wrong(format!(
+            "{text:?} has an odd number of hexadecimal digits"
+        )));
     }
-    Ok(nibbles.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect())
+    Ok(nibbles
+        .chunks(2)
+        .map(|pair| pair[0] << 4 | pair[1])
+        .collect())
 }
 
 /// A duration with two or three digits: 96 µs, 1.3 ms, 12 s.
@@ -422,7 +485,11 @@ fn scaled(mut number: f64, step: f64, units: &[&str]) -> String {
     while number >= step && unit + 1 < units.len() {
         (number, unit) = (number / step, unit + 1);
     }
-    format!("{number:.*} {}", usize::from(unit > 0 && number < 10.0), units[unit])
+    format!(
+        "{number:.*} {}",
+        usize::from(unit > 0 && number < 10.0),
+        units[unit]
+    )
 }
 
 /// A number with its noun: 1 thread, 2 threads.
@@ -452,8 +519,18 @@ mod tests {
         assert_eq!(from_hex("00 fF7a").expect("hex"), [0, 0xff, 0x7a]);
         assert_eq!(to_hex(&[0, 0xff, 0x7a]), "00ff7a");
         assert_eq!(from_hex("").expect("hex"), Vec::<u8>::new());
-        assert!(from_hex("0").expect_err("odd").to_string().contains("odd number"));
-        assert!(from_hex("0g").expect_err("not hex").to_string().contains("'g'"));
+        assert!(
+            from_hex("0")
+                .expect_err("odd")
+                .to_string()
+                .contains("odd number")
+        );
+        assert!(
+            from_hex("0g")
+                .expect_err("not hex")
+                .to_string()
+                .contains("'g'")
+        );
     }
 
     #[test]
@@ -466,7 +543,10 @@ mod tests {
 
     #[test]
     fn nouns_follow_their_number() {
-        assert_eq!((counted(1, "thread"), counted(2, "thread")), ("1 thread".to_owned(), "2 threads".to_owned()));
+        assert_eq!(
+            (counted(1, "thread"), counted(2, "thread")),
+            ("1 thread".to_owned(), "2 threads".to_owned())
+        );
     }
 
     #[test]
@@ -474,10 +554,14 @@ mod tests {
         let text = "  --nodes <N>   Number of nodes, 1 to 9\n\n    a paragraph of some words";
         assert_eq!(
             wrapped(text, 30),
-            "  --nodes <N>   Number of\n                nodes, 1 to 9\n\n    a paragraph of some words"
+            "  --nodes <N>   Number of\n                nodes, 1 to 9\n\n    a paragraph of some \
+             words"
         );
         assert_eq!(wrapped("\x1b[1mone\x1b[0m two", 7), "\x1b[1mone\x1b[0m two");
-        assert_eq!(wrapped("\x1b[1mone\x1b[0m two", 6), "\x1b[1mone\x1b[0m\ntwo");
+        assert_eq!(
+            wrapped("\x1b[1mone\x1b[0m two", 6),
+            "\x1b[1mone\x1b[0m\ntwo"
+        );
         assert_eq!(wrapped("unbreakable", 4), "unbreakable");
     }
 
@@ -487,16 +571,19 @@ mod tests {
         table.row(["n1".into(), "leader".into(), "12345".into()]);
         table.row(["n10".into(), "follower".into(), "7".into()]);
         table.row(["n3".into(), "unreachable".into()]);
-        let text = "node  role         last\n\
-                    n1    leader       12345\n\
-                    n10   follower         7\n\
-                    n3    unreachable";
+        let text = "node  role         last\nn1    leader       12345\nn10   follower         \
+                    7\nn3    unreachable";
         assert_eq!(table.to_string(), text);
     }
 
     #[test]
     fn a_failure_prints_what_happened_its_meaning_and_what_to_do() {
-        let failure = Failure::new("it broke").means("nothing was written").todo("try again");
-        assert_eq!(failure.to_string(), "error: it broke\n  nothing was written\n  try again");
+        let failure = Failure::new("it broke")
+            .means("nothing was written")
+            .todo("try again");
+        assert_eq!(
+            failure.to_string(),
+            "error: it broke\n  nothing was written\n  try again"
+        );
     }
 }

@@ -34,24 +34,40 @@ impl ClusterFiles {
     /// was killed.
     pub fn take(path: &Path) -> Result<Self, Failure> {
         let cannot = |what: &str, error: io::Error| {
-            Failure::new(format!("cannot {what} the directory {}: {error}", path.display()))
-                .means("The cluster keeps its configuration and logs there.")
-                .todo("Choose another directory with --dir DIRECTORY.")
+            Failure::new(format!(
+                "cannot {what} the directory {}: {error}",
+                path.display()
+            ))
+            .means("The cluster keeps its configuration and logs there.")
+            .todo("Choose another directory with --dir DIRECTORY.")
         };
         let created = !trusted::check(path).map_err(|error| cannot("use", error))?;
         trusted::create_directory(path).map_err(|error| cannot("create", error))?;
         let lock = File::open(path).map_err(|error| cannot("open", error))?;
         // SAFETY: the descriptor is open.
         if unsafe { libc::flock(lock.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
-            return Err(Failure::new(format!("a cluster is already running in {}", path.display()))
-                .means("Two clusters cannot share a directory.")
-                .todo("Stop that cluster with Ctrl-C, or use another directory: --dir DIRECTORY. Clients then need --config DIRECTORY/default.toml."));
+            return Err(Failure::new(format!(
+                "a cluster is already running in {}",
+                path.display()
+            ))
+            .means("Two clusters cannot share a directory.")
+            .todo(
+                "Stop that cluster with Ctrl-C, or use another directory: --dir DIRECTORY. \
+                 Clients then need --config DIRECTORY/default.toml.",
+            ));
         }
         // The lock was free, so the files in the directory belong to a cluster that was killed.
         let leftover = !created && fs::symlink_metadata(path.join(CONFIG_NAME)).is_ok();
-        let place = Self { path: path.to_owned(), lock, created: created || leftover || path == default_directory() };
+        let place = Self {
+            path: path.to_owned(),
+            lock,
+            created: created || leftover || path == default_directory(),
+        };
         place.remove_files();
-        DirBuilder::new().mode(0o700).create(place.runtime_dir()).map_err(|error| cannot("write to", error))?;
+        DirBuilder::new()
+            .mode(0o700)
+            .create(place.runtime_dir())
+            .map_err(|error| cannot("write to", error))?;
         Ok(place)
     }
 
@@ -104,9 +120,19 @@ impl Drop for ClusterFiles {
 
 /// Removes the temporary directories of clusters whose program was killed.
 fn remove_orphans(prefix: &str) {
-    for entry in fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(std::env::temp_dir())
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
         let name = entry.file_name();
-        let owner = name.to_str().and_then(|name| name.strip_prefix(prefix)?.split_once('.')?.0.parse::<u32>().ok());
+        let owner = name.to_str().and_then(|name| {
+            name.strip_prefix(prefix)?
+                .split_once('.')?
+                .0
+                .parse::<u32>()
+                .ok()
+        });
         if owner.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
             // Taking the directory removes its files.
             drop(ClusterFiles::take(&entry.path()));
@@ -131,8 +157,14 @@ pub(crate) fn find_config(named: Option<&Path>) -> Result<PathBuf, Failure> {
         return Ok(path);
     }
     Err(Failure::new("no cluster is running here")
-        .means(format!("There is no configuration of `hovercraft up` at {}.", path.display()))
-        .todo("Start a cluster in another terminal with `hovercraft up`, or choose one with --config FILE."))
+        .means(format!(
+            "There is no configuration of `hovercraft up` at {}.",
+            path.display()
+        ))
+        .todo(
+            "Start a cluster in another terminal with `hovercraft up`, or choose one with \
+             --config FILE.",
+        ))
 }
 
 /// Creates or replaces a file that only this user can read, even if its directory is open to
@@ -140,7 +172,11 @@ pub(crate) fn find_config(named: Option<&Path>) -> Result<PathBuf, Failure> {
 pub(crate) fn create_private(path: &Path) -> io::Result<File> {
     // A file of an earlier cluster may have other permissions.
     _ = fs::remove_file(path);
-    File::options().write(true).create_new(true).mode(0o600).open(path)
+    File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
 }
 
 #[cfg(test)]
@@ -149,7 +185,8 @@ mod tests {
 
     #[test]
     fn a_directory_is_locked_once_and_removed() {
-        let path = std::env::temp_dir().join(format!("hovercraft-test-place-{}", std::process::id()));
+        let path =
+            std::env::temp_dir().join(format!("hovercraft-test-place-{}", std::process::id()));
         let place = ClusterFiles::take(&path).expect("free");
         fs::write(place.config(), "").expect("write");
         fs::write(Role::Node(3).log(&path), "").expect("write");
@@ -161,7 +198,8 @@ mod tests {
 
     #[test]
     fn an_existing_directory_and_its_files_are_kept() {
-        let path = std::env::temp_dir().join(format!("hovercraft-test-kept-{}", std::process::id()));
+        let path =
+            std::env::temp_dir().join(format!("hovercraft-test-kept-{}", std::process::id()));
         fs::create_dir(&path).expect("create");
         fs::write(path.join("thesis.txt"), "years of work").expect("write");
         let place = ClusterFiles::take(&path).expect("free");
@@ -173,14 +211,20 @@ mod tests {
 
     #[test]
     fn files_of_a_killed_cluster_are_removed() {
-        let path = std::env::temp_dir().join(format!("hovercraft-test-leftover-{}", std::process::id()));
+        let path =
+            std::env::temp_dir().join(format!("hovercraft-test-leftover-{}", std::process::id()));
         fs::create_dir(&path).expect("create");
         fs::create_dir(path.join("run")).expect("create");
         fs::write(path.join("run/marker"), "").expect("write");
         fs::write(path.join(CONFIG_NAME), "").expect("write");
         let place = ClusterFiles::take(&path).expect("free");
         assert!(!place.config().exists());
-        assert_eq!(fs::read_dir(place.runtime_dir()).expect("made again").count(), 0);
+        assert_eq!(
+            fs::read_dir(place.runtime_dir())
+                .expect("made again")
+                .count(),
+            0
+        );
         drop(place);
         assert!(!path.exists());
     }

@@ -49,7 +49,12 @@ impl Role {
             Self::Gateway => "gateway",
             Self::FrontEnd(command) => command,
         };
-        words.split(' ').chain(["--config"]).map(OsString::from).chain([config.into()]).collect()
+        words
+            .split(' ')
+            .chain(["--config"])
+            .map(OsString::from)
+            .chain([config.into()])
+            .collect()
     }
 
     /// Path of the log of this role's processes in `directory`.
@@ -100,7 +105,12 @@ impl Process {
     /// The program of `command` cannot be started.
     pub fn spawn(command: &mut Command) -> io::Result<Self> {
         let (child, tether) = child::spawn(command.process_group(0))?;
-        Ok(Self { child, tether: Some(tether), log: None, ended: None })
+        Ok(Self {
+            child,
+            tether: Some(tether),
+            log: None,
+            ended: None,
+        })
     }
 
     /// Starts a process of a cluster like [`spawn`](Self::spawn), and appends its output to the
@@ -110,14 +120,22 @@ impl Process {
     /// The program of `command` cannot be started.
     pub fn launch(role: Role, command: &mut Command, directory: &Path) -> io::Result<Self> {
         let path = role.log(directory);
-        let log = File::options().create(true).append(true).mode(0o600).open(&path);
-        let (output, errors, begin) = match log.and_then(|log| Ok((log.try_clone()?, log.metadata()?.len(), log))) {
-            Ok((output, begin, errors)) => (output.into(), errors.into(), begin),
-            Err(error) => {
-                tell(format_args!("{role} runs without a log: cannot create {}: {error}", path.display()));
-                (Stdio::null(), Stdio::null(), 0)
-            }
-        };
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(&path);
+        let (output, errors, begin) =
+            match log.and_then(|log| Ok((log.try_clone()?, log.metadata()?.len(), log))) {
+                Ok((output, begin, errors)) => (output.into(), errors.into(), begin),
+                Err(error) => {
+                    tell(format_args!(
+                        "{role} runs without a log: cannot create {}: {error}",
+                        path.display()
+                    ));
+                    (Stdio::null(), Stdio::null(), 0)
+                }
+            };
         let mut process = Self::spawn(command.stdin(Stdio::null()).stdout(output).stderr(errors))?;
         process.log = Some((path, begin));
         Ok(process)
@@ -199,10 +217,13 @@ impl Process {
 
     /// The last lines that this process has written to its log; empty without a log.
     pub fn log_tail(&self) -> String {
-        let Some((path, begin)) = &self.log else { return String::new() };
+        let Some((path, begin)) = &self.log else {
+            return String::new();
+        };
         let log = fs::read(path).unwrap_or_default();
         let bytes = log.get(*begin as usize..).unwrap_or_default();
-        let text = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(LOG_TAIL)..]).into_owned();
+        let text =
+            String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(LOG_TAIL)..]).into_owned();
         let whole_lines = match text.split_once('\n') {
             Some((_, rest)) if bytes.len() > LOG_TAIL && !rest.is_empty() => rest,
             _ => &text,
@@ -214,12 +235,21 @@ impl Process {
     /// it should be restarted. A process that ended with an exit code would do so again, so it
     /// stays down.
     pub(crate) fn needs_replacement(&mut self, role: Role) -> bool {
-        let Some(status) = self.just_ended() else { return false };
+        let Some(status) = self.just_ended() else {
+            return false;
+        };
         let next = match status.code() {
-            Some(_) => format!("the cluster continues without it; its log ends with:\n{}", self.log_tail()),
+            Some(_) => format!(
+                "the cluster continues without it; its log ends with:\n{}",
+                self.log_tail()
+            ),
             None => "starting a new one".to_owned(),
         };
-        tell(format_args!("{role} (pid {}) {}; {next}", self.pid(), describe(status)));
+        tell(format_args!(
+            "{role} (pid {}) {}; {next}",
+            self.pid(),
+            describe(status)
+        ));
         status.code().is_none()
     }
 }
@@ -261,7 +291,10 @@ pub(crate) fn this_program() -> Command {
     command.env(PARENT, std::process::id().to_string());
     if RELAUNCHES_THROUGH_HOST.load(Ordering::Relaxed) {
         let mut arguments = std::env::args_os();
-        command.arg0(arguments.next().unwrap_or_default()).args(arguments).args(["--", RELAUNCH]);
+        command
+            .arg0(arguments.next().unwrap_or_default())
+            .args(arguments)
+            .args(["--", RELAUNCH]);
     } else {
         command.arg0(short_name());
     }
@@ -271,7 +304,10 @@ pub(crate) fn this_program() -> Command {
 /// Returns a command that runs `program` through a `wrapper`, such as `ip netns exec n1`. The
 /// wrapper may be empty.
 pub fn wrapped(wrapper: &[impl AsRef<OsStr>], program: &Path) -> Command {
-    let mut words = wrapper.iter().map(AsRef::as_ref).chain([program.as_os_str()]);
+    let mut words = wrapper
+        .iter()
+        .map(AsRef::as_ref)
+        .chain([program.as_os_str()]);
     let mut command = Command::new(words.next().unwrap_or_default());
     command.args(words);
     command
@@ -310,7 +346,9 @@ impl NodeCommand {
         match self {
             Self::Own(app) | Self::Recording(app) => {
                 let mut command = this_program();
-                command.args(Role::Node(id).arguments(config)).args(["--app", app]);
+                command
+                    .args(Role::Node(id).arguments(config))
+                    .args(["--app", app]);
                 if matches!(self, Self::Recording(_)) {
                     command.arg("--record");
                 }
@@ -318,13 +356,19 @@ impl NodeCommand {
             }
             Self::Other(words) => {
                 let fill = |word: &String| {
-                    let parts: Vec<OsString> =
-                        word.replace("{id}", &id.to_string()).split("{config}").map(OsString::from).collect();
+                    let parts: Vec<OsString> = word
+                        .replace("{id}", &id.to_string())
+                        .split("{config}")
+                        .map(OsString::from)
+                        .collect();
                     parts.join(config.as_os_str())
                 };
                 let mut words = words.iter().map(fill);
-                let mut command = Command::new(words.next().expect("`parse` refuses an empty command"));
-                command.args(words).env(PARENT, std::process::id().to_string());
+                let mut command =
+                    Command::new(words.next().expect("`parse` refuses an empty command"));
+                command
+                    .args(words)
+                    .env(PARENT, std::process::id().to_string());
                 command
             }
         }
@@ -336,7 +380,9 @@ const PARENT: &str = "HOVERCRAFT_PARENT";
 
 /// Makes sure that this process ends with its parent, if the parent is a `hovercraft` process.
 pub(crate) fn die_with_parent() {
-    let parent = std::env::var(PARENT).ok().and_then(|parent| parent.parse().ok());
+    let parent = std::env::var(PARENT)
+        .ok()
+        .and_then(|parent| parent.parse().ok());
     if parent.is_some_and(|parent| !child::stay_tethered(parent)) {
         std::process::exit(1);
     }
@@ -394,7 +440,11 @@ impl Events {
         let (sender, events) = mpsc::channel();
         let forward = move || {
             for signal in signals.forever() {
-                let event = if signal == SIGCHLD { Event::Child } else { Event::Stop };
+                let event = if signal == SIGCHLD {
+                    Event::Child
+                } else {
+                    Event::Stop
+                };
                 if sender.send(event).is_err() {
                     return;
                 }
@@ -432,9 +482,15 @@ mod tests {
     use super::*;
 
     fn words(text: &str) -> Vec<String> {
-        let command = NodeCommand::parse(text).expect("a command").command(3, Path::new("/tmp/a b.toml"));
-        let words = [command.get_program()].into_iter().chain(command.get_args());
-        words.map(|word| word.to_string_lossy().into_owned()).collect()
+        let command = NodeCommand::parse(text)
+            .expect("a command")
+            .command(3, Path::new("/tmp/a b.toml"));
+        let words = [command.get_program()]
+            .into_iter()
+            .chain(command.get_args());
+        words
+            .map(|word| word.to_string_lossy().into_owned())
+            .collect()
     }
 
     #[test]
@@ -445,17 +501,29 @@ mod tests {
         let files = files.expect("the directory is free");
         for word in ["first", "second"] {
             let mut echo = wrapped(&["env"], Path::new("echo"));
-            let mut process = Process::launch(Role::Node(1), echo.arg(word), files.directory()).expect("`env` exists");
-            assert!(process.wait().is_some_and(|status| status.success()) && !process.signal(SIGTERM));
+            let mut process = Process::launch(Role::Node(1), echo.arg(word), files.directory())
+                .expect("`env` exists");
+            assert!(
+                process.wait().is_some_and(|status| status.success()) && !process.signal(SIGTERM)
+            );
             assert_eq!(process.log_tail(), word);
         }
-        assert_eq!(fs::read_to_string(Role::Node(1).log(files.directory())).expect("a log"), "first\nsecond\n");
+        assert_eq!(
+            fs::read_to_string(Role::Node(1).log(files.directory())).expect("a log"),
+            "first\nsecond\n"
+        );
     }
 
     #[test]
     fn other_programs_get_the_configuration_and_the_id() {
-        assert_eq!(words("./book"), ["./book", "node", "--config", "/tmp/a b.toml", "--id", "3"]);
-        assert_eq!(words("./book --member={id} serve {config}"), ["./book", "--member=3", "serve", "/tmp/a b.toml"]);
+        assert_eq!(
+            words("./book"),
+            ["./book", "node", "--config", "/tmp/a b.toml", "--id", "3"]
+        );
+        assert_eq!(
+            words("./book --member={id} serve {config}"),
+            ["./book", "--member=3", "serve", "/tmp/a b.toml"]
+        );
         assert!(NodeCommand::parse("  ").is_err());
     }
 }

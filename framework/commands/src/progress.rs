@@ -18,14 +18,22 @@ pub(crate) struct ProgressBar {
 impl ProgressBar {
     /// Creates a bar for `total` units of work.
     pub(crate) fn new(label: &'static str, total: u64) -> Self {
-        Self { label, total, is_enabled: io::stderr().is_terminal(), shown_percent: None }
+        Self {
+            label,
+            total,
+            is_enabled: io::stderr().is_terminal(),
+            shown_percent: None,
+        }
     }
 
     pub(crate) fn set(&mut self, done: u64) {
         let percent = (done.min(self.total) as f64 / self.total.max(1) as f64 * 100.0) as usize;
         if self.is_enabled && self.shown_percent.replace(percent) != Some(percent) {
             let filled = "#".repeat(percent * WIDTH / 100);
-            tell_progress(format_args!("\r{} [{filled:WIDTH$}] {percent:3} %", self.label));
+            tell_progress(format_args!(
+                "\r{} [{filled:WIDTH$}] {percent:3} %",
+                self.label
+            ));
         }
     }
 }

@@ -31,7 +31,10 @@ pub(crate) struct Replica {
 
 impl Replica {
     pub(crate) fn new(machine: impl Into<Box<dyn Machine>>) -> Self {
-        Self { machine: machine.into(), effects: Effects::default() }
+        Self {
+            machine: machine.into(),
+            effects: Effects::default(),
+        }
     }
 
     /// Returns the pending timers, and the messages that the service sent to clients in the last
@@ -59,11 +62,19 @@ impl Replica {
         }
         let mut context = Context::new(at, &mut self.effects);
         match call {
-            Call::Write(request) => self.machine.apply(&Bytes::copy_from_slice(request), &mut context, &mut reply),
-            Call::Read(request) => self.machine.query(&Bytes::copy_from_slice(request), &at, &mut reply),
+            Call::Write(request) => {
+                self.machine
+                    .apply(&Bytes::copy_from_slice(request), &mut context, &mut reply)
+            }
+            Call::Read(request) => {
+                self.machine
+                    .query(&Bytes::copy_from_slice(request), &at, &mut reply)
+            }
             Call::Timer(id) => self.machine.timer(*id, &mut context),
             Call::SessionOpened(client) => self.machine.session_opened(*client, &mut context),
-            Call::SessionClosed(client, reason) => self.machine.session_closed(*client, *reason, &mut context),
+            Call::SessionClosed(client, reason) => {
+                self.machine.session_closed(*client, *reason, &mut context)
+            }
         }
         reply
     }
@@ -76,8 +87,14 @@ impl Replica {
     /// Writes the state as a node does for a snapshot.
     pub(crate) fn snapshot(&self) -> Result<Snapshot, String> {
         let mut state = Vec::new();
-        self.machine.view().write(&mut state).map_err(|error| error.to_string())?;
-        Ok(Snapshot { state, timers: self.effects.timers.clone() })
+        self.machine
+            .view()
+            .write(&mut state)
+            .map_err(|error| error.to_string())?;
+        Ok(Snapshot {
+            state,
+            timers: self.effects.timers.clone(),
+        })
     }
 
     /// Replaces the state and the timers. After an error the state is unspecified.

@@ -4,7 +4,9 @@ use bytes::Bytes;
 use history::subject::Subject;
 use hovercraft_core::Service;
 use hovercraft_core::service::schema::Schema;
-use hovercraft_core::service::{Bytewise, ClientHello, StateMachine, Valuewise, decode_message, encode, with_key};
+use hovercraft_core::service::{
+    Bytewise, ClientHello, StateMachine, Valuewise, decode_message, encode, with_key,
+};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -103,7 +105,11 @@ impl<S: Service> Runnable<Valuewise> for S {
     }
 
     fn schemas() -> Option<[Schema; 3]> {
-        Some([Schema::of_text::<S::Request>(), Schema::of_text::<S::Reply>(), Schema::of_text::<S::Event>()])
+        Some([
+            Schema::of_text::<S::Request>(),
+            Schema::of_text::<S::Reply>(),
+            Schema::of_text::<S::Event>(),
+        ])
     }
 
     fn audit_form() -> AuditForm {
@@ -158,11 +164,19 @@ pub(crate) fn from_text<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
         Ok(value) => return Ok(value),
         Err(error) => error,
     };
-    let plain = std::str::from_utf8(text).map_err(|error| error.to_string())?.trim();
+    let plain = std::str::from_utf8(text)
+        .map_err(|error| error.to_string())?
+        .trim();
     // A number may also be the text of a string.
     let as_text = serde_json::from_value(Value::String(plain.to_owned()));
     let is_json = plain.starts_with(['{', '[']) || serde_json::from_slice::<Value>(text).is_ok();
-    as_text.map_err(|as_text| if is_json { error.to_string() } else { as_text.to_string() })
+    as_text.map_err(|as_text| {
+        if is_json {
+            error.to_string()
+        } else {
+            as_text.to_string()
+        }
+    })
 }
 
 #[cfg(test)]
@@ -179,8 +193,14 @@ mod tests {
 
     #[test]
     fn requests_are_json_or_plain_text() {
-        let add = Request::Add { item: "bolt".into(), count: 3 };
-        assert_eq!(from_text(br#"{"Add": {"item": "bolt", "count": 3}}"#), Ok(add));
+        let add = Request::Add {
+            item: "bolt".into(),
+            count: 3,
+        };
+        assert_eq!(
+            from_text(br#"{"Add": {"item": "bolt", "count": 3}}"#),
+            Ok(add)
+        );
         for show in ["Show", "\"Show\"", "Show\n"] {
             assert_eq!(from_text(show.as_bytes()), Ok(Request::Show));
         }

@@ -17,7 +17,9 @@ pub struct StopSignals(Signals);
 impl StopSignals {
     /// Installs the handlers for the signals that ask this process to stop.
     pub fn listen() -> Result<Self, Failure> {
-        Signals::new([SIGINT, SIGTERM, SIGHUP]).map(Self).map_err(cannot)
+        Signals::new([SIGINT, SIGTERM, SIGHUP])
+            .map(Self)
+            .map_err(cannot)
     }
 
     /// Takes the signals that have arrived so far. Returns whether one asks the process to stop.
@@ -48,7 +50,11 @@ impl StopSignals {
                 stop();
             }
         };
-        std::thread::Builder::new().name("signals".to_owned()).spawn(forward).map(|_| ()).map_err(cannot)
+        std::thread::Builder::new()
+            .name("signals".to_owned())
+            .spawn(forward)
+            .map(|_| ())
+            .map_err(cannot)
     }
 }
 
@@ -62,6 +68,7 @@ pub fn is_ignored(signal: libc::c_int) -> bool {
     // it.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
-        libc::sigaction(signal, std::ptr::null(), &raw mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
+        libc::sigaction(signal, std::ptr::null(), &raw mut action) == 0
+            && action.sa_sigaction == libc::SIG_IGN
     }
 }

@@ -43,7 +43,11 @@ impl Service for Outbox {
     type Event = ();
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Events(_)) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Events(_)) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Self::Reply {
@@ -52,19 +56,25 @@ impl Service for Outbox {
             return None;
         }
         for _ in 0..PAGE_EVENTS_MAX {
-            self.0.push(EVENT.to_owned(), context).expect("the event is small");
+            self.0
+                .push(EVENT.to_owned(), context)
+                .expect("the event is small");
         }
         None
     }
 
     fn query(&self, request: Request, _: &QueryContext) -> Self::Reply {
-        let Request::Events(after) = request else { return None };
+        let Request::Events(after) = request else {
+            return None;
+        };
         Some(self.0.read(after))
     }
 }
 
 fn main() -> Result<()> {
-    let millions = env::args().find_map(|argument| argument.parse().ok()).unwrap_or(10);
+    let millions = env::args()
+        .find_map(|argument| argument.parse().ok())
+        .unwrap_or(10);
     let directory = env::temp_dir().join(format!("hovercraft-bench-{}", std::process::id()));
     let result = compare(&directory, millions);
     fs::remove_dir_all(&directory)?;
@@ -77,7 +87,10 @@ fn compare(directory: &Path, millions: usize) -> Result<()> {
     let mut aged = fill(&aged_config)?;
     for million in 1..=millions {
         let pages = 1_000_000_usize.div_ceil(PAGE_EVENTS_MAX);
-        eprintln!("million {million}: {:.0} ns per event", nanos_per_event(cycle(&mut aged, pages)?, pages));
+        eprintln!(
+            "million {million}: {:.0} ns per event",
+            nanos_per_event(cycle(&mut aged, pages)?, pages)
+        );
     }
 
     let new_config = configure(&directory.join("new"))?;
@@ -90,11 +103,20 @@ fn compare(directory: &Path, millions: usize) -> Result<()> {
         new_time += cycle(&mut new, PAGES_PER_ROUND)?;
     }
 
-    for (name, config, time) in [("new", &new_config, new_time), ("aged", &aged_config, aged_time)] {
+    for (name, config, time) in [
+        ("new", &new_config, new_time),
+        ("aged", &aged_config, aged_time),
+    ] {
         let nanos = nanos_per_event(time, ROUNDS * PAGES_PER_ROUND);
-        println!("{name}: {nanos:.0} ns to push, read and trim an event; {} checkpoints", checkpoints(config)?);
+        println!(
+            "{name}: {nanos:.0} ns to push, read and trim an event; {} checkpoints",
+            checkpoints(config)?
+        );
     }
-    println!("aged by {millions} million events / new: {:.2}", aged_time.div_duration_f64(new_time));
+    println!(
+        "aged by {millions} million events / new: {:.2}",
+        aged_time.div_duration_f64(new_time)
+    );
     Ok(())
 }
 
@@ -121,7 +143,12 @@ fn fill(config: &ClusterConfig) -> Result<Consumer<Outbox, String>> {
     for _ in 0..BACKLOG_PAGES {
         client.call(&Request::PushPage)?;
     }
-    Ok(Consumer::new(client, Start::Outbox, Request::Events, |reply| reply))
+    Ok(Consumer::new(
+        client,
+        Start::Outbox,
+        Request::Events,
+        |reply| reply,
+    ))
 }
 
 /// Pushes, reads and trims so many pages, and returns how long that took.
@@ -143,6 +170,11 @@ fn nanos_per_event(time: Duration, pages: usize) -> f64 {
 
 fn checkpoints(config: &ClusterConfig) -> Result<u64> {
     let status = admin::status(&config.client_options(), NODE)?;
-    let counter = status.counters.iter().find(|counter| counter.name == "node.checkpoints_saved");
-    Ok(counter.ok_or("the node has no counter of checkpoints")?.value)
+    let counter = status
+        .counters
+        .iter()
+        .find(|counter| counter.name == "node.checkpoints_saved");
+    Ok(counter
+        .ok_or("the node has no counter of checkpoints")?
+        .value)
 }

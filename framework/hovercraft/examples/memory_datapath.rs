@@ -45,7 +45,9 @@ impl Buffer for Frame {
     }
 
     fn give_back(self: Box<Self>) {
-        let Some(card) = self.card.upgrade() else { return };
+        let Some(card) = self.card.upgrade() else {
+            return;
+        };
         let mut state = card.state.lock().unwrap();
         if state.pool.len() < POOL_MAX {
             state.pool.push(self);
@@ -80,7 +82,10 @@ struct Card {
 #[derive(Debug)]
 struct State {
     queues: Vec<Queue>,
-    #[expect(clippy::vec_box, reason = "a lent frame is a box, and keeping it saves an allocation")]
+    #[expect(
+        clippy::vec_box,
+        reason = "a lent frame is a box, and keeping it saves an allocation"
+    )]
     pool: Vec<Box<Frame>>,
     is_woken: bool,
 }
@@ -94,10 +99,17 @@ impl Card {
             queue.counters.datagrams_dropped_kernel += 1;
             return;
         }
-        let mut frame =
-            pool.pop().unwrap_or_else(|| Box::new(Frame { payload: Vec::new(), card: Arc::downgrade(self) }));
+        let mut frame = pool.pop().unwrap_or_else(|| {
+            Box::new(Frame {
+                payload: Vec::new(),
+                card: Arc::downgrade(self),
+            })
+        });
         payload.clone_into(&mut frame.payload);
-        if let Some((button, _)) = self.doorbells[socket].get().filter(|_| queue.frames.is_empty()) {
+        if let Some((button, _)) = self.doorbells[socket]
+            .get()
+            .filter(|_| queue.frames.is_empty())
+        {
             _ = button.send(&[0]);
         }
         queue.bytes += payload.len() + FRAME_COST;
@@ -108,7 +120,12 @@ impl Card {
 
 impl Sender for Card {
     fn transmit(&self, batch: &mut TransmitBatch) -> io::Result<()> {
-        let cards: Vec<_> = CARDS.lock().unwrap().iter().filter_map(Weak::upgrade).collect();
+        let cards: Vec<_> = CARDS
+            .lock()
+            .unwrap()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect();
         for Outgoing { socket, to, packet } in batch.drain() {
             let is_valid = packet.len() <= DATAGRAM_MAX && to.port() != 0;
             {
@@ -123,7 +140,12 @@ impl Sender for Card {
             }
             // All members of a multicast group are bound to its address, so it needs no other rule.
             for card in &cards {
-                for (receiver, _) in card.addresses.iter().enumerate().filter(|(_, address)| **address == to) {
+                for (receiver, _) in card
+                    .addresses
+                    .iter()
+                    .enumerate()
+                    .filter(|(_, address)| **address == to)
+                {
                     card.deliver(receiver, self.addresses[socket.0], &packet);
                 }
             }
@@ -143,10 +165,22 @@ impl Memory {
     fn open(setup: Setup) -> Result<Self, SetupError> {
         let clock = setup.clock();
         let (sockets, options): (Vec<_>, Vec<_>) = setup.into_sockets().into_iter().unzip();
-        let addresses = sockets.iter().map(|socket| socket.local_addr().map(Address::from)).collect::<Result<_, _>>();
+        let addresses = sockets
+            .iter()
+            .map(|socket| socket.local_addr().map(Address::from))
+            .collect::<Result<_, _>>();
         let addresses = addresses.map_err(SetupError::system("read the address of a socket"))?;
-        let queue = |options| Queue { options, frames: VecDeque::new(), bytes: 0, counters: SocketCounters::default() };
-        let state = State { queues: options.into_iter().map(queue).collect(), pool: Vec::new(), is_woken: false };
+        let queue = |options| Queue {
+            options,
+            frames: VecDeque::new(),
+            bytes: 0,
+            counters: SocketCounters::default(),
+        };
+        let state = State {
+            queues: options.into_iter().map(queue).collect(),
+            pool: Vec::new(),
+            is_woken: false,
+        };
         let doorbells = sockets.iter().map(|_| OnceLock::new()).collect();
         let card = Card {
             clock,
@@ -165,7 +199,12 @@ impl Memory {
 }
 
 impl Datapath for Memory {
-    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+    fn receive(
+        &mut self,
+        socket: SocketId,
+        budget: usize,
+        batch: &mut ReceiveBatch,
+    ) -> io::Result<usize> {
         let queue = &mut self.0.state.lock().unwrap().queues[socket.0];
         let taken = budget.min(queue.frames.len());
         for (from, arrived, frame) in queue.frames.drain(..taken) {
@@ -180,7 +219,10 @@ impl Datapath for Memory {
             queue.counters.received_bytes += len as u64;
             batch.lend(socket, from, Some(arrived), frame);
         }
-        if let Some((_, bell)) = self.0.doorbells[socket.0].get().filter(|_| queue.frames.is_empty()) {
+        if let Some((_, bell)) = self.0.doorbells[socket.0]
+            .get()
+            .filter(|_| queue.frames.is_empty())
+        {
             _ = bell.recv(&mut [0]);
         }
         Ok(taken)
@@ -231,8 +273,16 @@ impl Datapath for Memory {
 
     fn descriptor(&self, socket: SocketId) -> Option<BorrowedFd<'_>> {
         let (button, bell) = UnixDatagram::pair().ok()?;
-        button.set_nonblocking(true).and(bell.set_nonblocking(true)).ok()?;
-        Some(self.0.doorbells[socket.0].get_or_init(|| (button, bell)).1.as_fd())
+        button
+            .set_nonblocking(true)
+            .and(bell.set_nonblocking(true))
+            .ok()?;
+        Some(
+            self.0.doorbells[socket.0]
+                .get_or_init(|| (button, bell))
+                .1
+                .as_fd(),
+        )
     }
 }
 
@@ -268,7 +318,11 @@ fn configure() -> Result<ClusterConfig, Box<dyn Error>> {
     provider().register();
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
     config.datapath = "memory".to_owned();
-    let name = format!("memory-datapath-{}-{}", std::process::id(), config.nodes[0].peers.port());
+    let name = format!(
+        "memory-datapath-{}-{}",
+        std::process::id(),
+        config.nodes[0].peers.port()
+    );
     config.runtime_dir = Some(std::env::temp_dir().join(name));
     config.client.operation_timeout_ms = 60_000;
     Ok(config)
@@ -283,7 +337,10 @@ fn count(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     for expected in 1..=1000 {
         assert_eq!(client.call(&1), Ok(expected));
         if expected >= 500 && nodes.len() == 3 {
-            nodes.iter().position(|node| node.is_leader()).map(|leader| nodes.remove(leader));
+            nodes
+                .iter()
+                .position(|node| node.is_leader())
+                .map(|leader| nodes.remove(leader));
         }
     }
     drop((client, nodes));
@@ -314,17 +371,39 @@ mod tests {
         let mut config = configure().unwrap();
         config.mode = hovercraft::config::Mode::HovercraftPlusPlus;
         config.threads = hovercraft::config::Threads::Two;
-        let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().into();
-        config.gateway = Some(hovercraft::config::GatewaySection { address, ..Default::default() });
+        let address = UdpSocket::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap()
+            .into();
+        config.gateway = Some(hovercraft::config::GatewaySection {
+            address,
+            ..Default::default()
+        });
         let roles = [
             hovercraft_control::roles::aggregator(std::slice::from_ref(&config)).unwrap(),
             hovercraft_control::roles::gateway(&config).unwrap(),
         ];
         count(&config).unwrap();
-        let cards: Vec<_> = CARDS.lock().unwrap().iter().filter_map(Weak::upgrade).collect();
+        let cards: Vec<_> = CARDS
+            .lock()
+            .unwrap()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect();
         for role in &roles {
-            let card = cards.iter().find(|card| card.addresses.first() == Some(&role.address())).unwrap();
-            assert!(card.state.lock().unwrap().queues[0].counters.transmitted_datagrams > 0, "{}", role.name());
+            let card = cards
+                .iter()
+                .find(|card| card.addresses.first() == Some(&role.address()))
+                .unwrap();
+            assert!(
+                card.state.lock().unwrap().queues[0]
+                    .counters
+                    .transmitted_datagrams
+                    > 0,
+                "{}",
+                role.name()
+            );
         }
     }
 }

@@ -99,7 +99,9 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         let new = Arc::clone(&self.new);
         self.app.set_create(move |config| {
             let mut service = new();
-            prepare(&mut service, config).map(|()| service).map_err(|error| error.to_string())
+            prepare(&mut service, config)
+                .map(|()| service)
+                .map_err(|error| error.to_string())
         });
         self
     }
@@ -159,7 +161,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// If a program has already run in this process.
     pub fn run_from(self, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
         let name = self.app.name.clone();
-        self.into_contents().run_from(&name, arguments.into_iter().map(Into::into).collect())
+        self.into_contents()
+            .run_from(&name, arguments.into_iter().map(Into::into).collect())
     }
 
     /// Runs a [`Command`] from your own parser with this service, and returns its exit code. See
@@ -169,7 +172,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// If a program has already run in this process.
     pub fn run_command(self, command: Command) -> ExitCode {
         let name = self.app.name.clone();
-        self.into_contents().run_nested(&name, &command.into_invocation())
+        self.into_contents()
+            .run_nested(&name, &command.into_invocation())
     }
 
     /// Returns the contents of a program with only this service, with default requests and a
@@ -177,7 +181,9 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     fn into_contents(mut self) -> Contents {
         // Some types have no random values. Then the commands that need requests say so.
         if self.app.requests.is_none() && S::draw(&mut SmallRng::seed_from_u64(0)).is_ok() {
-            self = self.requests(|rng, _| S::draw(rng).unwrap_or_else(|why| panic!("no random request: {why}")));
+            self = self.requests(|rng, _| {
+                S::draw(rng).unwrap_or_else(|why| panic!("no random request: {why}"))
+            });
         }
         #[cfg(feature = "sim")]
         if self.simulation.is_none() {
@@ -185,7 +191,9 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
             let check = simulator::check::<S, K>(move || new());
             self.simulation = Some(Simulation::from(match self.app.requests.clone() {
                 None => check,
-                Some(draw) => check.encoded_requests(move |rng, client| draw(rng, client.number() as u64).1),
+                Some(draw) => {
+                    check.encoded_requests(move |rng, client| draw(rng, client.number() as u64).1)
+                }
             }));
         }
 
@@ -198,13 +206,23 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     pub(crate) fn add_to(self, contents: &mut Contents) {
         #[cfg(feature = "bench")]
         {
-            let drawn = self.app.requests.clone().map(|draw| -> Box<dyn Workload> { Box::new(Drawn(draw)) });
+            let drawn = self
+                .app
+                .requests
+                .clone()
+                .map(|draw| -> Box<dyn Workload> { Box::new(Drawn(draw)) });
             let workloads = self.workloads.into_iter().chain(drawn);
-            contents.workloads.of_apps.extend(workloads.map(|workload| (self.app.name.clone(), workload)));
+            contents
+                .workloads
+                .of_apps
+                .extend(workloads.map(|workload| (self.app.name.clone(), workload)));
         }
         #[cfg(feature = "sim")]
         if let Some(simulation) = self.simulation {
-            contents.simulations.of_apps.push((self.app.name.clone(), simulation));
+            contents
+                .simulations
+                .of_apps
+                .push((self.app.name.clone(), simulation));
         }
         contents.catalog.apps.push(self.app);
     }
@@ -212,7 +230,9 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
 impl<S, K> fmt::Debug for App<S, K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("App").field("name", &self.app.name).finish_non_exhaustive()
+        f.debug_struct("App")
+            .field("name", &self.app.name)
+            .finish_non_exhaustive()
     }
 }
 

@@ -24,9 +24,9 @@
 
 #[doc(inline)]
 pub use hovercraft_config::{
-    Address, AggregatorSection, ClientSection, ClusterConfig, ConfigError, ConfigErrorKind, Durability, FanOut,
-    FaultsSection, GatewaySection, LimitsSection, LocalPorts, NodeEntry, RouterChoice, RouterSection, TelemetrySection,
-    Threads, TimingSection,
+    Address, AggregatorSection, ClientSection, ClusterConfig, ConfigError, ConfigErrorKind,
+    Durability, FanOut, FaultsSection, GatewaySection, LimitsSection, LocalPorts, NodeEntry,
+    RouterChoice, RouterSection, TelemetrySection, Threads, TimingSection,
 };
 #[doc(inline)]
 pub use hovercraft_core::config::Mode;

@@ -44,7 +44,11 @@ impl Contents {
         let mut catalog = self.catalog;
         for command in optional_commands() {
             // The program's own command replaces the standard one.
-            if catalog.commands.iter().all(|own| own.name() != command.name()) {
+            if catalog
+                .commands
+                .iter()
+                .all(|own| own.name() != command.name())
+            {
                 catalog.commands.push(command);
             }
         }

@@ -18,7 +18,10 @@ pub trait AppExt {
     /// correctness check. `new` creates it, given the total number of operations that the clients
     /// keep in flight.
     #[must_use]
-    fn checked<L: CheckedLoad + 'static>(self, new: impl Fn(usize) -> L + Send + Sync + 'static) -> Self;
+    fn checked<L: CheckedLoad + 'static>(
+        self,
+        new: impl Fn(usize) -> L + Send + Sync + 'static,
+    ) -> Self;
 
     /// Sets the JSON representation `F` of a service that exchanges raw bytes. The commands `http`,
     /// `call` and `cluster log` use it.
@@ -37,8 +40,12 @@ impl<S, K> AppExt for App<S, K> {
         self
     }
 
-    fn checked<L: CheckedLoad + 'static>(mut self, new: impl Fn(usize) -> L + Send + Sync + 'static) -> Self {
-        self.erased_mut().set_checked(Box::new(move |in_flight| Box::new(new(in_flight))));
+    fn checked<L: CheckedLoad + 'static>(
+        mut self,
+        new: impl Fn(usize) -> L + Send + Sync + 'static,
+    ) -> Self {
+        self.erased_mut()
+            .set_checked(Box::new(move |in_flight| Box::new(new(in_flight))));
         self
     }
 

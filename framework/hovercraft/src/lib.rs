@@ -151,7 +151,9 @@ pub use clap;
 pub use rand;
 
 #[cfg(feature = "program")]
-pub use self::{app::App, program::Program, program::main, subcommand::Command, versions::check_versions};
+pub use self::{
+    app::App, program::Program, program::main, subcommand::Command, versions::check_versions,
+};
 #[cfg(feature = "tokio")]
 #[doc(inline)]
 pub use client::AsyncClient;
@@ -169,6 +171,8 @@ pub use hovercraft_core::service::{Metrics, Migration};
 #[doc(inline)]
 pub use hovercraft_core::table::{MigratingTable, Table};
 #[doc(inline)]
-pub use hovercraft_core::{Class, ClientId, Context, Instant, NodeId, QueryContext, Service, SessionEnd, UnixTime};
+pub use hovercraft_core::{
+    Class, ClientId, Context, Instant, NodeId, QueryContext, Service, SessionEnd, UnixTime,
+};
 #[doc(inline)]
 pub use node::{Node, NodeError, init};

@@ -91,8 +91,17 @@ impl<S> Node<S> {
         hovercraft_engines::install();
         #[cfg(feature = "xdp")]
         crate::datapath::register_xdp();
-        let supervisor = Supervisor::spawn(config, id, name, ServiceFactory::new(new), OnFailure::Restart)?;
-        Ok(Self { supervisor, service: PhantomData })
+        let supervisor = Supervisor::spawn(
+            config,
+            id,
+            name,
+            ServiceFactory::new(new),
+            OnFailure::Restart,
+        )?;
+        Ok(Self {
+            supervisor,
+            service: PhantomData,
+        })
     }
 
     /// Returns the id of the node.
@@ -124,7 +133,10 @@ impl<S> Node<S> {
     /// A [`StateMachine`](crate::service::StateMachine) has no such types, so read it through
     /// `with_interface::<Bytes>()`, as you would through a `Client<Bytes>`.
     pub fn with_interface<I: Interface>(&self) -> Node<I> {
-        Node { supervisor: self.supervisor.clone(), service: PhantomData }
+        Node {
+            supervisor: self.supervisor.clone(),
+            service: PhantomData,
+        }
     }
 
     /// Whether this node is the leader, as far as it knows.
@@ -278,7 +290,10 @@ impl<S: Interface> Node<S> {
         position: Position,
         request: &S::Request,
     ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<'a, S> {
-        let reply = self.supervisor.replica().read(S::encode_request(request), position);
+        let reply = self
+            .supervisor
+            .replica()
+            .read(S::encode_request(request), position);
         async move { decode_reply::<S>(reply.await?) }
     }
 
@@ -294,14 +309,25 @@ impl<S: Interface> Node<S> {
     ///
     /// # Errors
     /// As for [`read_stale_after`](Self::read_stale_after).
-    pub fn blocking_read_stale_after(&self, position: Position, request: &S::Request) -> Result<S::Reply, CallError> {
-        decode_reply::<S>(self.supervisor.replica().blocking_read(S::encode_request(request), position)?)
+    pub fn blocking_read_stale_after(
+        &self,
+        position: Position,
+        request: &S::Request,
+    ) -> Result<S::Reply, CallError> {
+        decode_reply::<S>(
+            self.supervisor
+                .replica()
+                .blocking_read(S::encode_request(request), position)?,
+        )
     }
 }
 
 impl<S> Clone for Node<S> {
     fn clone(&self) -> Self {
-        Self { supervisor: self.supervisor.clone(), service: PhantomData }
+        Self {
+            supervisor: self.supervisor.clone(),
+            service: PhantomData,
+        }
     }
 }
 

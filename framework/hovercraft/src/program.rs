@@ -23,7 +23,10 @@ use crate::subcommand::Command;
 ///     hovercraft::main("registers", Registers::default)
 /// }
 /// ```
-pub fn main<K: 'static, S: Runnable<K> + 'static>(name: &str, new: impl Fn() -> S + Send + Sync + 'static) -> ExitCode {
+pub fn main<K: 'static, S: Runnable<K> + 'static>(
+    name: &str,
+    new: impl Fn() -> S + Send + Sync + 'static,
+) -> ExitCode {
     App::new(name, new).run()
 }
 
@@ -50,14 +53,19 @@ pub struct Program {
 
 impl fmt::Debug for Program {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Program").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("Program")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }
 
 impl Program {
     /// Creates a program without a service. `name` is the name of its executable file.
     pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), contents: Contents::default() }
+        Self {
+            name: name.into(),
+            contents: Contents::default(),
+        }
     }
 
     /// Sets the description at the top of the help. Its first line should be a sentence of its own.
@@ -74,7 +82,10 @@ impl Program {
 
     /// Adds an example to the help: the arguments, and what they do.
     pub fn example(mut self, arguments: impl Into<String>, does: impl Into<String>) -> Self {
-        self.contents.catalog.examples.push((arguments.into(), does.into()));
+        self.contents
+            .catalog
+            .examples
+            .push((arguments.into(), does.into()));
         self
     }
 
@@ -91,7 +102,10 @@ impl Program {
         name: &'static str,
         run: fn(A) -> Result<ExitCode, Failure>,
     ) -> Self {
-        self.contents.catalog.commands.push(hovercraft_commands::Command::new(name, run));
+        self.contents
+            .catalog
+            .commands
+            .push(hovercraft_commands::Command::new(name, run));
         self
     }
 
@@ -135,7 +149,8 @@ impl Program {
     /// # Panics
     /// If a program has already run in this process.
     pub fn run_from(self, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
-        self.contents.run_from(&self.name, arguments.into_iter().map(Into::into).collect())
+        self.contents
+            .run_from(&self.name, arguments.into_iter().map(Into::into).collect())
     }
 
     /// Runs a [`Command`] from your own parser, and returns its exit code. It prints its own output
@@ -154,7 +169,8 @@ impl Program {
     /// # Panics
     /// If a program has already run in this process.
     pub fn run_command(self, command: Command) -> ExitCode {
-        self.contents.run_nested(&self.name, &command.into_invocation())
+        self.contents
+            .run_nested(&self.name, &command.into_invocation())
     }
 
     pub(crate) const fn catalog_mut(&mut self) -> &mut Catalog {

@@ -81,7 +81,9 @@ impl clap::FromArgMatches for Command {
 
 impl clap::Subcommand for Command {
     fn augment_subcommands(host: clap::Command) -> clap::Command {
-        nested::add_stubs(host, optional_commands(), |stub| nested::expand_stub(stub, optional_commands()))
+        nested::add_stubs(host, optional_commands(), |stub| {
+            nested::expand_stub(stub, optional_commands())
+        })
     }
 
     fn augment_subcommands_for_update(host: clap::Command) -> clap::Command {
@@ -147,7 +149,12 @@ mod tests {
 
     /// Returns the path and the arguments, separated by a colon.
     fn describe(command: &Command) -> String {
-        let arguments: Vec<_> = command.0.arguments().iter().map(|word| word.to_string_lossy()).collect();
+        let arguments: Vec<_> = command
+            .0
+            .arguments()
+            .iter()
+            .map(|word| word.to_string_lossy())
+            .collect();
         format!("{}: {}", command.0.path(), arguments.join(" "))
     }
 
@@ -192,16 +199,26 @@ mod tests {
             "call --config a.toml -- --verbose",
             many.as_str(),
         ] {
-            assert_eq!(flattened(&format!("/bin/shop {arguments}")), format!("shop: {arguments}"));
-            assert_eq!(nested(&format!("/bin/shop admin {arguments}")), format!("shop admin: {arguments}"));
+            assert_eq!(
+                flattened(&format!("/bin/shop {arguments}")),
+                format!("shop: {arguments}")
+            );
+            assert_eq!(
+                nested(&format!("/bin/shop admin {arguments}")),
+                format!("shop admin: {arguments}")
+            );
         }
         assert_eq!(flattened("shop serve"), "serve");
     }
 
     #[test]
     fn the_host_gets_its_global_options_unless_ours_has_the_name() {
-        let line = "shop --config own.toml --timeout 7 admin cluster wait --config ours.toml -v --timeout 0.5";
-        assert_eq!(nested(line), "shop admin: cluster wait --config ours.toml --timeout 0.5");
+        let line = "shop --config own.toml --timeout 7 admin cluster wait --config ours.toml -v \
+                    --timeout 0.5";
+        assert_eq!(
+            nested(line),
+            "shop admin: cluster wait --config ours.toml --timeout 0.5"
+        );
         let shop = parse::<Nested>(line).unwrap();
         assert_eq!(shop.config, "own.toml");
         assert_eq!(shop.seconds, Some(7));
@@ -230,27 +247,48 @@ mod tests {
 
     #[test]
     fn the_help_of_the_host_lists_the_commands() {
-        for help in [help::<Flattened>("shop --help"), help::<Nested>("shop admin --help")] {
-            let row = |name| help.lines().find(|line| line.split_whitespace().next() == Some(name));
-            assert!(row("up").is_some_and(|row| row.contains("Start a cluster on this machine")), "{help}");
+        for help in [
+            help::<Flattened>("shop --help"),
+            help::<Nested>("shop admin --help"),
+        ] {
+            let row = |name| {
+                help.lines()
+                    .find(|line| line.split_whitespace().next() == Some(name))
+            };
+            assert!(
+                row("up").is_some_and(|row| row.contains("Start a cluster on this machine")),
+                "{help}"
+            );
             assert!(row("demo").is_some() && row("cluster").is_some(), "{help}");
             assert_eq!(row("http").is_some(), cfg!(feature = "http"), "{help}");
-            assert!(row("completions").is_none() && row("manual").is_none(), "{help}");
+            assert!(
+                row("completions").is_none() && row("manual").is_none(),
+                "{help}"
+            );
         }
     }
 
     #[test]
     fn the_help_of_a_command_has_its_options_and_its_path() {
         let status = help::<Flattened>("shop help status");
-        assert!(status.contains("Usage: shop status [OPTIONS]") && status.contains("--json"), "{status}");
+        assert!(
+            status.contains("Usage: shop status [OPTIONS]") && status.contains("--json"),
+            "{status}"
+        );
 
         for line in ["shop help admin cluster", "shop admin help cluster"] {
             let cluster = help::<Nested>(line);
-            assert!(cluster.contains("shop admin cluster init") && !cluster.contains("hovercraft"), "{cluster}");
+            assert!(
+                cluster.contains("shop admin cluster init") && !cluster.contains("hovercraft"),
+                "{cluster}"
+            );
         }
         for line in ["shop admin help cluster add", "shop admin cluster help add"] {
             let add = help::<Nested>(line);
-            assert!(add.contains("Usage: shop admin cluster add") && add.contains("--requests"), "{add}");
+            assert!(
+                add.contains("Usage: shop admin cluster add") && add.contains("--requests"),
+                "{add}"
+            );
         }
     }
 
@@ -258,10 +296,21 @@ mod tests {
     fn the_builder_api_works() {
         let parse = |line: &str| {
             let shop = clap::Command::new("shop").subcommand(clap::Command::new("serve"));
-            Command::from_arg_matches(&Command::augment_subcommands(shop).get_matches_from(line.split(' ')))
+            Command::from_arg_matches(
+                &Command::augment_subcommands(shop).get_matches_from(line.split(' ')),
+            )
         };
-        assert_eq!(describe(&parse("shop cluster init").unwrap()), "shop: cluster init");
-        assert_eq!(parse("shop serve").unwrap_err().kind(), ErrorKind::InvalidSubcommand);
-        assert_eq!(parse("shop").unwrap_err().kind(), ErrorKind::MissingSubcommand);
+        assert_eq!(
+            describe(&parse("shop cluster init").unwrap()),
+            "shop: cluster init"
+        );
+        assert_eq!(
+            parse("shop serve").unwrap_err().kind(),
+            ErrorKind::InvalidSubcommand
+        );
+        assert_eq!(
+            parse("shop").unwrap_err().kind(),
+            ErrorKind::MissingSubcommand
+        );
     }
 }

@@ -37,12 +37,26 @@ impl Arrivals {
     ///
     /// # Panics
     /// If the rate is not a positive number, or `part` is not less than `parts`.
-    pub fn new(process: Process, rate: f64, start: Instant, seed: u64, part: usize, parts: usize) -> Self {
-        assert!(rate > 0.0 && rate.is_finite(), "the rate must be a positive number");
+    pub fn new(
+        process: Process,
+        rate: f64,
+        start: Instant,
+        seed: u64,
+        part: usize,
+        parts: usize,
+    ) -> Self {
+        assert!(
+            rate > 0.0 && rate.is_finite(),
+            "the rate must be a positive number"
+        );
         assert!(part < parts, "part {part} of {parts} does not exist");
         let mean = 1e9 * parts as f64 / rate;
-        let mut arrivals =
-            Self { process, mean, next: start.as_nanos() as f64, rng: SmallRng::seed_from_u64(seed ^ part as u64) };
+        let mut arrivals = Self {
+            process,
+            mean,
+            next: start.as_nanos() as f64,
+            rng: SmallRng::seed_from_u64(seed ^ part as u64),
+        };
         arrivals.next += match process {
             Process::Poisson => arrivals.gap(),
             Process::Fixed => mean * (part + 1) as f64 / parts as f64,
@@ -91,7 +105,9 @@ mod tests {
             }
         }
         due.sort_unstable();
-        let expected: Vec<u64> = (1..=12).map(|i: u64| (i * 1000).div_ceil(3).div_ceil(10) * 10).collect();
+        let expected: Vec<u64> = (1..=12)
+            .map(|i: u64| (i * 1000).div_ceil(3).div_ceil(10) * 10)
+            .collect();
         assert_eq!(due, expected);
     }
 
@@ -108,7 +124,13 @@ mod tests {
         due.sort_unstable();
         // 10 000 arrivals are expected; four standard deviations are 400.
         assert!((9600..=10_400).contains(&due.len()), "{}", due.len());
-        let gaps: Vec<f64> = due.windows(2).map(|pair| (pair[1] - pair[0]) as f64).collect();
-        assert!(anderson_darling::exponential(&gaps).expect("there are enough gaps") < anderson_darling::CRITICAL);
+        let gaps: Vec<f64> = due
+            .windows(2)
+            .map(|pair| (pair[1] - pair[0]) as f64)
+            .collect();
+        assert!(
+            anderson_darling::exponential(&gaps).expect("there are enough gaps")
+                < anderson_darling::CRITICAL
+        );
     }
 }

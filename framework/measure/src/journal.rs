@@ -58,14 +58,22 @@ pub struct Recorded {
 impl Recorded {
     /// Creates a load that sends the requests of `source`, and records their results in `journal`.
     pub fn new(source: Source, journal: &Journal) -> Self {
-        Self { source, entries: Entries::default(), journal: journal.clone() }
+        Self {
+            source,
+            entries: Entries::default(),
+            journal: journal.clone(),
+        }
     }
 }
 
 impl Requests for Recorded {
     fn draw(&mut self) -> Request {
         match &mut self.source {
-            Source::Counter { increment, .. } => Request { class: Class::Write, body: increment.clone(), then: None },
+            Source::Counter { increment, .. } => Request {
+                class: Class::Write,
+                body: increment.clone(),
+                then: None,
+            },
             Source::Any(requests) => requests.draw(),
         }
     }
@@ -73,19 +81,28 @@ impl Requests for Recorded {
     fn ended(&mut self, ended: &Ended<'_>) {
         let increment = match ended.result {
             Ok(body) => {
-                self.entries.answered.push(Answered { sent: ended.sent, at: ended.at });
-                let Source::Counter { value, .. } = &self.source else { return };
+                self.entries.answered.push(Answered {
+                    sent: ended.sent,
+                    at: ended.at,
+                });
+                let Source::Counter { value, .. } = &self.source else {
+                    return;
+                };
                 match value(body) {
                     Some(value) => Increment::Answered { delta: 1, value },
                     None => {
-                        self.entries.wrong.get_or_insert_with(|| format!("unexpected reply to an increment: {body:?}"));
+                        self.entries.wrong.get_or_insert_with(|| {
+                            format!("unexpected reply to an increment: {body:?}")
+                        });
                         Increment::Executed { delta: 1 }
                     }
                 }
             }
             Err(error) => {
                 if !is_caused_by_faults(error) {
-                    self.entries.wrong.get_or_insert_with(|| format!("an increment has failed: {error}"));
+                    self.entries
+                        .wrong
+                        .get_or_insert_with(|| format!("an increment has failed: {error}"));
                 }
                 match error.executed() {
                     Executed::No => return,
@@ -101,14 +118,20 @@ impl Requests for Recorded {
 /// Whether the faults of a benchmark can cause `error`. Any other error shows a mistake in its
 /// setup.
 fn is_caused_by_faults(error: &CallError) -> bool {
-    let is_transient =
-        matches!(error.kind(), CallErrorKind::Unavailable | CallErrorKind::Overloaded | CallErrorKind::ReplyLost);
+    let is_transient = matches!(
+        error.kind(),
+        CallErrorKind::Unavailable | CallErrorKind::Overloaded | CallErrorKind::ReplyLost
+    );
     is_transient || error.executed() == Executed::Maybe
 }
 
 impl Drop for Recorded {
     fn drop(&mut self) {
-        let mut all = self.journal.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self
+            .journal
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         all.answered.append(&mut self.entries.answered);
         all.increments.append(&mut self.entries.increments);
         all.wrong = all.wrong.take().or(self.entries.wrong.take());
@@ -126,7 +149,13 @@ mod tests {
     fn every_outcome_is_recorded_once() {
         let journal = Journal::default();
         let value = |reply: &Bytes| std::str::from_utf8(reply).ok()?.parse().ok();
-        let mut increments = Recorded::new(Source::Counter { increment: Bytes::from_static(b"+"), value }, &journal);
+        let mut increments = Recorded::new(
+            Source::Counter {
+                increment: Bytes::from_static(b"+"),
+                value,
+            },
+            &journal,
+        );
         let sent = Instant::from_nanos(1);
         let at = Instant::from_nanos(5);
         for result in [
@@ -135,13 +164,20 @@ mod tests {
             Err(CallError::new(CallErrorKind::ReplyLost, Executed::Yes, "")),
             Err(CallError::new(CallErrorKind::Overloaded, Executed::No, "")),
         ] {
-            increments.ended(&Ended { sent, at, result: result.as_ref() });
+            increments.ended(&Ended {
+                sent,
+                at,
+                result: result.as_ref(),
+            });
         }
         drop(increments);
         let entries = journal.take();
         assert_eq!(entries.answered, [Answered { sent, at }]);
         let totals = Totals::new(0, 2, entries.increments);
-        assert_eq!((totals.acknowledged, totals.unknown, totals.check().is_ok()), (2, 1, true));
+        assert_eq!(
+            (totals.acknowledged, totals.unknown, totals.check().is_ok()),
+            (2, 1, true)
+        );
         assert_eq!(entries.wrong, None);
     }
 }

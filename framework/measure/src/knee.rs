@@ -38,7 +38,15 @@ impl Search {
             first > 0.0 && factor > 1.0 && precision > 0.0,
             "a search needs a positive rate, a factor above 1 and a positive precision"
         );
-        Self { next: Some(first), factor, precision, kept: None, broken: None, unusable: 0, tries: 0 }
+        Self {
+            next: Some(first),
+            factor,
+            precision,
+            kept: None,
+            broken: None,
+            unusable: 0,
+            tries: 0,
+        }
     }
 
     /// Rate to measure next; `None` once the search is complete.

@@ -47,7 +47,9 @@ impl Latencies {
 
     /// Records the duration `nanos`, in nanoseconds, `times` times.
     fn record_times(&mut self, nanos: u64, times: u64) {
-        self.0.record_n(nanos, times).expect("the histogram grows as needed");
+        self.0
+            .record_n(nanos, times)
+            .expect("the histogram grows as needed");
     }
 
     /// Adds all durations of another histogram.
@@ -84,7 +86,12 @@ impl Latencies {
     pub fn buckets(&self) -> Vec<(f64, u64)> {
         self.0
             .iter_recorded()
-            .map(|bucket| (bucket.value_iterated_to() as f64 / 1e3, bucket.count_at_value()))
+            .map(|bucket| {
+                (
+                    bucket.value_iterated_to() as f64 / 1e3,
+                    bucket.count_at_value(),
+                )
+            })
             .collect()
     }
 }
@@ -131,7 +138,14 @@ mod tests {
         let summary = latencies.summary();
         assert_eq!(summary.count, 2);
         assert!((summary.max_us / 1e10 - 1.0).abs() < 1e-3);
-        assert_eq!(latencies.buckets().iter().map(|(_, count)| count).sum::<u64>(), 2);
+        assert_eq!(
+            latencies
+                .buckets()
+                .iter()
+                .map(|(_, count)| count)
+                .sum::<u64>(),
+            2
+        );
     }
 
     proptest! {

@@ -48,10 +48,16 @@ pub enum Pace {
 impl fmt::Display for Pace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Open { process: Process::Poisson, rate } => {
+            Self::Open {
+                process: Process::Poisson,
+                rate,
+            } => {
                 write!(f, "open loop, poisson arrivals, {rate:.0} operations/s")
             }
-            Self::Open { process: Process::Fixed, rate } => {
+            Self::Open {
+                process: Process::Fixed,
+                rate,
+            } => {
                 write!(f, "open loop, fixed arrivals, {rate:.0} operations/s")
             }
             Self::Closed { window } => write!(f, "closed loop, window {window}"),
@@ -197,12 +203,21 @@ impl Load {
     pub fn new(plan: Plan, start: Instant) -> Self {
         assert!(plan.clients > 0, "a load needs at least one client");
         let (arrivals, idle) = match plan.pace {
-            Pace::Open { process, rate } => {
-                (Some(Arrivals::new(process, rate, start, plan.seed, plan.part, plan.parts)), Vec::new())
-            }
+            Pace::Open { process, rate } => (
+                Some(Arrivals::new(
+                    process, rate, start, plan.seed, plan.part, plan.parts,
+                )),
+                Vec::new(),
+            ),
             Pace::Closed { window } => {
                 assert!(window > 0, "the window must hold at least one operation");
-                (None, (0..plan.clients * window).map(|slot| slot % plan.clients).rev().collect())
+                (
+                    None,
+                    (0..plan.clients * window)
+                        .map(|slot| slot % plan.clients)
+                        .rev()
+                        .collect(),
+                )
             }
         };
         let measured_from = start + plan.warm_up;
@@ -238,13 +253,19 @@ impl Load {
                 arrivals.advance();
                 let client = match self.plan.pace {
                     // This makes the arrivals of each client a Poisson process as well.
-                    Pace::Open { process: Process::Poisson, .. } => self.rng.random_range(0..self.plan.clients),
+                    Pace::Open {
+                        process: Process::Poisson,
+                        ..
+                    } => self.rng.random_range(0..self.plan.clients),
                     _ => (self.issued % self.plan.clients as u64) as usize,
                 };
                 Due { client, at }
             }
             None if now >= self.measured_until => return None,
-            None => Due { client: self.idle.pop()?, at: now },
+            None => Due {
+                client: self.idle.pop()?,
+                at: now,
+            },
         };
         self.issued += 1;
         self.part.offered += u64::from(self.counts(due.at));
@@ -261,11 +282,19 @@ impl Load {
         if let Some(arrivals) = &self.arrivals {
             let gap = arrivals.mean_gap().as_nanos() as f64 * self.plan.clients as f64;
             let last = self.last_sent[due.client].replace(now);
-            if let (Some(last), true) = (last, self.counts(due.at) && self.part.gaps.len() < GAPS_MAX) {
-                self.part.gaps.push(now.since(last).max(GAP_MIN).as_nanos() as f64 / gap);
+            if let (Some(last), true) =
+                (last, self.counts(due.at) && self.part.gaps.len() < GAPS_MAX)
+            {
+                self.part
+                    .gaps
+                    .push(now.since(last).max(GAP_MIN).as_nanos() as f64 / gap);
             }
         }
-        InFlight { due, sent: now, class: None }
+        InFlight {
+            due,
+            sent: now,
+            class: None,
+        }
     }
 
     /// Reports that the client rejected an operation because its queue was full.
@@ -292,10 +321,18 @@ impl Load {
         }
         self.from_due.record(due, now, &mut self.part.from_due);
         if let Some(class) = operation.class {
-            self.part.classes.entry(class).or_default().record(now.since(due));
+            self.part
+                .classes
+                .entry(class)
+                .or_default()
+                .record(now.since(due));
         }
-        self.from_sent.record(operation.sent, now, &mut self.part.from_sent);
-        self.part.samples.push(Sample { due, nanos: now.as_nanos().saturating_sub(due.as_nanos()) });
+        self.from_sent
+            .record(operation.sent, now, &mut self.part.from_sent);
+        self.part.samples.push(Sample {
+            due,
+            nanos: now.as_nanos().saturating_sub(due.as_nanos()),
+        });
     }
 
     /// Latest time for the next call of [`Load::due`], unless an operation ends earlier.
@@ -320,7 +357,9 @@ impl Load {
     }
 
     fn all_issued(&self) -> bool {
-        self.plan.operations_max.is_some_and(|max| self.issued >= max)
+        self.plan
+            .operations_max
+            .is_some_and(|max| self.issued >= max)
     }
 
     fn counts(&self, at: Instant) -> bool {
@@ -359,7 +398,13 @@ mod tests {
 
     #[test]
     fn open_loop_keeps_its_schedule_without_answers_and_measures_from_the_due_time() {
-        let mut load = Load::new(plan(Pace::Open { process: Process::Fixed, rate: 1000.0 }), Instant::ZERO);
+        let mut load = Load::new(
+            plan(Pace::Open {
+                process: Process::Fixed,
+                rate: 1000.0,
+            }),
+            Instant::ZERO,
+        );
         let mut under_way = Vec::new();
         // A single late call returns all operations that were due by then.
         while let Some(due) = load.due(at(50)) {
@@ -387,7 +432,13 @@ mod tests {
         assert_eq!((of_client(0), of_client(1)), (3, 3));
         let under_way: Vec<InFlight> = all.iter().map(|&due| load.submitted(due, at(20))).collect();
         load.ended(under_way[0], at(21), End::Answered);
-        assert_eq!(load.due(at(21)), Some(Due { client: all[0].client, at: at(21) }));
+        assert_eq!(
+            load.due(at(21)),
+            Some(Due {
+                client: all[0].client,
+                at: at(21)
+            })
+        );
         assert_eq!(load.due(at(21)), None);
     }
 
@@ -404,13 +455,26 @@ mod tests {
         load.ended(late, at(500), End::TimedOut);
         assert!(load.finished(at(500)));
         let part = load.into_part();
-        assert_eq!((part.offered, part.answered, part.timed_out, part.completed), (1, 0, 1, 1));
-        assert_eq!(part.from_due.count(), 1, "operations that timed out count with their waiting time");
+        assert_eq!(
+            (part.offered, part.answered, part.timed_out, part.completed),
+            (1, 0, 1, 1)
+        );
+        assert_eq!(
+            part.from_due.count(),
+            1,
+            "operations that timed out count with their waiting time"
+        );
     }
 
     #[test]
     fn load_ends_after_the_maximum_number_of_operations() {
-        let mut load = Load::new(Plan { operations_max: Some(3), ..plan(Pace::Closed { window: 2 }) }, Instant::ZERO);
+        let mut load = Load::new(
+            Plan {
+                operations_max: Some(3),
+                ..plan(Pace::Closed { window: 2 })
+            },
+            Instant::ZERO,
+        );
         let all: Vec<Due> = std::iter::from_fn(|| load.due(at(20))).collect();
         assert_eq!(all.len(), 3);
         for due in all {
@@ -422,7 +486,13 @@ mod tests {
 
     #[test]
     fn gaps_between_requests_of_each_client_are_recorded() {
-        let mut load = Load::new(plan(Pace::Open { process: Process::Poisson, rate: 100_000.0 }), Instant::ZERO);
+        let mut load = Load::new(
+            plan(Pace::Open {
+                process: Process::Poisson,
+                rate: 100_000.0,
+            }),
+            Instant::ZERO,
+        );
         let mut now = Instant::ZERO;
         while now < at(110) {
             now = load.wake();
@@ -433,6 +503,10 @@ mod tests {
         }
         let part = load.into_part();
         let mean = part.gaps.iter().sum::<f64>() / part.gaps.len() as f64;
-        assert!(part.gaps.len() > 9000 && (mean - 1.0).abs() < 0.05, "{mean} of {}", part.gaps.len());
+        assert!(
+            part.gaps.len() > 9000 && (mean - 1.0).abs() < 0.05,
+            "{mean} of {}",
+            part.gaps.len()
+        );
     }
 }

@@ -26,7 +26,9 @@ pub struct Machine {
 impl Machine {
     /// Describes this machine now. Values that the system does not provide are empty or zero.
     pub fn this() -> Self {
-        let Names { system, release, .. } = machine::names();
+        let Names {
+            system, release, ..
+        } = machine::names();
         Self {
             processor: machine::processor(),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
@@ -39,8 +41,17 @@ impl Machine {
 
 impl std::fmt::Display for Machine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { processor, cores, system, kernel, load } = self;
-        write!(f, "{cores} cores of {processor}, {system} {kernel}, load {load:.1} at the start")
+        let Self {
+            processor,
+            cores,
+            system,
+            kernel,
+            load,
+        } = self;
+        write!(
+            f,
+            "{cores} cores of {processor}, {system} {kernel}, load {load:.1} at the start"
+        )
     }
 }
 
@@ -52,7 +63,12 @@ pub fn disk_taken(directory: &Path) -> u64 {
         Ok(metadata) if metadata.is_dir() => disk_taken(&entry.path()),
         metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
     };
-    fs::read_dir(directory).into_iter().flatten().flatten().map(taken).sum()
+    fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(taken)
+        .sum()
 }
 
 /// Whether a directory of the PATH has this program.

@@ -58,20 +58,44 @@ impl Ycsb {
     pub fn mix(self) -> Mix {
         let none = Mix::default();
         match self {
-            Self::A => Mix { read: 0.5, update: 0.5, ..none },
-            Self::B => Mix { read: 0.95, update: 0.05, ..none },
+            Self::A => Mix {
+                read: 0.5,
+                update: 0.5,
+                ..none
+            },
+            Self::B => Mix {
+                read: 0.95,
+                update: 0.05,
+                ..none
+            },
             Self::C => Mix { read: 1.0, ..none },
-            Self::D => Mix { read: 0.95, insert: 0.05, ..none },
-            Self::E => Mix { scan: 0.95, insert: 0.05, ..none },
-            Self::F => Mix { read: 0.5, read_modify_write: 0.5, ..none },
+            Self::D => Mix {
+                read: 0.95,
+                insert: 0.05,
+                ..none
+            },
+            Self::E => Mix {
+                scan: 0.95,
+                insert: 0.05,
+                ..none
+            },
+            Self::F => Mix {
+                read: 0.5,
+                read_modify_write: 0.5,
+                ..none
+            },
         }
     }
 
     /// Popularity of records.
     pub fn popularity(self) -> Popularity {
         match self {
-            Self::D => Popularity::Latest { theta: THETA_DEFAULT },
-            _ => Popularity::Zipf { theta: THETA_DEFAULT },
+            Self::D => Popularity::Latest {
+                theta: THETA_DEFAULT,
+            },
+            _ => Popularity::Zipf {
+                theta: THETA_DEFAULT,
+            },
         }
     }
 }
@@ -94,7 +118,14 @@ impl Operations {
     ///
     /// # Panics
     /// If `records` is 0, or `part` is not less than `parts`.
-    pub fn new(mix: Mix, popularity: Popularity, records: u64, seed: u64, part: u64, parts: u64) -> Self {
+    pub fn new(
+        mix: Mix,
+        popularity: Popularity,
+        records: u64,
+        seed: u64,
+        part: u64,
+        parts: u64,
+    ) -> Self {
         assert!(part < parts, "part {part} of {parts} does not exist");
         Self {
             mix,
@@ -108,7 +139,13 @@ impl Operations {
 
     /// Draws the next operation.
     pub fn draw(&mut self) -> Operation {
-        let Mix { read, update, insert, scan, read_modify_write } = self.mix;
+        let Mix {
+            read,
+            update,
+            insert,
+            scan,
+            read_modify_write,
+        } = self.mix;
         let all = read + update + insert + scan + read_modify_write;
         let dice = self.rng.random::<f64>() * all;
         if dice < read {
@@ -141,7 +178,11 @@ impl Operations {
     /// created are numbered apart from those of other streams.
     fn record(&self, number: u64) -> u64 {
         let old = self.keys.records() - self.inserted;
-        if number < old { number } else { self.first_new + (number - old) * self.step }
+        if number < old {
+            number
+        } else {
+            self.first_new + (number - old) * self.step
+        }
     }
 }
 
@@ -154,7 +195,13 @@ mod tests {
     #[test]
     fn shares_of_each_ycsb_mix_add_up_to_one() {
         for workload in [Ycsb::A, Ycsb::B, Ycsb::C, Ycsb::D, Ycsb::E, Ycsb::F] {
-            let Mix { read, update, insert, scan, read_modify_write } = workload.mix();
+            let Mix {
+                read,
+                update,
+                insert,
+                scan,
+                read_modify_write,
+            } = workload.mix();
             let all = read + update + insert + scan + read_modify_write;
             assert!((all - 1.0_f64).abs() < 1e-12, "{workload:?}");
         }
@@ -163,14 +210,20 @@ mod tests {
     #[test]
     fn operations_have_the_shares_of_the_mix() {
         let mut stream = Operations::new(Ycsb::B.mix(), Ycsb::B.popularity(), 1000, 3, 0, 1);
-        let writes = (0..10_000).filter(|_| matches!(stream.draw(), Operation::Write(_))).count();
+        let writes = (0..10_000)
+            .filter(|_| matches!(stream.draw(), Operation::Write(_)))
+            .count();
         // 500 expected; four standard deviations are 87.
         assert!((413..=587).contains(&writes), "{writes}");
     }
 
     #[test]
     fn streams_insert_distinct_records_and_read_only_their_own() {
-        let mix = Mix { insert: 0.5, read: 0.5, ..Mix::default() };
+        let mix = Mix {
+            insert: 0.5,
+            read: 0.5,
+            ..Mix::default()
+        };
         let mut seen = Vec::new();
         for part in 0..2 {
             let mut stream = Operations::new(mix, Ycsb::D.popularity(), 10, 3, part, 2);

@@ -50,20 +50,30 @@ impl Outage {
     /// sent after the fault was answered.
     pub fn new(replies: &[Answered], fault: Fault) -> Option<Self> {
         let Fault { began, done, until } = fault;
-        let first = replies.iter().filter(|reply| reply.sent >= done).map(|reply| reply.at).min()?;
+        let first = replies
+            .iter()
+            .filter(|reply| reply.sent >= done)
+            .map(|reply| reply.at)
+            .min()?;
         let mut times: Vec<Instant> = replies.iter().map(|reply| reply.at).collect();
         times.sort_unstable();
         let longest = |after: bool| {
             let pairs = times.windows(2).filter(|pair| (pair[1] > began) == after);
             // Some replies may arrive long after the load has ended.
-            pairs.map(|pair| pair[1].min(until.max(first)).since(pair[0])).max().unwrap_or_default()
+            pairs
+                .map(|pair| pair[1].min(until.max(first)).since(pair[0]))
+                .max()
+                .unwrap_or_default()
         };
         let affected = replies.iter().filter(|reply| reply.at > began);
         Some(Self {
             until_answered: first.since(began),
             silence: longest(true),
             silence_before: longest(false),
-            slowest: affected.map(|reply| reply.at.since(reply.sent)).max().unwrap_or_default(),
+            slowest: affected
+                .map(|reply| reply.at.since(reply.sent))
+                .max()
+                .unwrap_or_default(),
         })
     }
 }
@@ -82,12 +92,22 @@ mod tests {
     }
 
     fn answered((sent, done): (u64, u64)) -> Answered {
-        Answered { sent: at(sent), at: at(done) }
+        Answered {
+            sent: at(sent),
+            at: at(done),
+        }
     }
 
     fn outage(replies: &[(u64, u64)], [began, done, until]: [u64; 3]) -> Option<Outage> {
         let replies: Vec<_> = replies.iter().copied().map(answered).collect();
-        Outage::new(&replies, Fault { began: at(began), done: at(done), until: at(until) })
+        Outage::new(
+            &replies,
+            Fault {
+                began: at(began),
+                done: at(done),
+                until: at(until),
+            },
+        )
     }
 
     fn us(us: u64) -> Duration {
@@ -98,7 +118,15 @@ mod tests {
     fn answers_to_earlier_operations_do_not_end_the_outage() {
         // Killed at 1000, dead at 1010. The remaining nodes still answer entries that were
         // committed before.
-        let replies = [(800, 900), (850, 930), (940, 1020), (1005, 1090), (960, 1800), (1100, 1750), (1200, 1760)];
+        let replies = [
+            (800, 900),
+            (850, 930),
+            (940, 1020),
+            (1005, 1090),
+            (960, 1800),
+            (1100, 1750),
+            (1200, 1760),
+        ];
         let outage = outage(&replies, [1000, 1010, 1500]).expect("the outage has ended");
         assert_eq!(outage.until_answered, us(750));
         assert_eq!((outage.silence, outage.silence_before), (us(660), us(30)));
@@ -114,8 +142,11 @@ mod tests {
 
     #[test]
     fn a_late_reply_after_the_load_counts_as_slow_but_not_as_silence() {
-        let outage =
-            outage(&[(0, 100), (510, 600), (590, 690), (490, 9000)], [500, 500, 700]).expect("the outage has ended");
+        let outage = outage(
+            &[(0, 100), (510, 600), (590, 690), (490, 9000)],
+            [500, 500, 700],
+        )
+        .expect("the outage has ended");
         assert_eq!((outage.silence, outage.slowest), (us(500), us(8510)));
     }
 

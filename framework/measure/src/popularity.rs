@@ -43,9 +43,15 @@ impl Keys {
         assert!(records > 0, "there must be at least one record");
         let zipf = match popularity {
             Popularity::Uniform => None,
-            Popularity::Zipf { theta } | Popularity::Latest { theta } => Some(Zipf::new(records, theta)),
+            Popularity::Zipf { theta } | Popularity::Latest { theta } => {
+                Some(Zipf::new(records, theta))
+            }
         };
-        Self { popularity, records, zipf }
+        Self {
+            popularity,
+            records,
+            zipf,
+        }
     }
 
     /// Chooses a record.
@@ -89,22 +95,34 @@ struct Zipf {
 
 impl Zipf {
     fn new(ranks: u64, theta: f64) -> Self {
-        assert!((0.0..1.0).contains(&theta), "theta must be at least 0 and below 1");
+        assert!(
+            (0.0..1.0).contains(&theta),
+            "theta must be at least 0 and below 1"
+        );
         let zeta = (1..=ranks).map(|rank| (rank as f64).powf(-theta)).sum();
-        let mut zipf = Self { theta, zeta, ranks, alpha: 1.0 / (1.0 - theta), eta: 0.0 };
+        let mut zipf = Self {
+            theta,
+            zeta,
+            ranks,
+            alpha: 1.0 / (1.0 - theta),
+            eta: 0.0,
+        };
         zipf.derive();
         zipf
     }
 
     fn grow(&mut self, ranks: u64) {
-        self.zeta += (self.ranks + 1..=ranks).map(|rank| (rank as f64).powf(-self.theta)).sum::<f64>();
+        self.zeta += (self.ranks + 1..=ranks)
+            .map(|rank| (rank as f64).powf(-self.theta))
+            .sum::<f64>();
         self.ranks = ranks;
         self.derive();
     }
 
     fn derive(&mut self) {
         let zeta_two = 1.0 + 0.5_f64.powf(self.theta);
-        self.eta = (1.0 - (2.0 / self.ranks as f64).powf(1.0 - self.theta)) / (1.0 - zeta_two / self.zeta);
+        self.eta =
+            (1.0 - (2.0 / self.ranks as f64).powf(1.0 - self.theta)) / (1.0 - zeta_two / self.zeta);
     }
 
     fn draw(&self, rng: &mut SmallRng) -> u64 {
@@ -124,7 +142,9 @@ impl Zipf {
 fn scatter(rank: u64) -> u64 {
     rank.to_le_bytes()
         .iter()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+        .fold(0xcbf2_9ce4_8422_2325, |hash, &byte| {
+            (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+        })
 }
 
 #[cfg(test)]
@@ -147,17 +167,28 @@ mod tests {
         for rank in [0, 1] {
             let share = 1.0 / ((rank + 1) as f64).powf(THETA_DEFAULT) / zipf.zeta;
             let found = counts[rank] as f64 / DRAWS as f64;
-            assert!((found / share - 1.0).abs() < 0.03, "rank {rank}: {found} instead of {share}");
+            assert!(
+                (found / share - 1.0).abs() < 0.03,
+                "rank {rank}: {found} instead of {share}"
+            );
         }
         let top: u64 = counts[..100].iter().sum();
-        let share: f64 = (1..=100).map(|rank| f64::from(rank).powf(-THETA_DEFAULT)).sum::<f64>() / zipf.zeta;
+        let share: f64 = (1..=100)
+            .map(|rank| f64::from(rank).powf(-THETA_DEFAULT))
+            .sum::<f64>()
+            / zipf.zeta;
         // The method is exact for the first two ranks and close for the rest.
         assert!((top as f64 / DRAWS as f64 / share - 1.0).abs() < 0.05);
     }
 
     #[test]
     fn latest_prefers_the_newest_record_after_an_insert() {
-        let mut keys = Keys::new(Popularity::Latest { theta: THETA_DEFAULT }, 100);
+        let mut keys = Keys::new(
+            Popularity::Latest {
+                theta: THETA_DEFAULT,
+            },
+            100,
+        );
         let mut rng = SmallRng::seed_from_u64(1);
         assert_eq!(keys.insert(), 100);
         let mut counts = vec![0_u64; 101];

@@ -22,7 +22,11 @@ pub struct RandomRequests {
 impl RandomRequests {
     /// Creates the requests of one thread, for a load with `clients` clients in total.
     pub fn new(generate: Generate, seed: u64, clients: u64) -> Self {
-        Self { generate, rng: SmallRng::seed_from_u64(seed), clients }
+        Self {
+            generate,
+            rng: SmallRng::seed_from_u64(seed),
+            clients,
+        }
     }
 }
 
@@ -30,6 +34,10 @@ impl Requests for RandomRequests {
     fn draw(&mut self) -> Request {
         let client = self.rng.random_range(0..self.clients.max(1));
         let (class, body) = (self.generate)(&mut self.rng, client);
-        Request { class, body, then: None }
+        Request {
+            class,
+            body,
+            then: None,
+        }
     }
 }

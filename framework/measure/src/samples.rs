@@ -39,7 +39,12 @@ impl Samples {
     /// If `max` is less than two.
     pub fn new(max: usize) -> Self {
         assert!(max >= 2, "at least two samples must be kept");
-        Self { kept: Vec::new(), max, stride: 1, skip: 0 }
+        Self {
+            kept: Vec::new(),
+            max,
+            stride: 1,
+            skip: 0,
+        }
     }
 
     /// Adds the next operation. Operations must be added in the order in which they end.
@@ -84,7 +89,10 @@ mod tests {
     use super::*;
 
     fn sample(number: u64) -> Sample {
-        Sample { due: Instant::from_nanos(number), nanos: number }
+        Sample {
+            due: Instant::from_nanos(number),
+            nanos: number,
+        }
     }
 
     #[test]
@@ -103,7 +111,13 @@ mod tests {
         (0..100_000).for_each(|number| samples.push(sample(number)));
         let stride = samples.stride();
         assert!(samples.kept.len() > 40);
-        assert!(samples.kept.iter().enumerate().all(|(place, sample)| sample.nanos == place as u64 * stride));
+        assert!(
+            samples
+                .kept
+                .iter()
+                .enumerate()
+                .all(|(place, sample)| sample.nanos == place as u64 * stride)
+        );
     }
 
     #[test]
@@ -112,7 +126,10 @@ mod tests {
         let mut two = Samples::new(4);
         (0..8).for_each(|number| one.push(sample(2 * number)));
         (0..4).for_each(|number| two.push(sample(2 * number + 1)));
-        let merged: Vec<u64> = Samples::merge(vec![one, two]).iter().map(|sample| sample.nanos).collect();
+        let merged: Vec<u64> = Samples::merge(vec![one, two])
+            .iter()
+            .map(|sample| sample.nanos)
+            .collect();
         assert_eq!(merged, [0, 1, 4, 5, 8, 12]);
     }
 }

@@ -47,7 +47,11 @@ impl ServiceTime {
     /// The class of an operation that has drawn this time: `long` above the mean, else `short`. A
     /// fixed time has no classes.
     pub fn class_of(self, us: f64) -> Option<&'static str> {
-        (!matches!(self, Self::Fixed { .. })).then_some(if us > self.mean() { "long" } else { "short" })
+        (!matches!(self, Self::Fixed { .. })).then_some(if us > self.mean() {
+            "long"
+        } else {
+            "short"
+        })
     }
 
     /// Mean of the distribution in µs.
@@ -67,9 +71,16 @@ mod tests {
 
     #[test]
     fn only_mixed_service_times_have_classes() {
-        let bimodal = ServiceTime::Bimodal { us: 1.0, long_us: 1000.0, share: 0.01 };
+        let bimodal = ServiceTime::Bimodal {
+            us: 1.0,
+            long_us: 1000.0,
+            share: 0.01,
+        };
         for time in [bimodal, ServiceTime::Exponential { us: 10.0 }] {
-            assert_eq!([1.0, 1000.0].map(|us| time.class_of(us)), [Some("short"), Some("long")]);
+            assert_eq!(
+                [1.0, 1000.0].map(|us| time.class_of(us)),
+                [Some("short"), Some("long")]
+            );
         }
         assert_eq!(ServiceTime::Fixed { us: 3.0 }.class_of(3.0), None);
     }
@@ -80,7 +91,11 @@ mod tests {
         for time in [
             ServiceTime::Fixed { us: 3.0 },
             ServiceTime::Exponential { us: 10.0 },
-            ServiceTime::Bimodal { us: 1.0, long_us: 100.0, share: 0.1 },
+            ServiceTime::Bimodal {
+                us: 1.0,
+                long_us: 100.0,
+                share: 0.1,
+            },
         ] {
             let mean = (0..100_000).map(|_| time.draw(&mut rng)).sum::<f64>() / 1e5;
             assert!((mean / time.mean() - 1.0).abs() < 0.05, "{time:?}: {mean}");

@@ -56,7 +56,11 @@ pub fn closed_loop(
         let stream = TcpStream::connect(server)?;
         stream.set_nodelay(true)?;
         stream.set_nonblocking(true)?;
-        open.push(Connection { stream, asked: clock.now(), answer: Vec::new() });
+        open.push(Connection {
+            stream,
+            asked: clock.now(),
+            answer: Vec::new(),
+        });
     }
     let start = clock.now();
     let begin = start + warm_up;
@@ -71,17 +75,28 @@ pub fn closed_loop(
     }
     let mut ready: Vec<libc::pollfd> = open
         .iter()
-        .map(|connection| libc::pollfd { fd: connection.stream.as_raw_fd(), events: libc::POLLIN, revents: 0 })
+        .map(|connection| libc::pollfd {
+            fd: connection.stream.as_raw_fd(),
+            events: libc::POLLIN,
+            revents: 0,
+        })
         .collect();
     loop {
         let millis = PROGRESS.as_millis() as libc::c_int;
-        #[expect(unsafe_code, reason = "the standard library cannot wait for several sockets")]
+        #[expect(
+            unsafe_code,
+            reason = "the standard library cannot wait for several sockets"
+        )]
         // SAFETY: the pointer and the length are those of the vector.
         let polled = unsafe { libc::poll(ready.as_mut_ptr(), ready.len() as libc::nfds_t, millis) };
         if polled < 0 && io::Error::last_os_error().kind() != io::ErrorKind::Interrupted {
             return Err(io::Error::last_os_error().into());
         }
-        for (connection, _) in open.iter_mut().zip(&ready).filter(|(_, ready)| ready.revents != 0) {
+        for (connection, _) in open
+            .iter_mut()
+            .zip(&ready)
+            .filter(|(_, ready)| ready.revents != 0)
+        {
             if !connection.read(dialogue)? {
                 continue;
             }
@@ -104,7 +119,10 @@ pub fn closed_loop(
         }
         if now.since(told) >= PROGRESS {
             told = now;
-            observer.progress(now.since(start).as_secs_f64() / end.since(start).as_secs_f64(), answered);
+            observer.progress(
+                now.since(start).as_secs_f64() / end.since(start).as_secs_f64(),
+                answered,
+            );
             if observer.give_up() {
                 return Err(GeneratorError::GivenUp);
             }
@@ -119,7 +137,12 @@ struct Connection {
 }
 
 impl Connection {
-    fn ask(&mut self, now: Instant, dialogue: &mut dyn RequestProtocol, request: &mut Vec<u8>) -> io::Result<()> {
+    fn ask(
+        &mut self,
+        now: Instant,
+        dialogue: &mut dyn RequestProtocol,
+        request: &mut Vec<u8>,
+    ) -> io::Result<()> {
         request.clear();
         dialogue.request(request);
         self.asked = now;
@@ -132,13 +155,20 @@ impl Connection {
     fn read(&mut self, dialogue: &dyn RequestProtocol) -> io::Result<bool> {
         let mut bytes = [0; 4096];
         match self.stream.read(&mut bytes) {
-            Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection")),
+            Ok(0) => {
+                return Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    "the server closed the connection",
+                ));
+            }
             Ok(len) => self.answer.extend_from_slice(&bytes[..len]),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
             Err(error) => return Err(error),
         }
         if self.answer.len() > REPLY_MAX {
-            return Err(io::Error::other(format!("the reply is longer than {REPLY_MAX} bytes")));
+            return Err(io::Error::other(format!(
+                "the reply is longer than {REPLY_MAX} bytes"
+            )));
         }
         dialogue.answered(&self.answer).map_err(io::Error::other)
     }
@@ -161,7 +191,11 @@ mod tests {
             to.extend_from_slice(b"hello\n");
         }
         fn answered(&self, bytes: &[u8]) -> Result<bool, String> {
-            if bytes.starts_with(b"no") { Err("server refused".to_owned()) } else { Ok(bytes.ends_with(b"\n")) }
+            if bytes.starts_with(b"no") {
+                Err("server refused".to_owned())
+            } else {
+                Ok(bytes.ends_with(b"\n"))
+            }
         }
     }
 
@@ -169,21 +203,39 @@ mod tests {
     fn replies_are_counted_and_an_unexpected_reply_ends_the_run() {
         for (reply, good) in [(&b"hi\n"[..], true), (b"no\n", false)] {
             let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-            let server = Address::from(listener.local_addr().expect("a bound socket has an address"));
+            let server = Address::from(
+                listener
+                    .local_addr()
+                    .expect("a bound socket has an address"),
+            );
             std::thread::spawn(move || {
                 for stream in listener.incoming().take(3) {
                     let mut stream = stream.expect("loopback connections work");
                     std::thread::spawn(move || {
                         let mut request = [0; 6];
-                        while stream.read_exact(&mut request).is_ok() && stream.write_all(reply).is_ok() {}
+                        while stream.read_exact(&mut request).is_ok()
+                            && stream.write_all(reply).is_ok()
+                        {}
                     });
                 }
             });
             let duration = Duration::from_millis(50);
-            let report = closed_loop(&[server], 3, Duration::ZERO, duration, &mut Lines, &mut Unobserved);
+            let report = closed_loop(
+                &[server],
+                3,
+                Duration::ZERO,
+                duration,
+                &mut Lines,
+                &mut Unobserved,
+            );
             match report {
-                Ok(report) => assert!(good && report.answered == report.latencies.count() && report.answered > 0),
-                Err(error) => assert!(!good && error.to_string().contains("server refused"), "{error}"),
+                Ok(report) => assert!(
+                    good && report.answered == report.latencies.count() && report.answered > 0
+                ),
+                Err(error) => assert!(
+                    !good && error.to_string().contains("server refused"),
+                    "{error}"
+                ),
             }
         }
     }

@@ -48,7 +48,10 @@ pub struct Demands {
 
 impl Default for Demands {
     fn default() -> Self {
-        Self { quantile: 0.99, width_max: 0.2 }
+        Self {
+            quantile: 0.99,
+            width_max: 0.2,
+        }
     }
 }
 
@@ -104,12 +107,16 @@ impl Verdict {
 
     /// Whether the run failed the check of this name.
     pub fn fails(&self, name: &str) -> bool {
-        self.checks.iter().any(|check| check.name == name && !check.passed)
+        self.checks
+            .iter()
+            .any(|check| check.name == name && !check.passed)
     }
 
     /// Confidence interval of a quantile, if there are enough samples.
     pub fn interval(&self, quantile: f64) -> Option<&Interval> {
-        self.intervals.iter().find(|interval| interval.quantile == quantile)
+        self.intervals
+            .iter()
+            .find(|interval| interval.quantile == quantile)
     }
 }
 
@@ -154,13 +161,21 @@ impl Measured {
             total.completed += part.completed;
             total.from_due.merge(&part.from_due);
             total.from_sent.merge(&part.from_sent);
-            part.classes.iter().for_each(|(class, of)| total.classes.entry(class).or_default().merge(of));
+            part.classes
+                .iter()
+                .for_each(|(class, of)| total.classes.entry(class).or_default().merge(of));
             total.lag.merge(&part.lag);
             total.gaps.extend(part.gaps);
             samples.push(part.samples);
         }
         let stride = samples.iter().map(Samples::stride).max().unwrap_or(1);
-        Self { pace, seconds, total, samples: Samples::merge(samples), stride }
+        Self {
+            pace,
+            seconds,
+            total,
+            samples: Samples::merge(samples),
+            stride,
+        }
     }
 
     /// Replies per second.
@@ -178,13 +193,21 @@ pub fn judge(run: &Measured, demands: &Demands) -> Verdict {
         checks.push(lag_check(&run.total));
     }
     checks.push(stationarity_check(&run.samples));
-    let latencies: Vec<f64> = run.samples.iter().map(|sample| sample.nanos as f64).collect();
+    let latencies: Vec<f64> = run
+        .samples
+        .iter()
+        .map(|sample| sample.nanos as f64)
+        .collect();
     let thinning = thin(&latencies, demands.quantile);
     let mut sorted = thinning.kept;
     sorted.sort_by(f64::total_cmp);
     let at = |quantile| {
         let (low, high) = interval::ranks(sorted.len(), quantile)?;
-        Some(Interval { quantile, low_us: sorted[low - 1] / 1e3, high_us: sorted[high - 1] / 1e3 })
+        Some(Interval {
+            quantile,
+            low_us: sorted[low - 1] / 1e3,
+            high_us: sorted[high - 1] / 1e3,
+        })
     };
     let demanded = at(demands.quantile);
     let mut intervals: Vec<Interval> = QUANTILES.into_iter().filter_map(at).collect();
@@ -195,7 +218,8 @@ pub fn judge(run: &Measured, demands: &Demands) -> Verdict {
         name: "independence",
         passed: thinning.correlation.abs() <= thinning.critical && demanded.is_some(),
         says: format!(
-            "{} independent samples, at least {} needed, 1 of {} operations used, rank correlation {:.3}, limit {:.3}",
+            "{} independent samples, at least {} needed, 1 of {} operations used, rank \
+             correlation {:.3}, limit {:.3}",
             sorted.len(),
             samples_min(demands.quantile),
             thinning.step * run.stride,
@@ -204,7 +228,8 @@ pub fn judge(run: &Measured, demands: &Demands) -> Verdict {
         ),
     });
     let width = demanded.map_or(f64::INFINITY, |interval| {
-        (interval.high_us - interval.low_us) / f64::midpoint(interval.low_us, interval.high_us).max(1e-9)
+        (interval.high_us - interval.low_us)
+            / f64::midpoint(interval.low_us, interval.high_us).max(1e-9)
     });
     checks.push(Check {
         name: "interval",
@@ -216,10 +241,19 @@ pub fn judge(run: &Measured, demands: &Demands) -> Verdict {
                 width * 100.0,
                 demands.width_max * 100.0
             ),
-            None => too_few("independent samples", sorted.len(), samples_min(demands.quantile)),
+            None => too_few(
+                "independent samples",
+                sorted.len(),
+                samples_min(demands.quantile),
+            ),
         },
     });
-    Verdict { checks, thinned_by: thinning.step * run.stride, independent: sorted.len(), intervals }
+    Verdict {
+        checks,
+        thinned_by: thinning.step * run.stride,
+        independent: sorted.len(),
+        intervals,
+    }
 }
 
 fn rate_check(run: &Measured, process: Process, rate: f64) -> Check {
@@ -243,27 +277,58 @@ fn rate_check(run: &Measured, process: Process, rate: f64) -> Check {
 
 fn arrivals_check(gaps: &[f64], process: Process) -> Check {
     let step = (gaps.len() / GAPS_TESTED).max(1);
-    let tested: Vec<f64> = gaps.iter().copied().step_by(step).take(GAPS_TESTED).collect();
+    let tested: Vec<f64> = gaps
+        .iter()
+        .copied()
+        .step_by(step)
+        .take(GAPS_TESTED)
+        .collect();
     let (passed, says) = match process {
         Process::Poisson => match anderson_darling::exponential(&tested) {
             Some(statistic) => (
                 statistic <= anderson_darling::CRITICAL,
-                format!("Anderson-Darling statistic {statistic:.2} of the gaps, limit {}", anderson_darling::CRITICAL),
+                format!(
+                    "Anderson-Darling statistic {statistic:.2} of the gaps, limit {}",
+                    anderson_darling::CRITICAL
+                ),
             ),
-            None => (false, too_few("gaps between requests", tested.len(), anderson_darling::GAPS_MIN)),
+            None => (
+                false,
+                too_few(
+                    "gaps between requests",
+                    tested.len(),
+                    anderson_darling::GAPS_MIN,
+                ),
+            ),
         },
-        Process::Fixed if tested.len() < anderson_darling::GAPS_MIN => {
-            (false, too_few("gaps between requests", tested.len(), anderson_darling::GAPS_MIN))
-        }
+        Process::Fixed if tested.len() < anderson_darling::GAPS_MIN => (
+            false,
+            too_few(
+                "gaps between requests",
+                tested.len(),
+                anderson_darling::GAPS_MIN,
+            ),
+        ),
         Process::Fixed => {
-            let near = tested.iter().filter(|gap| (**gap - 1.0).abs() <= 0.25).count() as f64 / tested.len() as f64;
+            let near = tested
+                .iter()
+                .filter(|gap| (**gap - 1.0).abs() <= 0.25)
+                .count() as f64
+                / tested.len() as f64;
             (
                 near >= 0.9,
-                format!("{:.1} % of the gaps are within 25 % of their mean, at least 90 % needed", near * 100.0),
+                format!(
+                    "{:.1} % of the gaps are within 25 % of their mean, at least 90 % needed",
+                    near * 100.0
+                ),
             )
         }
     };
-    Check { name: "arrivals", passed, says }
+    Check {
+        name: "arrivals",
+        passed,
+        says,
+    }
 }
 
 fn lag_check(total: &Part) -> Check {
@@ -273,7 +338,8 @@ fn lag_check(total: &Part) -> Check {
         name: "lag",
         passed: total.overrun == 0 && lag * 2 <= latency,
         says: format!(
-            "requests sent {:.0} µs late (p99), limit {:.0} µs (half of the p99 latency), {} not sent, limit 0",
+            "requests sent {:.0} µs late (p99), limit {:.0} µs (half of the p99 latency), {} not \
+             sent, limit 0",
             lag.as_nanos() as f64 / 1e3,
             latency.as_nanos() as f64 / 2e3,
             total.overrun
@@ -285,23 +351,36 @@ fn stationarity_check(samples: &[Sample]) -> Check {
     let medians = |parts: usize| -> Vec<f64> {
         let len = samples.len() / parts;
         let stretch = |part: usize| &samples[part * len..(part + 1) * len];
-        let latencies = |part| stretch(part).iter().map(|sample| sample.nanos as f64).collect::<Vec<_>>();
+        let latencies = |part| {
+            stretch(part)
+                .iter()
+                .map(|sample| sample.nanos as f64)
+                .collect::<Vec<_>>()
+        };
         (0..parts).map(|part| median(&latencies(part))).collect()
     };
     if samples.len() < STRETCHES {
         let says = too_few("samples", samples.len(), STRETCHES);
-        return Check { name: "stationarity", passed: false, says };
+        return Check {
+            name: "stationarity",
+            passed: false,
+            says,
+        };
     }
     let statistic = dickey_fuller::statistic(&medians(STRETCHES)).unwrap_or(f64::INFINITY);
     let quarters = medians(4);
-    let (least, most) =
-        quarters.iter().fold((f64::MAX, 0.0_f64), |(least, most), &next| (least.min(next), most.max(next)));
+    let (least, most) = quarters
+        .iter()
+        .fold((f64::MAX, 0.0_f64), |(least, most), &next| {
+            (least.min(next), most.max(next))
+        });
     let drift = most / least.max(1.0);
     Check {
         name: "stationarity",
         passed: statistic <= dickey_fuller::CRITICAL && drift <= DRIFT_MAX,
         says: format!(
-            "Dickey-Fuller statistic {statistic:.1}, limit {}, medians of quarters differ by a factor of {drift:.2}, limit {DRIFT_MAX}",
+            "Dickey-Fuller statistic {statistic:.1}, limit {}, medians of quarters differ by a \
+             factor of {drift:.2}, limit {DRIFT_MAX}",
             dickey_fuller::CRITICAL
         ),
     }
@@ -334,7 +413,12 @@ fn thin(latencies: &[f64], quantile: f64) -> Thinning {
         let correlation = spearman::autocorrelation(&kept);
         let critical = spearman::critical(kept.len());
         if correlation.abs() <= critical || kept.len() / 2 < samples_min(quantile) {
-            return Thinning { kept, step: step as u64, correlation, critical };
+            return Thinning {
+                kept,
+                step: step as u64,
+                correlation,
+                critical,
+            };
         }
         step *= 2;
     }
@@ -354,24 +438,50 @@ mod tests {
 
     /// A valid run: Poisson arrivals and independent, exponential latencies with a mean of 100 µs.
     fn good() -> Measured {
-        with(&known::exponential((RATE * SECONDS) as usize, 2).iter().map(|x| x * 1e5).collect::<Vec<_>>())
+        with(
+            &known::exponential((RATE * SECONDS) as usize, 2)
+                .iter()
+                .map(|x| x * 1e5)
+                .collect::<Vec<_>>(),
+        )
     }
 
     fn with(latencies: &[f64]) -> Measured {
-        let mut part = Part { gaps: known::exponential(5000, 1), ..Part::default() };
+        let mut part = Part {
+            gaps: known::exponential(5000, 1),
+            ..Part::default()
+        };
         for (number, &nanos) in latencies.iter().enumerate() {
             let due = Instant::from_nanos(number as u64 * 100_000);
             part.from_due.record(Duration::from_nanos(nanos as u64));
             part.lag.record(Duration::from_nanos(1000));
-            part.samples.push(Sample { due, nanos: nanos as u64 });
+            part.samples.push(Sample {
+                due,
+                nanos: nanos as u64,
+            });
         }
-        (part.offered, part.answered, part.completed) =
-            ((RATE * SECONDS) as u64, latencies.len() as u64, latencies.len() as u64);
-        Measured::merge(Pace::Open { process: Process::Poisson, rate: RATE }, SECONDS, vec![part])
+        (part.offered, part.answered, part.completed) = (
+            (RATE * SECONDS) as u64,
+            latencies.len() as u64,
+            latencies.len() as u64,
+        );
+        Measured::merge(
+            Pace::Open {
+                process: Process::Poisson,
+                rate: RATE,
+            },
+            SECONDS,
+            vec![part],
+        )
     }
 
     fn failed(run: &Measured) -> Vec<&'static str> {
-        judge(run, &Demands::default()).checks.iter().filter(|check| !check.passed).map(|check| check.name).collect()
+        judge(run, &Demands::default())
+            .checks
+            .iter()
+            .filter(|check| !check.passed)
+            .map(|check| check.name)
+            .collect()
     }
 
     #[test]
@@ -379,9 +489,14 @@ mod tests {
         let verdict = judge(&good(), &Demands::default());
         assert_eq!(verdict.reasons(), Vec::<String>::new());
         assert_eq!(verdict.thinned_by, 1);
-        let interval = verdict.interval(0.99).expect("there are enough samples for p99");
+        let interval = verdict
+            .interval(0.99)
+            .expect("there are enough samples for p99");
         let truth = -(0.01_f64.ln()) * 100.0;
-        assert!(interval.low_us <= truth && truth <= interval.high_us, "{interval:?}, {truth}");
+        assert!(
+            interval.low_us <= truth && truth <= interval.high_us,
+            "{interval:?}, {truth}"
+        );
     }
 
     #[test]
@@ -394,7 +509,11 @@ mod tests {
     #[test]
     fn bursts_fail_the_arrivals_check() {
         let mut run = good();
-        run.total.gaps.iter_mut().step_by(20).for_each(|gap| *gap = 0.0);
+        run.total
+            .gaps
+            .iter_mut()
+            .step_by(20)
+            .for_each(|gap| *gap = 0.0);
         // Every tenth gap is tested, and every second one of these is now zero.
         assert_eq!(failed(&run), ["arrivals"]);
     }
@@ -413,15 +532,21 @@ mod tests {
 
     #[test]
     fn a_growing_queue_fails_the_stationarity_check() {
-        let latencies: Vec<f64> =
-            known::exponential(20_000, 3).iter().enumerate().map(|(at, x)| x * 1e5 + at as f64 * 100.0).collect();
+        let latencies: Vec<f64> = known::exponential(20_000, 3)
+            .iter()
+            .enumerate()
+            .map(|(at, x)| x * 1e5 + at as f64 * 100.0)
+            .collect();
         assert!(failed(&with(&latencies)).contains(&"stationarity"));
     }
 
     #[test]
     fn dependent_samples_are_thinned_until_they_are_independent() {
         // Each latency occurs ten times in a row.
-        let latencies: Vec<f64> = known::exponential(20_000, 4).iter().flat_map(|x| [x * 1e5; 10]).collect();
+        let latencies: Vec<f64> = known::exponential(20_000, 4)
+            .iter()
+            .flat_map(|x| [x * 1e5; 10])
+            .collect();
         let mut run = with(&latencies);
         run.total.completed = (RATE * SECONDS) as u64;
         let verdict = judge(&run, &Demands::default());
@@ -431,7 +556,10 @@ mod tests {
 
     #[test]
     fn too_few_independent_samples_fail_the_interval_check() {
-        let latencies: Vec<f64> = known::exponential(400, 4).iter().flat_map(|x| [x * 1e5; 50]).collect();
+        let latencies: Vec<f64> = known::exponential(400, 4)
+            .iter()
+            .flat_map(|x| [x * 1e5; 50])
+            .collect();
         assert!(failed(&with(&latencies)).contains(&"interval"));
     }
 
@@ -440,7 +568,11 @@ mod tests {
         let mut run = good();
         run.pace = Pace::Closed { window: 1 };
         run.total.gaps.clear();
-        let names: Vec<_> = judge(&run, &Demands::default()).checks.iter().map(|check| check.name).collect();
+        let names: Vec<_> = judge(&run, &Demands::default())
+            .checks
+            .iter()
+            .map(|check| check.name)
+            .collect();
         assert_eq!(names, ["stationarity", "independence", "interval"]);
     }
 

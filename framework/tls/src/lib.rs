@@ -38,10 +38,21 @@ impl Tls {
     ///
     /// # Errors
     /// A file cannot be read or has unsafe permissions, or the key does not match the certificate.
-    pub fn load(chain: &Path, key: &Path, protocols: &'static [&'static str]) -> Result<Self, String> {
-        let (chain, key) = (FileWatch::new(chain), FileWatch::new(key));
+    pub fn load(
+        chain: &Path,
+        key: &Path,
+        protocols: &'static [&'static str],
+    ) -> Result<Self, String> {
+        let chain = FileWatch::new(chain);
+        let key = FileWatch::new(key);
         let present = Arc::new(Certified::read(chain.path(), key.path(), protocols)?);
-        Ok(Self { chain, key, protocols, present, is_outdated: false })
+        Ok(Self {
+            chain,
+            key,
+            protocols,
+            present,
+            is_outdated: false,
+        })
     }
 
     /// Returns the certificate for a new connection, and reloads it first if its files have
@@ -58,7 +69,9 @@ impl Tls {
                     tracing::info!("the certificate was read again");
                     self.present = Arc::new(new);
                 }
-                Err(error) if has_changed => tracing::warn!("the server keeps its old certificate: {error}"),
+                Err(error) if has_changed => {
+                    tracing::warn!("the server keeps its old certificate: {error}")
+                }
                 Err(_) => {}
             }
         }
@@ -68,23 +81,33 @@ impl Tls {
 
 impl Certified {
     fn read(chain_path: &Path, key_path: &Path, protocols: &[&str]) -> Result<Self, String> {
-        let (chain, key) = (trusted::read_credentials(chain_path, false)?, trusted::read_credentials(key_path, true)?);
-        let (chain_path, key_path) = (chain_path.display(), key_path.display());
+        let chain = trusted::read_credentials(chain_path, false)?;
+        let key = trusted::read_credentials(key_path, true)?;
+        let chain_path = chain_path.display();
+        let key_path = key_path.display();
         let chain: Vec<_> = CertificateDer::pem_slice_iter(chain.as_bytes())
             .collect::<Result<_, _>>()
             .map_err(|error| format!("{chain_path} is not in the format PEM: {error}"))?;
-        let certificate = chain.first().ok_or_else(|| format!("{chain_path} has no certificate in the format PEM"))?;
+        let certificate = chain
+            .first()
+            .ok_or_else(|| format!("{chain_path} has no certificate in the format PEM"))?;
         let certificate = certificate.clone();
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
             .map_err(|_| format!("{key_path} has no unencrypted private key in the format PEM"))?;
-        #[expect(deprecated, reason = "ring lacks post-quantum key exchange, but is part of the program anyway")]
+        #[expect(
+            deprecated,
+            reason = "ring lacks post-quantum key exchange, but is part of the program anyway"
+        )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
             .map_err(|error| format!("cannot use {chain_path} with {key_path}: {error}"))?;
         config.alpn_protocols = protocols.iter().map(|&name| name.into()).collect();
-        Ok(Self { config: Arc::new(config), certificate })
+        Ok(Self {
+            config: Arc::new(config),
+            certificate,
+        })
     }
 
     /// The configuration for a connection with this certificate.
@@ -94,7 +117,11 @@ impl Certified {
 
     /// Whether the certificate is valid for this host name or IP address.
     pub fn names(&self, host: &str) -> bool {
-        let both = ParsedCertificate::try_from(&self.certificate).ok().zip(ServerName::try_from(host).ok());
-        both.is_some_and(|(certificate, name)| rustls::client::verify_server_name(&certificate, &name).is_ok())
+        let both = ParsedCertificate::try_from(&self.certificate)
+            .ok()
+            .zip(ServerName::try_from(host).ok());
+        both.is_some_and(|(certificate, name)| {
+            rustls::client::verify_server_name(&certificate, &name).is_ok()
+        })
     }
 }

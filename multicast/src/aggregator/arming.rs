@@ -72,11 +72,18 @@ impl Arming {
     /// Creates the state for a leader's `arm` request, with no acknowledgements yet. `multicast` is
     /// the group's multicast address, if it has one.
     pub(super) fn new(id: u64, envelope: &Envelope, arm: &Arm, multicast: Option<Address>) -> Self {
-        let each = |members: &mut dyn Iterator<Item = &ArmMember>| To::Each(members.map(|of| of.address).collect());
+        let each = |members: &mut dyn Iterator<Item = &ArmMember>| {
+            To::Each(members.map(|of| of.address).collect())
+        };
         let (to, others) = match multicast.filter(|_| !arm.unicast) {
             Some(address) => (To::One(address), None),
             None => {
-                let others = each(&mut arm.members.iter().filter(|member| member.id != envelope.from));
+                let others = each(
+                    &mut arm
+                        .members
+                        .iter()
+                        .filter(|member| member.id != envelope.from),
+                );
                 (each(&mut arm.members.iter()), Some(others))
             }
         };
@@ -123,11 +130,17 @@ impl Arming {
     /// Records the leader's last log index and persisted index, taken from the header of an Append.
     /// Then recomputes the commit index. The Append must come from the leader that has set up the
     /// aggregator for this term and membership.
-    pub(super) fn see_append(&mut self, now: Instant, head: &AppendHead, config: &AggregatorConfig) {
+    pub(super) fn see_append(
+        &mut self,
+        now: Instant,
+        head: &AppendHead,
+        config: &AggregatorConfig,
+    ) {
         // The leader has all entries that it has persisted. This Append may not contain the last of
         // them.
         self.last = self.last.max(head.last()).max(head.persisted);
-        let (leader, persisted) = (self.leader, head.persisted);
+        let leader = self.leader;
+        let persisted = head.persisted;
         if let Some(member) = self.members.iter_mut().find(|member| member.id == leader)
             && persisted > member.matched
         {
@@ -154,14 +167,22 @@ impl Arming {
         if guard!("aggregator-ack-of-other-term", envelope.term != self.term) {
             return Err(Refused::OtherTerm);
         }
-        let Some(member) = self.members.iter_mut().find(|member| member.id == envelope.from) else {
+        let Some(member) = self
+            .members
+            .iter_mut()
+            .find(|member| member.id == envelope.from)
+        else {
             return Err(Refused::Stranger);
         };
-        if guard!("aggregator-ack-from-other-address", member.address != from) && !mutated!(AggregatorCountsStrangers) {
+        if guard!("aggregator-ack-from-other-address", member.address != from)
+            && !mutated!(AggregatorCountsStrangers)
+        {
             return Err(Refused::Stranger);
         }
-        if guard!("aggregator-ack-of-other-process", member.boot_id != envelope.boot_id)
-            && !mutated!(AggregatorCountsAnyProcess)
+        if guard!(
+            "aggregator-ack-of-other-process",
+            member.boot_id != envelope.boot_id
+        ) && !mutated!(AggregatorCountsAnyProcess)
         {
             return Err(Refused::OtherProcess);
         }
@@ -172,7 +193,10 @@ impl Arming {
             // The leader's acknowledgement also shows the end of its log.
             self.last = self.last.max(ack.matched);
         }
-        if guard!("aggregator-ack-beyond-log", ack.matched.max(ack.applied) > self.last) {
+        if guard!(
+            "aggregator-ack-beyond-log",
+            ack.matched.max(ack.applied) > self.last
+        ) {
             member.early = Some((ack, now));
             return Err(Refused::Early);
         }
@@ -186,7 +210,11 @@ impl Arming {
     /// Returns the AggCommit that is due now, if any, and its receivers. This message announces the
     /// commit index and the members' progress. It goes to all members if the commit index has
     /// risen, and otherwise only to the leader.
-    pub(super) fn take_due(&mut self, now: Instant, counters: &mut Counters) -> Option<(To, AggCommit)> {
+    pub(super) fn take_due(
+        &mut self,
+        now: Instant,
+        counters: &mut Counters,
+    ) -> Option<(To, AggCommit)> {
         let to = if self.risen {
             counters.commits_announced += 1;
             self.to.clone()
@@ -206,21 +234,41 @@ impl Arming {
             tag: member.tag,
         };
         let members = self.members.iter().map(figures).collect();
-        Some((to, AggCommit { arm: self.id, epoch: self.epoch, commit: self.commit, members }))
+        Some((
+            to,
+            AggCommit {
+                arm: self.id,
+                epoch: self.epoch,
+                commit: self.commit,
+                members,
+            },
+        ))
     }
 
     /// Returns the earliest time at which the aggregator must forward a message, or drop an
     /// acknowledgement whose Append has not arrived.
     pub(super) fn next_due(&self, config: &AggregatorConfig) -> Option<Instant> {
         let early = self.members.iter().filter_map(|member| member.early);
-        early.map(|(_, since)| since + config.early_max).chain(self.forward_at).min()
+        early
+            .map(|(_, since)| since + config.early_max)
+            .chain(self.forward_at)
+            .min()
     }
 
     /// Drops the acknowledgements that reached the aggregator before the leader's Append that they
     /// acknowledge, if that Append has not followed in time.
-    pub(super) fn forget_early(&mut self, now: Instant, config: &AggregatorConfig, counters: &mut Counters) {
+    pub(super) fn forget_early(
+        &mut self,
+        now: Instant,
+        config: &AggregatorConfig,
+        counters: &mut Counters,
+    ) {
         for member in &mut self.members {
-            if member.early.take_if(|(_, since)| now.since(*since) >= config.early_max).is_some() {
+            if member
+                .early
+                .take_if(|(_, since)| now.since(*since) >= config.early_max)
+                .is_some()
+            {
                 counters.acks_ignored_without_append += 1;
             }
         }
@@ -230,12 +278,32 @@ impl Arming {
     /// leader's log. The commit index is the highest index of the leader's term that a majority of
     /// the voters has acknowledged, or else 0.
     pub(super) fn check(&self) -> Result<(), String> {
-        let ahead = self.members.iter().find(|member| member.matched.max(member.applied) > self.last);
-        invariant!(ahead.is_none(), "{ahead:?} is beyond the leader's last index {}", self.last);
-        let voters = || self.members.iter().filter(|member| member.voter).map(|member| member.matched);
-        let has_majority = |index: &LogIndex| 2 * voters().filter(|has| has >= index).count() > voters().count();
-        let commit = voters().filter(|index| *index >= self.first && has_majority(index)).max().unwrap_or(0);
-        invariant!(commit == self.commit, "the commit index is {}, but a majority has {commit}", self.commit);
+        let ahead = self
+            .members
+            .iter()
+            .find(|member| member.matched.max(member.applied) > self.last);
+        invariant!(
+            ahead.is_none(),
+            "{ahead:?} is beyond the leader's last index {}",
+            self.last
+        );
+        let voters = || {
+            self.members
+                .iter()
+                .filter(|member| member.voter)
+                .map(|member| member.matched)
+        };
+        let has_majority =
+            |index: &LogIndex| 2 * voters().filter(|has| has >= index).count() > voters().count();
+        let commit = voters()
+            .filter(|index| *index >= self.first && has_majority(index))
+            .max()
+            .unwrap_or(0);
+        invariant!(
+            commit == self.commit,
+            "the commit index is {}, but a majority has {commit}",
+            self.commit
+        );
         Ok(())
     }
 
@@ -265,8 +333,11 @@ impl Arming {
         }
         let matched = &mut matched[..voters];
         matched.sort_unstable_by(|a, b| b.cmp(a));
-        let Some(&majority) = matched.get(voters / 2) else { return };
-        if majority > self.commit && !guard!("aggregator-commit-before-term", majority < self.first) {
+        let Some(&majority) = matched.get(voters / 2) else {
+            return;
+        };
+        if majority > self.commit && !guard!("aggregator-commit-before-term", majority < self.first)
+        {
             self.commit = majority;
             self.risen = true;
         }

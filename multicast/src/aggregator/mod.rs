@@ -63,7 +63,8 @@ use r2p2::{Address, Instant};
 
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
 use crate::message::{
-    AggCommit, AppendAck, AppendHead, Arm, ArmMember, Armed, Envelope, MessageError, Seen, Writer, kind, whole_message,
+    AggCommit, AppendAck, AppendHead, Arm, ArmMember, Armed, Envelope, MessageError, Seen, Writer,
+    kind, whole_message,
 };
 use crate::{Output, Role, To};
 pub use counters::{Counters, Gauges};
@@ -181,7 +182,10 @@ impl Aggregator {
     }
 
     fn place(&self, group: GroupId) -> Option<usize> {
-        self.config.groups.iter().position(|config| config.group == group)
+        self.config
+            .groups
+            .iter()
+            .position(|config| config.group == group)
     }
 
     fn receive(&mut self, now: Instant, from: Address, packet: &[u8]) {
@@ -204,7 +208,9 @@ impl Aggregator {
             self.counters.messages_ignored_other_group += 1;
             return;
         };
-        let is_other = self.armed[at].as_ref().is_some_and(|arming| !arming.cluster.agrees_with(envelope.cluster));
+        let is_other = self.armed[at]
+            .as_ref()
+            .is_some_and(|arming| !arming.cluster.agrees_with(envelope.cluster));
         if is_other && !matches!(seen, Seen::Arm(_)) {
             guard!("aggregator-other-cluster");
             self.counters.messages_ignored_other_cluster += 1;
@@ -217,7 +223,10 @@ impl Aggregator {
             Seen::Other => {
                 self.counters.messages_ignored_not_needed += 1;
                 // Any message of the leader shows that it is alive, for example a heartbeat.
-                if self.armed[at].as_ref().is_some_and(|arming| arming.is_leader(from, &envelope)) {
+                if self.armed[at]
+                    .as_ref()
+                    .is_some_and(|arming| arming.is_leader(from, &envelope))
+                {
                     self.heard[at] = Some(now);
                 }
             }
@@ -237,7 +246,10 @@ impl Aggregator {
             self.counters.appends_ignored_not_armed += 1;
             return;
         }
-        let Some(arming) = self.armed[at].as_mut().filter(|arming| arming.id == head.arm) else {
+        let Some(arming) = self.armed[at]
+            .as_mut()
+            .filter(|arming| arming.id == head.arm)
+        else {
             guard!("aggregator-append-of-other-arming");
             self.counters.appends_ignored_other_arm += 1;
             return;
@@ -252,7 +264,8 @@ impl Aggregator {
         arming.see_append(now, head, &self.config);
         if let Some(others) = &arming.others {
             if self.relayed.len() < RELAYED_MAX {
-                self.relayed.push_back((others.clone(), Bytes::copy_from_slice(packet)));
+                self.relayed
+                    .push_back((others.clone(), Bytes::copy_from_slice(packet)));
                 self.counters.appends_forwarded += 1;
             } else {
                 self.counters.appends_dropped_full += 1;
@@ -260,7 +273,14 @@ impl Aggregator {
         }
     }
 
-    fn count_ack(&mut self, now: Instant, at: usize, from: Address, envelope: &Envelope, ack: AppendAck) {
+    fn count_ack(
+        &mut self,
+        now: Instant,
+        at: usize,
+        from: Address,
+        envelope: &Envelope,
+        ack: AppendAck,
+    ) {
         let counted = match &mut self.armed[at] {
             _ if ack.arm == 0 => Err(Refused::NotArmed),
             None => Err(Refused::OtherArm),
@@ -276,23 +296,30 @@ impl Aggregator {
         let config = &self.config.groups[at];
         let is_silent = |heard: Instant| now.since(heard) >= self.config.silence;
         let before = self.armed[at].as_ref();
-        let is_known = config.nodes.contains(&from) || before.is_some_and(|arming| arming.is_member_at(from));
+        let is_known =
+            config.nodes.contains(&from) || before.is_some_and(|arming| arming.is_member_at(from));
         if !is_known && !is_silent(*self.heard[at].get_or_insert(now)) {
             self.counters.arms_refused_unknown_sender += 1;
             return;
         }
         let before = before.filter(|_| !self.heard[at].is_some_and(is_silent));
         let leads = |member: &&ArmMember| {
-            member.id == envelope.from && member.voter && member.address == from && member.boot_id == envelope.boot_id
+            member.id == envelope.from
+                && member.voter
+                && member.address == from
+                && member.boot_id == envelope.boot_id
         };
         if !arm.members.iter().any(|member| leads(&member)) {
             self.counters.arms_refused_not_voter += 1;
             return;
         }
         if let Some(before) = before {
-            let (theirs, ours) = ((envelope.term, arm.request), (before.term, before.request));
+            let theirs = (envelope.term, arm.request);
+            let ours = (before.term, before.request);
             let is_other = envelope.term == before.term && envelope.from != before.leader;
-            if guard!("aggregator-stale-arm", theirs < ours) || guard!("aggregator-second-leader", is_other) {
+            if guard!("aggregator-stale-arm", theirs < ours)
+                || guard!("aggregator-second-leader", is_other)
+            {
                 self.counters.arms_refused_stale += 1;
                 return;
             }
@@ -317,14 +344,19 @@ impl Aggregator {
             self.counters.replies_dropped += 1;
             return;
         }
-        let mut message = self.envelope(asked.group, asked.cluster, asked.term).emit(kind::ARMED);
+        let mut message = self
+            .envelope(asked.group, asked.cluster, asked.term)
+            .emit(kind::ARMED);
         Armed { request, arm }.emit(&mut message);
         let packet = self.packet(message);
         self.answers.push((to, packet));
     }
 
     fn envelope(&self, group: GroupId, cluster: ClusterId, term: u64) -> Envelope {
-        Envelope { cluster, ..Envelope::new(group, NOBODY, self.config.boot_id, term) }
+        Envelope {
+            cluster,
+            ..Envelope::new(group, NOBODY, self.config.boot_id, term)
+        }
     }
 
     fn packet(&mut self, message: Writer) -> Bytes {
@@ -336,8 +368,16 @@ impl Aggregator {
             extensions: Extensions::default(),
         };
         let mut only = Bytes::new();
-        let written = write_packets(&head, &message.finish(), HEADER_LEN + PAYLOAD_MAX, &mut |packet| only = packet);
-        verify!(written.is_ok(), "a message with 16 members fits into one packet");
+        let written = write_packets(
+            &head,
+            &message.finish(),
+            HEADER_LEN + PAYLOAD_MAX,
+            &mut |packet| only = packet,
+        );
+        verify!(
+            written.is_ok(),
+            "a message with 16 members fits into one packet"
+        );
         only
     }
 }
@@ -358,38 +398,70 @@ impl Role for Aggregator {
 
     fn poll_output(&mut self, now: Instant) -> Output {
         if let Some((to, packet)) = self.answers.pop() {
-            return Output::Send { to: To::One(to), packet };
+            return Output::Send {
+                to: To::One(to),
+                packet,
+            };
         }
         // Appends go out before the commit index that results from them.
         if let Some((to, packet)) = self.relayed.pop_front() {
             return Output::Send { to, packet };
         }
         for at in 0..self.armed.len() {
-            let Some(arming) = &mut self.armed[at] else { continue };
-            let Some((to, commit)) = arming.take_due(now, &mut self.counters) else { continue };
-            let (cluster, term) = (arming.cluster, arming.term);
-            return Output::Send { to, packet: self.agg_commit(at, cluster, term, &commit) };
+            let Some(arming) = &mut self.armed[at] else {
+                continue;
+            };
+            let Some((to, commit)) = arming.take_due(now, &mut self.counters) else {
+                continue;
+            };
+            let cluster = arming.cluster;
+            let term = arming.term;
+            return Output::Send {
+                to,
+                packet: self.agg_commit(at, cluster, term, &commit),
+            };
         }
-        let next = self.armed.iter().flatten().filter_map(|arming| arming.next_due(&self.config)).min();
+        let next = self
+            .armed
+            .iter()
+            .flatten()
+            .filter_map(|arming| arming.next_due(&self.config))
+            .min();
         Output::Timeout(next.unwrap_or(Instant::FAR_FUTURE))
     }
 
     fn counters(&self) -> Vec<(String, u64)> {
-        self.counters.iter().map(|(name, value)| (name.to_owned(), value)).collect()
+        self.counters
+            .iter()
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect()
     }
 
     fn gauges(&self) -> Vec<(String, u64)> {
         let gauges = Gauges {
             armed_groups: self.armed.iter().flatten().count() as u64,
-            groups_without_multicast: self.armed.iter().flatten().filter(|arming| arming.others.is_some()).count()
-                as u64,
+            groups_without_multicast: self
+                .armed
+                .iter()
+                .flatten()
+                .filter(|arming| arming.others.is_some())
+                .count() as u64,
         };
-        gauges.iter().map(|(name, value)| (name.to_owned(), value)).collect()
+        gauges
+            .iter()
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect()
     }
 }
 
 impl Aggregator {
-    fn agg_commit(&mut self, at: usize, cluster: ClusterId, term: u64, commit: &AggCommit) -> Bytes {
+    fn agg_commit(
+        &mut self,
+        at: usize,
+        cluster: ClusterId,
+        term: u64,
+        commit: &AggCommit,
+    ) -> Bytes {
         let group = self.config.groups[at].group;
         let mut message = self.envelope(group, cluster, term).emit(kind::AGG_COMMIT);
         commit.emit(&mut message);

@@ -46,7 +46,8 @@ proptest! {
         let mut harness = Harness::armed(5);
         // Valid acknowledgements of each member, and the end of the leader's log.
         let mut acknowledged: BTreeMap<u16, u64> = (1..=5).map(|node| (node, 0)).collect();
-        let (mut last, mut commit) = (0, 0);
+        let mut last = 0;
+        let mut commit = 0;
         for event in events {
             match event {
                 Event::Append { last: end, persisted } => {
@@ -98,7 +99,12 @@ proptest! {
 /// Sends an invalid acknowledgement of index 30, which no Append ever contains. `what` selects the
 /// field that is wrong.
 fn wrong(harness: &mut Harness, node: u16, what: u8) {
-    let right = AppendAck { matched: 30, arm: harness.arm, epoch: 2, ..AppendAck::default() };
+    let right = AppendAck {
+        matched: 30,
+        arm: harness.arm,
+        epoch: 2,
+        ..AppendAck::default()
+    };
     let mut from = address(node);
     let mut head = envelope(node);
     let mut ack = right;

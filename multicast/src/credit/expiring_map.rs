@@ -34,7 +34,12 @@ impl<K: Copy + Eq + Hash, V> ExpiringMap<K, V> {
         Self {
             ttl,
             limit: limit.clamp(1, u32::MAX as usize),
-            handles: HashMap::with_hasher(RandomState::with_seeds(seed, !seed, seed.rotate_left(32), 0x6167_6569_6e67)),
+            handles: HashMap::with_hasher(RandomState::with_seeds(
+                seed,
+                !seed,
+                seed.rotate_left(32),
+                0x6167_6569_6e67,
+            )),
             entries: OrderedSlab::default(),
         }
     }
@@ -72,8 +77,13 @@ impl<K: Copy + Eq + Hash, V> ExpiringMap<K, V> {
             return Err(value);
         }
         // If time ran backwards, entries would still expire in the order of insertion.
-        let end = self.entries.back().map_or(Instant::ZERO, |newest| self.entries.get(newest).end).max(now + self.ttl);
-        self.handles.insert(key, self.entries.push_back(Entry { key, value, end }));
+        let end = self
+            .entries
+            .back()
+            .map_or(Instant::ZERO, |newest| self.entries.get(newest).end)
+            .max(now + self.ttl);
+        self.handles
+            .insert(key, self.entries.push_back(Entry { key, value, end }));
         Ok(before)
     }
 
@@ -84,7 +94,9 @@ impl<K: Copy + Eq + Hash, V> ExpiringMap<K, V> {
 
     /// Returns the key, value and expiry time of each entry, oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V, Instant)> {
-        self.entries.iter().map(|entry| (&entry.key, &entry.value, entry.end))
+        self.entries
+            .iter()
+            .map(|entry| (&entry.key, &entry.value, entry.end))
     }
 
     /// Returns the oldest entry.
@@ -101,7 +113,9 @@ impl<K: Copy + Eq + Hash, V> ExpiringMap<K, V> {
 
     /// Removes and returns the oldest entry if it has expired.
     pub(crate) fn pop_ended(&mut self, now: Instant) -> Option<(K, V)> {
-        self.next_end().filter(|end| *end <= now).and_then(|_| self.pop_oldest())
+        self.next_end()
+            .filter(|end| *end <= now)
+            .and_then(|_| self.pop_oldest())
     }
 
     /// Returns when the oldest entry expires.

@@ -74,7 +74,10 @@ impl<O: Copy> Credits<O> {
     /// which duplicates are detected.
     #[must_use]
     pub fn with_feedback_window(self, window: u64) -> Self {
-        Self { inbox: Inbox::with_window(window), ..self }
+        Self {
+            inbox: Inbox::with_window(window),
+            ..self
+        }
     }
 
     /// Returns the number of credits in use, which is the number of requests in flight.
@@ -129,7 +132,11 @@ impl<O: Copy> Credits<O> {
         may: impl Fn(&O) -> bool,
         returned: &mut dyn FnMut(RpcId, Held<O>),
     ) {
-        let Self { held, inbox, counters } = self;
+        let Self {
+            held,
+            inbox,
+            counters,
+        } = self;
         let mut take = |Feedback { rid, client }| {
             let rpc = RpcId { client, rid };
             match held.get(&rpc) {

@@ -16,7 +16,10 @@ const DEADLINE: Duration = Duration::from_millis(100);
 const WORKER: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 9), 5);
 
 fn rpc(number: u16) -> RpcId {
-    RpcId { client: Address::v4(Ipv4Addr::new(10, 0, 1, 1), 7), rid: number }
+    RpcId {
+        client: Address::v4(Ipv4Addr::new(10, 0, 1, 1), 7),
+        rid: number,
+    }
 }
 
 fn at(ms: u64) -> Instant {
@@ -35,7 +38,10 @@ fn credit_count_at_the_limit_and_one_past_it() {
     let mut credits = Credits::new(DEADLINE, 3, 1);
     assert!((0..3).all(|number| credits.charge(at(0), rpc(number), ())));
     assert!(!credits.charge(at(0), rpc(3), ()));
-    assert!(credits.charge(at(0), rpc(0), ()), "the new credit replaces the old one");
+    assert!(
+        credits.charge(at(0), rpc(0), ()),
+        "the new credit replaces the old one"
+    );
     assert_eq!(credits.out(), 3);
     assert!(credits.give_back(&rpc(1)).is_some() && credits.give_back(&rpc(1)).is_none());
     assert!(credits.charge(at(0), rpc(3), ()));
@@ -48,7 +54,10 @@ fn deadline_at_the_limit_and_just_before_it() {
     credits.charge(at(1), rpc(1), ());
     assert_eq!(credits.next_expiry(), Some(at(100)));
     assert_eq!(credits.pop_expired(at(99)), None);
-    assert_eq!(credits.pop_expired(at(100)).map(|(rpc, _)| rpc), Some(rpc(0)));
+    assert_eq!(
+        credits.pop_expired(at(100)).map(|(rpc, _)| rpc),
+        Some(rpc(0))
+    );
     assert_eq!(credits.pop_expired(at(100)), None);
     assert_eq!((credits.counters().credits_expired, credits.out()), (1, 1));
 }
@@ -56,19 +65,31 @@ fn deadline_at_the_limit_and_just_before_it() {
 #[test]
 fn feedback_of_both_formats_returns_each_credit_once() {
     let mut credits = Credits::new(DEADLINE, 9, 1);
-    let feedback = |number| Feedback { rid: number, client: rpc(0).client };
+    let feedback = |number| Feedback {
+        rid: number,
+        client: rpc(0).client,
+    };
     (0..3).for_each(|number| assert!(credits.charge(at(0), rpc(number), ())));
     let plain = write_feedback(&feedback(0));
     assert_eq!(feed(&mut credits, &plain, false), 0);
     assert_eq!([1, 0].map(|_| feed(&mut credits, &plain, true)), [1, 0]);
     let mut outbox = Outbox::new(1);
-    [1, 2, 8].into_iter().for_each(|number| outbox.answered(feedback(number)));
+    [1, 2, 8]
+        .into_iter()
+        .for_each(|number| outbox.answered(feedback(number)));
     let mut packets = Vec::new();
     outbox.flush(&mut |packet| packets.push(packet));
-    assert_eq!([0, 1].map(|_| feed(&mut credits, &packets[0], true)), [2, 0]);
+    assert_eq!(
+        [0, 1].map(|_| feed(&mut credits, &packets[0], true)),
+        [2, 0]
+    );
     let counters = *credits.counters();
     assert_eq!(
-        (counters.credits_returned, counters.feedback_ignored_without_credit, counters.feedback_ignored_wrong_sender),
+        (
+            counters.credits_returned,
+            counters.feedback_ignored_without_credit,
+            counters.feedback_ignored_wrong_sender
+        ),
         (3, 2, 1)
     );
     // The client reuses the rid. A late copy of the old FEEDBACK must have no effect.

@@ -35,12 +35,16 @@ impl Attachment {
     /// If the process has no file descriptor left.
     pub fn new(group: &Group, socket: &UdpSocket, ttl: Option<u32>) -> io::Result<Option<Self>> {
         match group {
-            Group::Multicast { interface, .. } if *interface != crate::fan_out::Interface::Loopback => Ok(Some(Self {
-                group: group.clone(),
-                socket: socket.try_clone()?,
-                ttl,
-                interface: interface.resolve().ok(),
-            })),
+            Group::Multicast { interface, .. }
+                if *interface != crate::fan_out::Interface::Loopback =>
+            {
+                Ok(Some(Self {
+                    group: group.clone(),
+                    socket: socket.try_clone()?,
+                    ttl,
+                    interface: interface.resolve().ok(),
+                }))
+            }
             _ => Ok(None),
         }
     }
@@ -48,7 +52,9 @@ impl Attachment {
     /// Joins the group again, or reconfigures a sending socket, if the network interface has
     /// changed. After a failure the next call tries again.
     pub fn renew(&mut self) {
-        let Group::Multicast { address, interface } = &self.group else { return };
+        let Group::Multicast { address, interface } = &self.group else {
+            return;
+        };
         let Ok(now) = interface.resolve() else {
             // An interface can return under the same number, without its memberships.
             self.interface.iter_mut().for_each(|known| known.up = false);
@@ -70,7 +76,10 @@ impl Attachment {
     /// Records that the interface with this index was removed. It has then lost its multicast
     /// memberships, even if it reappears unchanged before the next [`renew`](Self::renew).
     pub fn note_removed(&mut self, index: u32) {
-        self.interface.iter_mut().filter(|known| known.index == index).for_each(|known| known.up = false);
+        self.interface
+            .iter_mut()
+            .filter(|known| known.index == index)
+            .for_each(|known| known.up = false);
     }
 
     /// Sets whether a sender's multicast datagrams also reach sockets on this host. If not, a
@@ -89,7 +98,8 @@ impl Attachment {
     /// Leaves the group and joins it again. A socket can have only 20 memberships, and those on
     /// interfaces that are gone count too.
     fn rejoin(&self, group: IpAddr, now: &LocalInterface) -> io::Result<()> {
-        let (socket, old) = (SockRef::from(&self.socket), self.interface.as_ref().unwrap_or(now));
+        let socket = SockRef::from(&self.socket);
+        let old = self.interface.as_ref().unwrap_or(now);
         match group {
             IpAddr::V4(group) => {
                 _ = socket.leave_multicast_v4_n(&group, &old.for_ipv4_groups());

@@ -37,8 +37,9 @@ impl Interface {
 
     fn find(&self, mut interfaces: Vec<LocalInterface>) -> Result<LocalInterface, InterfaceError> {
         if let Self::Toward(host) = self {
-            let routed =
-                Route::to(*host).ok().and_then(|route| Self::Address(route.source).find(interfaces.clone()).ok());
+            let routed = Route::to(*host)
+                .ok()
+                .and_then(|route| Self::Address(route.source).find(interfaces.clone()).ok());
             return routed.map_or_else(|| Self::Loopback.find(interfaces), Ok);
         }
         let position = interfaces.iter().position(|interface| match self {
@@ -46,12 +47,16 @@ impl Interface {
             // The loopback interface has all addresses of 127.0.0.0/8, although the system lists
             // only some.
             Self::Address(address) => {
-                interface.addresses.contains(address) || (interface.loopback && address.is_loopback())
+                interface.addresses.contains(address)
+                    || (interface.loopback && address.is_loopback())
             }
             Self::Named(name) => interface.name == *name,
         });
         let Some(position) = position else {
-            return Err(InterfaceError::Unknown { wanted: self.clone(), existing: describe(&interfaces) });
+            return Err(InterfaceError::Unknown {
+                wanted: self.clone(),
+                existing: describe(&interfaces),
+            });
         };
         let mut found = interfaces.swap_remove(position);
         if !found.up {
@@ -111,14 +116,31 @@ impl LocalInterface {
     /// Returns the index or address by which a socket identifies this interface when it joins or
     /// leaves an IPv4 group.
     pub(crate) fn for_ipv4_groups(&self) -> InterfaceIndexOrAddress {
-        let first = self.addresses.iter().find_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None });
-        hovercraft_platform::network::multicast_interface(self.index, first.unwrap_or(Ipv4Addr::UNSPECIFIED))
+        let first = self.addresses.iter().find_map(|ip| {
+            if let IpAddr::V4(ip) = ip {
+                Some(*ip)
+            } else {
+                None
+            }
+        });
+        hovercraft_platform::network::multicast_interface(
+            self.index,
+            first.unwrap_or(Ipv4Addr::UNSPECIFIED),
+        )
     }
 
     /// Returns the first address of the same family as `other`, or else the unspecified one.
     pub(crate) fn address_like(&self, other: IpAddr) -> IpAddr {
-        let any = if other.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        self.addresses.iter().copied().find(|ip| ip.is_ipv4() == other.is_ipv4()).unwrap_or(any)
+        let any = if other.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        self.addresses
+            .iter()
+            .copied()
+            .find(|ip| ip.is_ipv4() == other.is_ipv4())
+            .unwrap_or(any)
     }
 }
 
@@ -126,7 +148,9 @@ impl LocalInterface {
 #[derive(Debug, thiserror::Error)]
 pub enum InterfaceError {
     /// This host has no such interface.
-    #[error("this host has no network interface \"{wanted}\"; choose one of its interfaces: {existing}")]
+    #[error(
+        "this host has no network interface \"{wanted}\"; choose one of its interfaces: {existing}"
+    )]
     Unknown {
         /// Interface in the configuration.
         wanted: Interface,
@@ -135,8 +159,8 @@ pub enum InterfaceError {
     },
     /// The interface is down.
     #[error(
-        "the network interface {name} is down; bring it up (`ip link set {name} up`) or \
-         choose another"
+        "the network interface {name} is down; bring it up (`ip link set {name} up`) or choose \
+         another"
     )]
     Down {
         /// Name of the interface.
@@ -144,8 +168,8 @@ pub enum InterfaceError {
     },
     /// The interface has no IP address.
     #[error(
-        "the network interface {name} has no IP address; add one \
-         (`ip addr add ... dev {name}`) or choose another"
+        "the network interface {name} has no IP address; add one (`ip addr add ... dev {name}`) \
+         or choose another"
     )]
     NoAddress {
         /// Name of the interface.
@@ -162,9 +186,16 @@ pub enum InterfaceError {
 /// If the system cannot list them.
 pub fn interfaces() -> io::Result<Vec<LocalInterface>> {
     let mut interfaces: Vec<LocalInterface> = Vec::new();
-    for Entry { name, flags, address } in entries()? {
+    for Entry {
+        name,
+        flags,
+        address,
+    } in entries()?
+    {
         // The system returns one entry for each interface and address of any family.
-        let known = interfaces.iter().position(|interface| interface.name == name);
+        let known = interfaces
+            .iter()
+            .position(|interface| interface.name == name);
         let position = known.unwrap_or_else(|| {
             interfaces.push(LocalInterface {
                 index: index(&name),
@@ -184,7 +215,12 @@ fn describe(interfaces: &[LocalInterface]) -> String {
     if interfaces.is_empty() {
         return "none".to_owned();
     }
-    let describe = |LocalInterface { name, addresses, up, .. }: &LocalInterface| {
+    let describe = |LocalInterface {
+                        name,
+                        addresses,
+                        up,
+                        ..
+                    }: &LocalInterface| {
         let mut details: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         if !up {
             details.push("down".to_owned());
@@ -193,7 +229,11 @@ fn describe(interfaces: &[LocalInterface]) -> String {
         }
         format!("{name} ({})", details.join(", "))
     };
-    interfaces.iter().map(describe).collect::<Vec<_>>().join(", ")
+    interfaces
+        .iter()
+        .map(describe)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 struct Entry {
@@ -215,7 +255,9 @@ fn entries() -> io::Result<Vec<Entry>> {
     while let Some(entry) = unsafe { next.as_ref() } {
         next = entry.ifa_next;
         // SAFETY: the system sets the name to a string that ends with a zero byte.
-        let name = unsafe { CStr::from_ptr(entry.ifa_name) }.to_string_lossy().into_owned();
+        let name = unsafe { CStr::from_ptr(entry.ifa_name) }
+            .to_string_lossy()
+            .into_owned();
         // SAFETY: an address is null or points to a socket address whose family determines its
         // type: `sockaddr_in` for `AF_INET`, and `sockaddr_in6` for `AF_INET6`.
         let address = unsafe {
@@ -232,7 +274,11 @@ fn entries() -> io::Result<Vec<Entry>> {
                 _ => None,
             }
         };
-        entries.push(Entry { name, flags: entry.ifa_flags.cast_signed(), address });
+        entries.push(Entry {
+            name,
+            flags: entry.ifa_flags.cast_signed(),
+            address,
+        });
     }
     // SAFETY: `getifaddrs` returned the list, and it is freed once.
     unsafe { libc::freeifaddrs(list) };
@@ -242,7 +288,9 @@ fn entries() -> io::Result<Vec<Entry>> {
 /// Returns the number of an interface in the kernel, or 0, which is never used, if the interface no
 /// longer exists.
 fn index(name: &str) -> u32 {
-    let Ok(name) = CString::new(name) else { return 0 };
+    let Ok(name) = CString::new(name) else {
+        return 0;
+    };
     // SAFETY: the string ends with a zero byte.
     unsafe { libc::if_nametoindex(name.as_ptr()) }
 }
@@ -255,7 +303,10 @@ mod tests {
     fn interfaces_are_parsed_and_printed_in_three_forms() {
         for (text, interface) in [
             ("loopback", Interface::Loopback),
-            ("192.0.2.7", Interface::Address(IpAddr::from([192, 0, 2, 7]))),
+            (
+                "192.0.2.7",
+                Interface::Address(IpAddr::from([192, 0, 2, 7])),
+            ),
             ("eth0", Interface::Named("eth0".to_owned())),
         ] {
             assert_eq!(text.parse(), Ok(interface.clone()));
@@ -265,34 +316,55 @@ mod tests {
 
     #[test]
     fn the_loopback_interface_is_found_by_every_name() {
-        let loopback = Interface::Loopback.resolve().expect("every host has a loopback interface");
+        let loopback = Interface::Loopback
+            .resolve()
+            .expect("every host has a loopback interface");
         assert!(loopback.loopback);
         assert!(loopback.index > 0);
         assert!(loopback.addresses[0].is_loopback());
-        assert_eq!(Interface::Named(loopback.name.clone()).resolve().expect("the name exists"), loopback);
-        let by_address =
-            Interface::Address(IpAddr::from([127, 0, 0, 9])).resolve().expect("every address of 127.0.0.0/8 is local");
+        assert_eq!(
+            Interface::Named(loopback.name.clone())
+                .resolve()
+                .expect("the name exists"),
+            loopback
+        );
+        let by_address = Interface::Address(IpAddr::from([127, 0, 0, 9]))
+            .resolve()
+            .expect("every address of 127.0.0.0/8 is local");
         assert_eq!(by_address.index, loopback.index);
         assert_eq!(by_address.addresses[0], IpAddr::from([127, 0, 0, 9]));
     }
 
     #[test]
     fn interfaces_are_found_by_name_and_address() {
-        let found = Interface::Named("eth1".to_owned()).find(host()).expect("the name exists");
-        assert_eq!((found.index, found.addresses[0]), (3, IpAddr::from([192, 0, 2, 1])));
+        let found = Interface::Named("eth1".to_owned())
+            .find(host())
+            .expect("the name exists");
+        assert_eq!(
+            (found.index, found.addresses[0]),
+            (3, IpAddr::from([192, 0, 2, 1]))
+        );
         let second = IpAddr::from([192, 0, 2, 2]);
-        let found = Interface::Address(second).find(host()).expect("the address exists");
-        assert_eq!((found.index, found.addresses[0]), (3, second), "the requested address comes first");
+        let found = Interface::Address(second)
+            .find(host())
+            .expect("the address exists");
+        assert_eq!(
+            (found.index, found.addresses[0]),
+            (3, second),
+            "the requested address comes first"
+        );
         assert_eq!(found.addresses.len(), 2);
     }
 
     #[test]
     fn errors_list_the_existing_interfaces() {
-        let error = Interface::Named("eth9".to_owned()).find(host()).expect_err("the interface does not exist");
+        let error = Interface::Named("eth9".to_owned())
+            .find(host())
+            .expect_err("the interface does not exist");
         assert_eq!(
             error.to_string(),
-            "this host has no network interface \"eth9\"; choose one of its interfaces: lo (127.0.0.1), eth0 (down), eth1 (192.0.2.1, \
-             192.0.2.2), tun0 (no IP address)"
+            "this host has no network interface \"eth9\"; choose one of its interfaces: lo \
+             (127.0.0.1), eth0 (down), eth1 (192.0.2.1, 192.0.2.2), tun0 (no IP address)"
         );
         let unknown = Interface::Address(IpAddr::from([198, 51, 100, 1])).find(host());
         assert!(matches!(unknown, Err(InterfaceError::Unknown { .. })));
@@ -300,8 +372,15 @@ mod tests {
         assert!(matches!(down, Err(InterfaceError::Down { .. })));
         let without = Interface::Named("tun0".to_owned()).find(host());
         assert!(matches!(without, Err(InterfaceError::NoAddress { .. })));
-        let error = Interface::Loopback.find(Vec::new()).expect_err("the host has no interfaces");
-        assert!(error.to_string().contains("choose one of its interfaces: none"), "{error}");
+        let error = Interface::Loopback
+            .find(Vec::new())
+            .expect_err("the host has no interfaces");
+        assert!(
+            error
+                .to_string()
+                .contains("choose one of its interfaces: none"),
+            "{error}"
+        );
     }
 
     fn host() -> Vec<LocalInterface> {
@@ -315,7 +394,12 @@ mod tests {
         vec![
             interface(1, "lo", &[IpAddr::from([127, 0, 0, 1])], true),
             interface(2, "eth0", &[], false),
-            interface(3, "eth1", &[IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2])], true),
+            interface(
+                3,
+                "eth1",
+                &[IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2])],
+                true,
+            ),
             interface(4, "tun0", &[], true),
         ]
     }

@@ -25,23 +25,34 @@ const ATTEMPTS: u32 = 3;
 /// [`ProbeError`] with the cause and a remedy. The caller can continue with a unicast group.
 pub fn probe(group: &Group, timeout: Duration) -> Result<(), ProbeError> {
     group.validate().map_err(JoinError::from)?;
-    let Group::Multicast { address, interface } = group else { return Ok(()) };
+    let Group::Multicast { address, interface } = group else {
+        return Ok(());
+    };
     let resolved = interface.resolve().map_err(JoinError::from)?;
     let receiving = join_multicast(Address::new(address.ip(), 0), &resolved)?;
     let sending = group.sender_socket(TTL_DEFAULT)?;
-    let failed = |source| ProbeError::Failed { address: *address, interface: resolved.name.clone(), source };
+    let failed = |source| ProbeError::Failed {
+        address: *address,
+        interface: resolved.name.clone(),
+        source,
+    };
     if echoes(&sending, &receiving, timeout).map_err(failed)? {
         tracing::debug!(%group, "multicast works");
         Ok(())
     } else {
-        Err(ProbeError::Lost { address: *address, interface: resolved.name.clone(), timeout })
+        Err(ProbeError::Lost {
+            address: *address,
+            interface: resolved.name.clone(),
+            timeout,
+        })
     }
 }
 
 /// Returns whether a datagram from `sending` arrives at `receiving`.
 fn echoes(sending: &UdpSocket, receiving: &UdpSocket, timeout: Duration) -> io::Result<bool> {
     // Other programs may send to the group, so source and content are compared.
-    let (from, to) = (sending.local_addr()?, receiving.local_addr()?);
+    let from = sending.local_addr()?;
+    let to = receiving.local_addr()?;
     let content = format!("multicast probe {} {from}", std::process::id());
     let mut buffer = [0; 128];
     let clock = Clock::new();
@@ -56,7 +67,9 @@ fn echoes(sending: &UdpSocket, receiving: &UdpSocket, timeout: Duration) -> io::
             }
             receiving.set_read_timeout(Some(left))?;
             match receiving.recv_from(&mut buffer) {
-                Ok((len, source)) if is_ours(&buffer[..len], source, content.as_bytes(), from) => return Ok(true),
+                Ok((len, source)) if is_ours(&buffer[..len], source, content.as_bytes(), from) => {
+                    return Ok(true);
+                }
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -82,8 +95,9 @@ pub enum ProbeError {
     Sender(#[from] SenderError),
     /// Sending or receiving failed.
     #[error(
-        "IP multicast does not work: sending to {address} on interface {interface} failed: {source}; check routes \
-         and firewall, choose another interface, or disable it with fan_out = \"unicast\""
+        "IP multicast does not work: sending to {address} on interface {interface} failed: \
+         {source}; check routes and firewall, choose another interface, or disable it with \
+         fan_out = \"unicast\""
     )]
     Failed {
         /// Address of the group.
@@ -95,9 +109,9 @@ pub enum ProbeError {
     },
     /// The datagram did not arrive.
     #[error(
-        "IP multicast does not work: a datagram to {address} on interface {interface} did not arrive within \
-         {timeout:?}; check firewall and sandbox, choose another interface, or disable it with \
-         fan_out = \"unicast\""
+        "IP multicast does not work: a datagram to {address} on interface {interface} did not \
+         arrive within {timeout:?}; check firewall and sandbox, choose another interface, or \
+         disable it with fan_out = \"unicast\""
     )]
     Lost {
         /// Address of the group.
@@ -119,11 +133,20 @@ mod tests {
     #[test]
     fn a_probe_succeeds_or_returns_a_remedy() {
         let address = Address::v4(Ipv4Addr::new(239, 77, 9, 1), 7000);
-        match probe(&Group::Multicast { address, interface: Interface::Loopback }, PROBE_TIMEOUT) {
+        match probe(
+            &Group::Multicast {
+                address,
+                interface: Interface::Loopback,
+            },
+            PROBE_TIMEOUT,
+        ) {
             Ok(()) => println!("multicast works on the loopback interface"),
             Err(error) => {
                 println!("no multicast on the loopback interface: {error}");
-                assert!(error.to_string().contains("fan_out = \"unicast\""), "{error}");
+                assert!(
+                    error.to_string().contains("fan_out = \"unicast\""),
+                    "{error}"
+                );
             }
         }
     }
@@ -132,24 +155,34 @@ mod tests {
     fn unicast_groups_are_only_validated() {
         let members = vec![Address::v4(Ipv4Addr::LOCALHOST, 7000)];
         probe(&Group::Unicast { members }, Duration::ZERO).expect("the group is valid");
-        let error =
-            probe(&Group::Unicast { members: Vec::new() }, Duration::ZERO).expect_err("the group has no members");
+        let error = probe(
+            &Group::Unicast {
+                members: Vec::new(),
+            },
+            Duration::ZERO,
+        )
+        .expect_err("the group has no members");
         assert!(matches!(error, ProbeError::Join(JoinError::Group(_))));
     }
 
     #[test]
     fn echoes_recognises_its_own_datagram_and_silence() {
         let bind = || UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound");
-        let (sending, receiving, stranger) = (bind(), bind(), bind());
+        let sending = bind();
+        let receiving = bind();
+        let stranger = bind();
         let to = receiving.local_addr().expect("the socket is bound");
         for noise in [&b""[..], b"hello", &[b'x'; 1000]] {
-            stranger.send_to(noise, to).expect("loopback accepts datagrams");
+            stranger
+                .send_to(noise, to)
+                .expect("loopback accepts datagrams");
         }
         assert!(echoes(&sending, &receiving, Duration::from_secs(60)).expect("loopback is usable"));
 
         // This socket receives only from `stranger`.
         let deaf = bind();
-        deaf.connect(stranger.local_addr().expect("the socket is bound")).expect("the address is valid");
+        deaf.connect(stranger.local_addr().expect("the socket is bound"))
+            .expect("the address is valid");
         assert!(!echoes(&sending, &deaf, Duration::from_millis(3)).expect("loopback is usable"));
     }
 }

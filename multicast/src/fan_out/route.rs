@@ -27,10 +27,18 @@ impl Route {
     /// If there is no route.
     pub fn to(address: Address) -> io::Result<Self> {
         let address = SocketAddr::from(address);
-        let socket = UdpSocket::from(Socket::new(Domain::for_address(address), Type::DGRAM, None)?);
+        let socket = UdpSocket::from(Socket::new(
+            Domain::for_address(address),
+            Type::DGRAM,
+            None,
+        )?);
         socket.connect(address)?;
         let headers_len = if address.is_ipv4() { 28 } else { 48 };
-        let packet_max = path_mtu(&socket).map_or(BASE_PACKET_MAX, |mtu| mtu.saturating_sub(headers_len));
-        Ok(Self { source: socket.local_addr()?.ip(), packet_max })
+        let packet_max =
+            path_mtu(&socket).map_or(BASE_PACKET_MAX, |mtu| mtu.saturating_sub(headers_len));
+        Ok(Self {
+            source: socket.local_addr()?.ip(),
+            packet_max,
+        })
     }
 }

@@ -70,7 +70,11 @@ impl Directory {
             configured: config.nodes.clone(),
             learnt: VecDeque::new(),
             receivers: config.receivers.clone(),
-            multicast: config.receivers.iter().copied().find(|at| at.ip().is_multicast()),
+            multicast: config
+                .receivers
+                .iter()
+                .copied()
+                .find(|at| at.ip().is_multicast()),
             members: Vec::new(),
             reach: BTreeMap::new(),
             cluster: 0,
@@ -128,17 +132,35 @@ impl Directory {
     /// Returns the nodes to which the gateway sends a unicast copy of each request, because
     /// multicast does not reach them.
     pub(super) fn unreached(&self) -> impl Iterator<Item = Address> {
-        self.reach.iter().filter(|(_, reach)| reach.needs_copies).map(|(at, _)| *at)
+        self.reach
+            .iter()
+            .filter(|(_, reach)| reach.needs_copies)
+            .map(|(at, _)| *at)
     }
 
     /// Checks two invariants for each cluster member. The gateway must accept the member's FEEDBACK
     /// packets (reports of answered requests), and must forward client requests to it.
     pub(super) fn check(&self) -> Result<(), String> {
-        for NodeAddresses { requests, group_requests } in &self.members {
-            invariant!(self.is_node(*requests), "the member at {requests} is no known node");
-            let needs_copies = self.reach.get(requests).is_some_and(|reach| reach.needs_copies);
-            let receiver = self.multicast.map_or(*group_requests, |group| if needs_copies { *requests } else { group });
-            invariant!(self.receivers.contains(&receiver), "the member at {requests} gets no requests");
+        for NodeAddresses {
+            requests,
+            group_requests,
+        } in &self.members
+        {
+            invariant!(
+                self.is_node(*requests),
+                "the member at {requests} is no known node"
+            );
+            let needs_copies = self
+                .reach
+                .get(requests)
+                .is_some_and(|reach| reach.needs_copies);
+            let receiver = self.multicast.map_or(*group_requests, |group| {
+                if needs_copies { *requests } else { group }
+            });
+            invariant!(
+                self.receivers.contains(&receiver),
+                "the member at {requests} gets no requests"
+            );
         }
         Ok(())
     }
@@ -146,7 +168,11 @@ impl Directory {
     fn choose_receivers(&mut self) {
         self.receivers = match self.multicast {
             Some(group) => std::iter::once(group).chain(self.unreached()).collect(),
-            None => self.members.iter().map(|node| node.group_requests).collect(),
+            None => self
+                .members
+                .iter()
+                .map(|node| node.group_requests)
+                .collect(),
         };
     }
 
@@ -164,15 +190,23 @@ impl Directory {
             return Update::Unchanged;
         }
         self.epoch = nodes.epoch;
-        for node in nodes.nodes.iter().map(|node| node.requests).filter(|node| !self.configured.contains(node)) {
+        for node in nodes
+            .nodes
+            .iter()
+            .map(|node| node.requests)
+            .filter(|node| !self.configured.contains(node))
+        {
             self.learnt.retain(|known| *known != node);
             self.learnt.push_back(node);
         }
         self.members.clone_from(&nodes.nodes);
-        self.reach.retain(|at, _| nodes.nodes.iter().any(|node| node.requests == *at));
+        self.reach
+            .retain(|at, _| nodes.nodes.iter().any(|node| node.requests == *at));
         self.choose_receivers();
         let excess = self.learnt.len().saturating_sub(LEARNT_MAX);
-        Update::Changed { forgotten: self.learnt.drain(..excess).collect() }
+        Update::Changed {
+            forgotten: self.learnt.drain(..excess).collect(),
+        }
     }
 }
 
@@ -187,8 +221,16 @@ mod tests {
     }
 
     fn named(epoch: u64, nodes: impl IntoIterator<Item = u8>) -> Nodes {
-        let node = |node| NodeAddresses { requests: at(node, 1), group_requests: at(node, 2) };
-        Nodes { cluster: 0, epoch, shared: 0, nodes: nodes.into_iter().map(node).collect() }
+        let node = |node| NodeAddresses {
+            requests: at(node, 1),
+            group_requests: at(node, 2),
+        };
+        Nodes {
+            cluster: 0,
+            epoch,
+            shared: 0,
+            nodes: nodes.into_iter().map(node).collect(),
+        }
     }
 
     fn directory(receivers: &[Address]) -> Directory {
@@ -205,10 +247,19 @@ mod tests {
     #[test]
     fn the_latest_epoch_counts() {
         let mut directory = directory(&[at(1, 2), at(2, 2)]);
-        assert_eq!(directory.update(LATER, &named(4, [2, 3])), Update::Changed { forgotten: vec![] });
+        assert_eq!(
+            directory.update(LATER, &named(4, [2, 3])),
+            Update::Changed { forgotten: vec![] }
+        );
         assert_eq!(directory.receivers().as_ref(), [at(2, 2), at(3, 2)]);
-        assert!([1, 2, 3].iter().all(|node| directory.is_node(at(*node, 1))), "former members are still accepted");
-        assert_eq!(directory.update(LATER, &named(4, [2, 3])), Update::Unchanged);
+        assert!(
+            [1, 2, 3].iter().all(|node| directory.is_node(at(*node, 1))),
+            "former members are still accepted"
+        );
+        assert_eq!(
+            directory.update(LATER, &named(4, [2, 3])),
+            Update::Unchanged
+        );
         assert_eq!(directory.update(LATER, &named(3, [1, 2])), Update::Outdated);
         assert!(!directory.is_node(at(4, 1)) && !directory.is_node(at(3, 2)));
     }
@@ -217,20 +268,45 @@ mod tests {
     fn an_earlier_epoch_is_accepted_after_a_silence() {
         let mut directory = directory(&[at(1, 2)]);
         directory.update(LATER, &named(9, [3]));
-        assert_eq!(directory.update(LATER + SILENCE - Duration::from_nanos(1), &named(1, [1])), Update::Outdated);
-        assert_eq!(directory.update(LATER + SILENCE, &named(1, [1])), Update::Changed { forgotten: vec![] });
-        assert_eq!((directory.epoch(), directory.receivers().as_ref()), (1, &[at(1, 2)][..]));
+        assert_eq!(
+            directory.update(LATER + SILENCE - Duration::from_nanos(1), &named(1, [1])),
+            Update::Outdated
+        );
+        assert_eq!(
+            directory.update(LATER + SILENCE, &named(1, [1])),
+            Update::Changed { forgotten: vec![] }
+        );
+        assert_eq!(
+            (directory.epoch(), directory.receivers().as_ref()),
+            (1, &[at(1, 2)][..])
+        );
     }
 
     #[test]
     fn another_cluster_is_accepted_after_a_silence() {
         let mut directory = directory(&[at(1, 2)]);
-        directory.update(LATER, &Nodes { cluster: 7, ..named(2, [1]) });
-        let other = Nodes { cluster: 8, ..named(9, [2]) };
+        directory.update(
+            LATER,
+            &Nodes {
+                cluster: 7,
+                ..named(2, [1])
+            },
+        );
+        let other = Nodes {
+            cluster: 8,
+            ..named(9, [2])
+        };
         assert_eq!(directory.update(LATER, &other), Update::Outdated);
-        assert_eq!(directory.update(LATER, &named(2, [1])), Update::Unchanged, "this node does not know its cluster");
+        assert_eq!(
+            directory.update(LATER, &named(2, [1])),
+            Update::Unchanged,
+            "this node does not know its cluster"
+        );
         assert!(directory.serves(7) && !directory.serves(8));
-        assert!(matches!(directory.update(LATER + SILENCE, &other), Update::Changed { .. }));
+        assert!(matches!(
+            directory.update(LATER + SILENCE, &other),
+            Update::Changed { .. }
+        ));
         assert!(directory.serves(8) && !directory.serves(7));
     }
 
@@ -246,9 +322,21 @@ mod tests {
     fn addresses_at_the_limit_and_one_past_it() {
         let mut directory = directory(&[at(1, 2)]);
         for node in 1..=LEARNT_MAX as u8 {
-            assert_eq!(directory.update(LATER, &named(node.into(), [node + 2])), Update::Changed { forgotten: vec![] });
+            assert_eq!(
+                directory.update(LATER, &named(node.into(), [node + 2])),
+                Update::Changed { forgotten: vec![] }
+            );
         }
-        assert_eq!(directory.update(LATER, &named(1000, [100])), Update::Changed { forgotten: vec![at(3, 1)] });
-        assert!(directory.is_node(at(1, 1)) && directory.is_node(at(4, 1)) && !directory.is_node(at(3, 1)));
+        assert_eq!(
+            directory.update(LATER, &named(1000, [100])),
+            Update::Changed {
+                forgotten: vec![at(3, 1)]
+            }
+        );
+        assert!(
+            directory.is_node(at(1, 1))
+                && directory.is_node(at(4, 1))
+                && !directory.is_node(at(3, 1))
+        );
     }
 }

@@ -150,7 +150,9 @@ impl Gateway {
             updates: Default::default(),
             admitted: ExpiringMap::new(config.remember, config.remembered_max, seed),
             refused: ExpiringMap::new(COPY_AGE_MAX, REFUSED_MAX, seed),
-            pace: config.delay_target.map(|target| Pace::new(target, config.in_flight_max)),
+            pace: config
+                .delay_target
+                .map(|target| Pace::new(target, config.in_flight_max)),
             forwarder: Forwarder::new(),
             outputs: VecDeque::new(),
             counters: GatewayCounters::default(),
@@ -172,7 +174,9 @@ impl Gateway {
 
     /// Returns the current limit on requests in flight.
     pub fn limit(&self) -> usize {
-        self.pace.as_ref().map_or(self.config.in_flight_max, Pace::limit)
+        self.pace
+            .as_ref()
+            .map_or(self.config.in_flight_max, Pace::limit)
     }
 
     /// Returns the gateway's counters, except those of credits (the slots that limit the requests
@@ -202,17 +206,31 @@ impl Gateway {
     /// # Errors
     /// A description of the first invariant that does not hold, which is a bug in the gateway.
     pub fn check(&self) -> Result<(), String> {
-        let (credits, timeout) = (|| self.credits.iter().map(|(_, held)| held), self.next_timeout());
-        invariant!(self.shares.are(credits().map(|held| (held.owner.0, 1))), "the shares differ from the credits");
+        let credits = || self.credits.iter().map(|(_, held)| held);
+        let timeout = self.next_timeout();
+        invariant!(
+            self.shares.are(credits().map(|held| (held.owner.0, 1))),
+            "the shares differ from the credits"
+        );
         let deadlines = credits().map(|held| held.since + self.config.credit_deadline);
         let mut ends = deadlines.chain(self.refused.iter().map(|(.., end)| end));
-        invariant!(ends.all(|end| timeout <= end + SLACK), "a credit or a refusal ends before {timeout:?}");
+        invariant!(
+            ends.all(|end| timeout <= end + SLACK),
+            "a credit or a refusal ends before {timeout:?}"
+        );
         self.directory.check()
     }
 
     fn next_timeout(&self) -> Instant {
-        let ends = [self.credits.next_expiry(), self.admitted.next_end(), self.refused.next_end()];
-        ends.into_iter().flatten().min().map_or(Instant::FAR_FUTURE, |end| end + SLACK)
+        let ends = [
+            self.credits.next_expiry(),
+            self.admitted.next_end(),
+            self.refused.next_end(),
+        ];
+        ends.into_iter()
+            .flatten()
+            .min()
+            .map_or(Instant::FAR_FUTURE, |end| end + SLACK)
     }
 }
 
@@ -244,15 +262,24 @@ impl Role for Gateway {
     fn handle_timeout(&mut self, now: Instant) {
         self.expire(now);
         while self.refused.pop_ended(now).is_some() {}
-        verify!(self.next_timeout() > now, "a timeout handles all that is due");
+        verify!(
+            self.next_timeout() > now,
+            "a timeout handles all that is due"
+        );
     }
 
     fn poll_output(&mut self, _: Instant) -> Output {
-        self.outputs.pop_front().unwrap_or_else(|| Output::Timeout(self.next_timeout()))
+        self.outputs
+            .pop_front()
+            .unwrap_or_else(|| Output::Timeout(self.next_timeout()))
     }
 
     fn counters(&self) -> Vec<(String, u64)> {
-        let credits = self.credits.counters().iter().chain(self.credits.inbox_counters().iter());
+        let credits = self
+            .credits
+            .counters()
+            .iter()
+            .chain(self.credits.inbox_counters().iter());
         let all = self.counters.iter().chain(credits);
         all.map(|(name, value)| (name.to_owned(), value)).collect()
     }
@@ -265,14 +292,26 @@ impl Role for Gateway {
             membership_epoch: self.epoch(),
             nodes_without_multicast: self.directory.unreached().count() as u64,
         };
-        gauges.iter().map(|(name, value)| (name.to_owned(), value)).collect()
+        gauges
+            .iter()
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect()
     }
 }
 
 /// Admission control: which requests are forwarded, and which are refused.
 impl Gateway {
-    fn handle_request(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>, header: &Header) {
-        if !matches!(header.policy, Policy::Replicated | Policy::ReplicatedNoSideEffects) {
+    fn handle_request(
+        &mut self,
+        now: Instant,
+        from: Address,
+        packet: &Packet<&[u8]>,
+        header: &Header,
+    ) {
+        if !matches!(
+            header.policy,
+            Policy::Replicated | Policy::ReplicatedNoSideEffects
+        ) {
             self.counters.packets_refused_wrong_policy += 1;
             return;
         }
@@ -280,7 +319,11 @@ impl Gateway {
             self.counters.packets_refused_unusable_source += 1;
             return;
         }
-        if header.extensions.cluster.is_some_and(|cluster| !self.directory.serves(cluster)) {
+        if header
+            .extensions
+            .cluster
+            .is_some_and(|cluster| !self.directory.serves(cluster))
+        {
             guard!("gateway-other-cluster");
             self.counters.packets_refused_other_cluster += 1;
             return;
@@ -288,17 +331,34 @@ impl Gateway {
         // After a pause, requests come before the timeout. A copy must not pass on a credit that is
         // overdue, because that credit would admit a second request a moment later.
         self.expire(now - SLACK);
-        let rpc = RpcId { client: from, rid: header.rid };
+        let rpc = RpcId {
+            client: from,
+            rid: header.rid,
+        };
         let operation = match header.extensions.session {
-            Some(session) if session.client != 0 => Operation::Session { client: session.client, seq: session.seq },
-            Some(opening) => Operation::Opening { client: from, nonce: opening.seq },
+            Some(session) if session.client != 0 => Operation::Session {
+                client: session.client,
+                seq: session.seq,
+            },
+            Some(opening) => Operation::Opening {
+                client: from,
+                nonce: opening.seq,
+            },
             None => Operation::Plain(rpc),
         };
         let operation = (header.extensions.key.map_or(0, |key| key.number), operation);
-        let known = self.admitted.get(&operation).copied().filter(|_| !mutated!(GatewayForgetsAdmitted));
-        let is_update = matches!(operation.1, Operation::Session { seq: 0, .. }) && header.first && header.last;
+        let known = self
+            .admitted
+            .get(&operation)
+            .copied()
+            .filter(|_| !mutated!(GatewayForgetsAdmitted));
+        let is_update =
+            matches!(operation.1, Operation::Session { seq: 0, .. }) && header.first && header.last;
         let len = packet.payload().len();
-        if is_update && len <= SACK_LEN_MAX && self.admit_update(now, operation.0, len > UPDATE_LEN_MAX) {
+        if is_update
+            && len <= SACK_LEN_MAX
+            && self.admit_update(now, operation.0, len > UPDATE_LEN_MAX)
+        {
             self.counters.packets_of_session_updates += 1;
         } else if is_update && len > UPDATE_LEN_MAX {
             // No node answers a SACK, so its credit would not return.
@@ -308,7 +368,10 @@ impl Gateway {
             self.counters.packets_of_known_requests += 1;
             // The credit returned at its deadline, so the group may not know the operation yet and
             // will execute it now.
-            if !answered && self.credits.get(&rpc).is_none() && self.shares.admits(operation.0, 1, self.limit()) {
+            if !answered
+                && self.credits.get(&rpc).is_none()
+                && self.shares.admits(operation.0, 1, self.limit())
+            {
                 self.counters.credits_charged_again += u64::from(self.charge(now, rpc, operation));
             }
         } else if self.refused.get(&operation).is_some() && !mutated!(GatewayTearsMessages) {
@@ -326,13 +389,19 @@ impl Gateway {
                 _ = self.refused.insert(now, operation, ());
             }
             let packet = self.forwarder.write_drop(header.rid, &header.extensions);
-            self.outputs.push_back(Output::Send { to: To::One(from), packet });
+            self.outputs.push_back(Output::Send {
+                to: To::One(from),
+                packet,
+            });
             return;
         }
         match self.forwarder.forward(packet, header, from) {
             Some(packet) => {
                 self.counters.packets_forwarded += 1;
-                self.outputs.push_back(Output::Send { to: To::Each(self.directory.receivers()), packet });
+                self.outputs.push_back(Output::Send {
+                    to: To::Each(self.directory.receivers()),
+                    packet,
+                });
             }
             None => self.counters.packets_refused_not_forwardable += 1,
         }
@@ -373,7 +442,9 @@ impl Gateway {
         let replaced = self.credits.get(&rpc).map(|held| held.owner.0);
         let takes_over = replaced.is_some();
         let limit = self.limit();
-        let is_full = !self.shares.admits(operation.0, usize::from(!takes_over), limit);
+        let is_full = !self
+            .shares
+            .admits(operation.0, usize::from(!takes_over), limit);
         if let Some(pace) = &mut self.pace {
             pace.wanted(now, is_full);
         }
@@ -388,7 +459,9 @@ impl Gateway {
             self.counters.operations_forgotten += 1;
             self.admitted.pop_oldest();
         }
-        _ = self.admitted.insert(now, operation, Admitted { answered: false });
+        _ = self
+            .admitted
+            .insert(now, operation, Admitted { answered: false });
         true
     }
 
@@ -400,7 +473,8 @@ impl Gateway {
 
     fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
         let nodes = Nodes::of(packet);
-        let has_moved = matches!(&nodes, Ok(Some(nodes)) if self.directory.has_moved(now, from, nodes));
+        let has_moved =
+            matches!(&nodes, Ok(Some(nodes)) if self.directory.has_moved(now, from, nodes));
         if !self.directory.is_node(from) && !has_moved && !mutated!(GatewayBelievesStrangers) {
             guard!("gateway-feedback-of-stranger");
             self.counters.feedback_ignored_unknown_sender += 1;
@@ -410,11 +484,19 @@ impl Gateway {
             Ok(None) => {}
             Ok(Some(nodes)) => {
                 self.update_nodes(now, &nodes);
-                return self.directory.compare(from, nodes.shared, self.counters.packets_forwarded);
+                return self
+                    .directory
+                    .compare(from, nodes.shared, self.counters.packets_forwarded);
             }
             Err(error) => return self.reject(error),
         }
-        let Self { shares, credits, admitted, pace, .. } = self;
+        let Self {
+            shares,
+            credits,
+            admitted,
+            pace,
+            ..
+        } = self;
         credits.feedback(from, packet, |_| true, &mut |_, held| {
             shares.remove(held.owner.0, 1);
             if let Operation::Plain(_) = held.owner.1 {
@@ -435,7 +517,11 @@ impl Gateway {
             Update::Outdated => self.counters.nodes_outdated += 1,
             Update::Changed { forgotten } => {
                 self.counters.nodes_changed += 1;
-                tracing::info!(epoch = nodes.epoch, nodes = nodes.nodes.len(), "the members of the group changed");
+                tracing::info!(
+                    epoch = nodes.epoch,
+                    nodes = nodes.nodes.len(),
+                    "the members of the group changed"
+                );
                 for gone in forgotten {
                     self.credits.forget_sender(gone);
                 }

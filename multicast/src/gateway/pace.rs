@@ -116,9 +116,11 @@ mod tests {
         duration: Duration,
     ) -> (f64, Duration) {
         let begin = Instant::ZERO + start;
-        let (mut now, mut free_at) = (begin, begin);
+        let mut now = begin;
+        let mut free_at = begin;
         let mut in_flight: VecDeque<(Instant, Instant)> = VecDeque::new();
-        let (mut answered, mut longest) = (0, Duration::ZERO);
+        let mut answered = 0;
+        let mut longest = Duration::ZERO;
         while now < begin + duration {
             while let Some(&(sent, done)) = in_flight.front().filter(|(_, done)| *done <= now) {
                 in_flight.pop_front();
@@ -146,8 +148,14 @@ mod tests {
         let target = Duration::from_millis(5);
         let mut pace = Pace::new(target, 100_000);
         // The server can answer 100 000 requests per second, and 300 000 arrive.
-        let (rate, longest) =
-            run(&mut pace, Duration::ZERO, 10 * MICRO, 100 * MICRO, 3 * MICRO, Duration::from_secs(1));
+        let (rate, longest) = run(
+            &mut pace,
+            Duration::ZERO,
+            10 * MICRO,
+            100 * MICRO,
+            3 * MICRO,
+            Duration::from_secs(1),
+        );
         assert!(rate > 98_000.0, "{rate}");
         assert!(longest < target * 13 / 10, "{longest:?}");
     }
@@ -157,18 +165,53 @@ mod tests {
         let target = Duration::from_millis(5);
         let mut pace = Pace::new(target, 100_000);
         let second = Duration::from_secs(1);
-        let (rate, _) = run(&mut pace, Duration::ZERO, 10 * MICRO, 100 * MICRO, 2000 * MICRO, second);
-        assert!(rate < 510.0 && pace.limit() == FLOOR, "{rate} {}", pace.limit());
-        let (rate, _) = run(&mut pace, second, 10 * MICRO, 100 * MICRO, 3 * MICRO, second);
+        let (rate, _) = run(
+            &mut pace,
+            Duration::ZERO,
+            10 * MICRO,
+            100 * MICRO,
+            2000 * MICRO,
+            second,
+        );
+        assert!(
+            rate < 510.0 && pace.limit() == FLOOR,
+            "{rate} {}",
+            pace.limit()
+        );
+        let (rate, _) = run(
+            &mut pace,
+            second,
+            10 * MICRO,
+            100 * MICRO,
+            3 * MICRO,
+            second,
+        );
         assert!(rate > 98_000.0, "{rate}");
-        let (rate, longest) = run(&mut pace, 2 * second, 100 * MICRO, 200 * MICRO, 3 * MICRO, second);
-        assert!(rate > 9800.0 && longest < target * 13 / 10, "{rate} {longest:?}");
+        let (rate, longest) = run(
+            &mut pace,
+            2 * second,
+            100 * MICRO,
+            200 * MICRO,
+            3 * MICRO,
+            second,
+        );
+        assert!(
+            rate > 9800.0 && longest < target * 13 / 10,
+            "{rate} {longest:?}"
+        );
     }
 
     #[test]
     fn the_limit_stays_within_its_bounds() {
         let mut pace = Pace::new(Duration::from_millis(5), 8);
-        run(&mut pace, Duration::ZERO, MICRO, MICRO, MICRO, Duration::from_millis(100));
+        run(
+            &mut pace,
+            Duration::ZERO,
+            MICRO,
+            MICRO,
+            MICRO,
+            Duration::from_millis(100),
+        );
         assert_eq!(pace.limit(), 8);
         // The group answers no request.
         let mut pace = Pace::new(Duration::from_millis(5), 1000);

@@ -26,7 +26,12 @@ impl Reach {
     pub(super) fn report(&mut self, received: u64, sent: u64) -> bool {
         let before = self.needs_copies;
         if received != self.received || self.sent.is_none() {
-            *self = Self { received, sent: Some(sent), is_due: false, needs_copies: false };
+            *self = Self {
+                received,
+                sent: Some(sent),
+                is_due: false,
+                needs_copies: false,
+            };
         } else {
             self.needs_copies = self.is_due;
             self.is_due = self.sent != Some(sent);

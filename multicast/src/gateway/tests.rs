@@ -7,7 +7,10 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use r2p2::feedback::Outbox;
 use r2p2::message::{MessageHead, write_packets};
-use r2p2::wire::{Extensions, Feedback, Forwarded, NodeAddresses, Session, write_drop, write_feedback, write_nodes};
+use r2p2::wire::{
+    Extensions, Feedback, Forwarded, NodeAddresses, Session, write_drop, write_feedback,
+    write_nodes,
+};
 
 use super::*;
 
@@ -45,12 +48,25 @@ fn gateway() -> Gateway {
 
 /// Names an operation by its number, from 0. Seq 0 would be a session update.
 fn session(client: u64, number: u64) -> Option<Session> {
-    Some(Session { client, seq: number + 1, first_unacked: 0 })
+    Some(Session {
+        client,
+        seq: number + 1,
+        first_unacked: 0,
+    })
 }
 
 fn request(rid: u16, session: Option<Session>, len: usize) -> Vec<Bytes> {
-    let extensions = Extensions { session, no_handshake: len > 1400, ..Extensions::default() };
-    let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid, extensions };
+    let extensions = Extensions {
+        session,
+        no_handshake: len > 1400,
+        ..Extensions::default()
+    };
+    let head = MessageHead {
+        kind: MessageType::Request,
+        policy: Policy::Replicated,
+        rid,
+        extensions,
+    };
     head.packets(&vec![7; len], 1472).unwrap()
 }
 
@@ -65,20 +81,46 @@ enum Fate {
 fn hand_in(gateway: &mut Gateway, now: Instant, from: Address, packet: &[u8]) -> Fate {
     gateway.handle_packet(now, from, packet);
     let output = gateway.poll_output(now);
-    let Output::Send { to, packet: sent } = output else { return Fate::Ignored };
-    assert!(matches!(gateway.poll_output(now), Output::Timeout(_)), "each packet causes at most one output");
+    let Output::Send { to, packet: sent } = output else {
+        return Fate::Ignored;
+    };
+    assert!(
+        matches!(gateway.poll_output(now), Output::Timeout(_)),
+        "each packet causes at most one output"
+    );
     let before = Packet::new_checked(packet).unwrap();
     let after = Packet::new_checked(&sent[..]).unwrap();
     if after.kind() == MessageType::Drop {
-        assert_eq!((to.addresses(), &sent), (&[from][..], &write_drop(before.rid())));
+        assert_eq!(
+            (to.addresses(), &sent),
+            (&[from][..], &write_drop(before.rid()))
+        );
         return Fate::Dropped;
     }
     assert_eq!(to.addresses(), gateway.config().receivers.as_ref());
-    let (before, after) =
-        ((Header::parse(&before).unwrap(), before.payload()), (Header::parse(&after).unwrap(), after.payload()));
-    assert_eq!(after.0.extensions.forwarded, Some(Forwarded { client: from, hop: 1 }));
-    let extensions = Extensions { forwarded: None, ..after.0.extensions };
-    assert_eq!((Header { extensions, ..after.0 }, after.1), before);
+    let before = (Header::parse(&before).unwrap(), before.payload());
+    let after = (Header::parse(&after).unwrap(), after.payload());
+    assert_eq!(
+        after.0.extensions.forwarded,
+        Some(Forwarded {
+            client: from,
+            hop: 1
+        })
+    );
+    let extensions = Extensions {
+        forwarded: None,
+        ..after.0.extensions
+    };
+    assert_eq!(
+        (
+            Header {
+                extensions,
+                ..after.0
+            },
+            after.1
+        ),
+        before
+    );
     Fate::Passed
 }
 
@@ -87,21 +129,41 @@ fn one(gateway: &mut Gateway, now: Instant, number: u8, rid: u16) -> Fate {
 }
 
 fn feedback(number: u8, rid: u16) -> Feedback {
-    Feedback { rid, client: client(number) }
+    Feedback {
+        rid,
+        client: client(number),
+    }
 }
 
 #[test]
 fn a_greedy_key_leaves_credits_for_others() {
-    let mut gateway = Gateway::new(GatewayConfig { in_flight_max: 80, ..GatewayConfig::default() }, 1);
+    let mut gateway = Gateway::new(
+        GatewayConfig {
+            in_flight_max: 80,
+            ..GatewayConfig::default()
+        },
+        1,
+    );
     for (number, seqs, in_flight) in [(2, 0..1, 1), (3, 0..200, 70), (2, 1..5, 74)] {
         for seq in seqs {
             let session = session(1, seq);
             let key = Some(r2p2::wire::ClientKey { number, rights: 0 });
-            let extensions = Extensions { session, key, ..Extensions::default() };
-            let head =
-                MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: seq as u16, extensions };
+            let extensions = Extensions {
+                session,
+                key,
+                ..Extensions::default()
+            };
+            let head = MessageHead {
+                kind: MessageType::Request,
+                policy: Policy::Replicated,
+                rid: seq as u16,
+                extensions,
+            };
             let from = Address::v4(Ipv4Addr::LOCALHOST, number as u16);
-            write_packets(&head, b"", 1400, &mut |packet| gateway.handle_packet(Instant::ZERO, from, &packet)).unwrap();
+            write_packets(&head, b"", 1400, &mut |packet| {
+                gateway.handle_packet(Instant::ZERO, from, &packet)
+            })
+            .unwrap();
         }
         assert_eq!(gateway.in_flight(), in_flight);
     }
@@ -114,11 +176,21 @@ fn requests_in_flight_at_the_limit_and_one_past_it() {
         assert_eq!(one(&mut gateway, at(0), 1, rid), Fate::Passed);
     }
     assert_eq!(one(&mut gateway, at(0), 1, 3), Fate::Dropped);
-    assert_eq!(hand_in(&mut gateway, at(1), NODE, &write_feedback(&feedback(1, 0))), Fate::Ignored);
+    assert_eq!(
+        hand_in(&mut gateway, at(1), NODE, &write_feedback(&feedback(1, 0))),
+        Fate::Ignored
+    );
     assert_eq!(one(&mut gateway, at(1), 1, 3), Fate::Passed);
     assert_eq!(one(&mut gateway, at(1), 1, 4), Fate::Dropped);
     let counters = gateway.gateway_counters();
-    assert_eq!((counters.requests_admitted, counters.requests_refused, gateway.in_flight()), (4, 2, 3));
+    assert_eq!(
+        (
+            counters.requests_admitted,
+            counters.requests_refused,
+            gateway.in_flight()
+        ),
+        (4, 2, 3)
+    );
 }
 
 #[test]
@@ -131,16 +203,33 @@ fn credits_of_unanswered_requests_return_at_the_deadline() {
     gateway.handle_timeout(at(99));
     assert_eq!(one(&mut gateway, at(99), 1, 3), Fate::Dropped);
     gateway.handle_timeout(at(100));
-    assert_eq!((gateway.in_flight(), one(&mut gateway, at(100), 1, 3)), (0, Fate::Passed));
+    assert_eq!(
+        (gateway.in_flight(), one(&mut gateway, at(100), 1, 3)),
+        (0, Fate::Passed)
+    );
     // A late reply must not return another credit.
-    hand_in(&mut gateway, at(101), NODE, &write_feedback(&feedback(1, 0)));
-    assert_eq!((gateway.in_flight(), gateway.credits().feedback_ignored_without_credit), (1, 1));
+    hand_in(
+        &mut gateway,
+        at(101),
+        NODE,
+        &write_feedback(&feedback(1, 0)),
+    );
+    assert_eq!(
+        (
+            gateway.in_flight(),
+            gateway.credits().feedback_ignored_without_credit
+        ),
+        (1, 1)
+    );
 }
 
 #[test]
 fn a_copy_after_a_pause_gets_a_new_credit() {
     let mut gateway = gateway();
-    assert_eq!([0, 500].map(|ms| one(&mut gateway, at(ms), 1, 0)), [Fate::Passed, Fate::Passed]);
+    assert_eq!(
+        [0, 500].map(|ms| one(&mut gateway, at(ms), 1, 0)),
+        [Fate::Passed, Fate::Passed]
+    );
     gateway.handle_timeout(at(500));
     assert_eq!(gateway.in_flight(), 1);
 }
@@ -148,37 +237,79 @@ fn a_copy_after_a_pause_gets_a_new_credit() {
 #[test]
 fn retransmissions_of_admitted_requests_need_no_credit() {
     let mut gateway = gateway();
-    let packets: Vec<Bytes> = (0..4).map(|seq| request(seq, session(9, seq.into()), 5).remove(0)).collect();
+    let packets: Vec<Bytes> = (0..4)
+        .map(|seq| request(seq, session(9, seq.into()), 5).remove(0))
+        .collect();
     for packet in &packets[..3] {
-        assert_eq!(hand_in(&mut gateway, at(0), client(1), packet), Fate::Passed);
+        assert_eq!(
+            hand_in(&mut gateway, at(0), client(1), packet),
+            Fate::Passed
+        );
     }
-    assert_eq!(hand_in(&mut gateway, at(0), client(1), &packets[3]), Fate::Dropped);
+    assert_eq!(
+        hand_in(&mut gateway, at(0), client(1), &packets[3]),
+        Fate::Dropped
+    );
     for packet in &packets[..3] {
-        assert_eq!(hand_in(&mut gateway, at(1), client(1), packet), Fate::Passed);
+        assert_eq!(
+            hand_in(&mut gateway, at(1), client(1), packet),
+            Fate::Passed
+        );
     }
-    assert_eq!((gateway.in_flight(), gateway.gateway_counters().requests_admitted), (3, 3));
+    assert_eq!(
+        (
+            gateway.in_flight(),
+            gateway.gateway_counters().requests_admitted
+        ),
+        (3, 3)
+    );
     // The request was answered, and its reply was lost. The group has the reply in its cache.
     hand_in(&mut gateway, at(2), NODE, &write_feedback(&feedback(1, 0)));
-    assert_eq!(hand_in(&mut gateway, at(2), client(1), &packets[3]), Fate::Passed);
-    assert_eq!(hand_in(&mut gateway, at(2), client(1), &packets[0]), Fate::Passed);
+    assert_eq!(
+        hand_in(&mut gateway, at(2), client(1), &packets[3]),
+        Fate::Passed
+    );
+    assert_eq!(
+        hand_in(&mut gateway, at(2), client(1), &packets[0]),
+        Fate::Passed
+    );
     assert_eq!(gateway.in_flight(), 3);
     // The request was not answered in time. The group will execute it now, so it takes a credit if
     // one is available.
     gateway.handle_timeout(at(150));
-    assert_eq!(hand_in(&mut gateway, at(150), client(1), &packets[1]), Fate::Passed);
-    assert_eq!(hand_in(&mut gateway, at(150), client(1), &packets[0]), Fate::Passed);
-    assert_eq!((gateway.in_flight(), gateway.gateway_counters().credits_charged_again), (1, 1));
+    assert_eq!(
+        hand_in(&mut gateway, at(150), client(1), &packets[1]),
+        Fate::Passed
+    );
+    assert_eq!(
+        hand_in(&mut gateway, at(150), client(1), &packets[0]),
+        Fate::Passed
+    );
+    assert_eq!(
+        (
+            gateway.in_flight(),
+            gateway.gateway_counters().credits_charged_again
+        ),
+        (1, 1)
+    );
     // After the gateway has forgotten the operation, it is treated as a new one.
     gateway.handle_timeout(at(1002));
     (10..13).for_each(|rid| assert_eq!(one(&mut gateway, at(1002), 2, rid), Fate::Passed));
-    assert_eq!(hand_in(&mut gateway, at(1003), client(1), &packets[0]), Fate::Dropped);
+    assert_eq!(
+        hand_in(&mut gateway, at(1003), client(1), &packets[0]),
+        Fate::Dropped
+    );
 }
 
 #[test]
 fn a_reused_rid_without_a_session_is_a_new_request() {
     let mut gateway = gateway();
     assert_eq!(one(&mut gateway, at(0), 1, 7), Fate::Passed);
-    assert_eq!(one(&mut gateway, at(0), 1, 7), Fate::Passed, "a copy of the request");
+    assert_eq!(
+        one(&mut gateway, at(0), 1, 7),
+        Fate::Passed,
+        "a copy of the request"
+    );
     assert_eq!(gateway.in_flight(), 1);
     hand_in(&mut gateway, at(1), NODE, &write_feedback(&feedback(1, 7)));
     (0..3).for_each(|rid| assert_eq!(one(&mut gateway, at(1), 2, rid), Fate::Passed));
@@ -196,34 +327,69 @@ fn all_packets_of_a_message_are_admitted_or_refused() {
             packets.reverse();
         }
         for packet in &packets {
-            assert_eq!(hand_in(&mut gateway, at(0), client(1), packet), Fate::Passed);
+            assert_eq!(
+                hand_in(&mut gateway, at(0), client(1), packet),
+                Fate::Passed
+            );
         }
     }
     assert_eq!(gateway.in_flight(), 2);
     assert_eq!(one(&mut gateway, at(0), 2, 1), Fate::Passed);
     let refused = request(7, session(9, 7), 4000);
-    assert_eq!(hand_in(&mut gateway, at(0), client(1), &refused[0]), Fate::Dropped);
+    assert_eq!(
+        hand_in(&mut gateway, at(0), client(1), &refused[0]),
+        Fate::Dropped
+    );
     // A credit becomes free after the refusal. It helps only the retransmission of the message.
     hand_in(&mut gateway, at(0), NODE, &write_feedback(&feedback(2, 1)));
-    assert_eq!(hand_in(&mut gateway, at(0), client(1), &refused[1]), Fate::Ignored);
-    assert_eq!(hand_in(&mut gateway, at(0), client(1), &refused[2]), Fate::Ignored);
+    assert_eq!(
+        hand_in(&mut gateway, at(0), client(1), &refused[1]),
+        Fate::Ignored
+    );
+    assert_eq!(
+        hand_in(&mut gateway, at(0), client(1), &refused[2]),
+        Fate::Ignored
+    );
     let later = at(0) + COPY_AGE_MAX;
     gateway.handle_timeout(later);
     for packet in &refused {
-        assert_eq!(hand_in(&mut gateway, later, client(1), packet), Fate::Passed);
+        assert_eq!(
+            hand_in(&mut gateway, later, client(1), packet),
+            Fate::Passed
+        );
     }
 }
 
 #[test]
 fn refused_messages_at_the_limit_and_one_past_it() {
-    let mut gateway = Gateway::new(GatewayConfig { in_flight_max: 1, ..config() }, 1);
+    let mut gateway = Gateway::new(
+        GatewayConfig {
+            in_flight_max: 1,
+            ..config()
+        },
+        1,
+    );
     assert_eq!(one(&mut gateway, at(0), 2, 1), Fate::Passed);
     let message = |seq: u64| request(seq as u16, session(9, seq), 2000);
     for seq in 0..REFUSED_MAX as u64 {
-        assert_eq!(hand_in(&mut gateway, at(0), client(1), &message(seq)[0]), Fate::Dropped);
+        assert_eq!(
+            hand_in(&mut gateway, at(0), client(1), &message(seq)[0]),
+            Fate::Dropped
+        );
     }
-    assert_eq!(hand_in(&mut gateway, at(0), client(1), &message(0)[1]), Fate::Ignored);
-    assert_eq!(hand_in(&mut gateway, at(0), client(1), &message(REFUSED_MAX as u64)[0]), Fate::Dropped);
+    assert_eq!(
+        hand_in(&mut gateway, at(0), client(1), &message(0)[1]),
+        Fate::Ignored
+    );
+    assert_eq!(
+        hand_in(
+            &mut gateway,
+            at(0),
+            client(1),
+            &message(REFUSED_MAX as u64)[0]
+        ),
+        Fate::Dropped
+    );
     assert_eq!(
         hand_in(&mut gateway, at(0), client(1), &message(0)[1]),
         Fate::Dropped,
@@ -233,13 +399,27 @@ fn refused_messages_at_the_limit_and_one_past_it() {
 
 #[test]
 fn session_updates_at_the_limit_and_one_past_it() {
-    let mut gateway = Gateway::new(GatewayConfig { in_flight_max: 1, ..config() }, 1);
+    let mut gateway = Gateway::new(
+        GatewayConfig {
+            in_flight_max: 1,
+            ..config()
+        },
+        1,
+    );
     assert_eq!(one(&mut gateway, at(0), 2, 1), Fate::Passed);
-    let session = Some(Session { client: 9, seq: 0, first_unacked: 0 });
+    let session = Some(Session {
+        client: 9,
+        seq: 0,
+        first_unacked: 0,
+    });
     let mut update = |now, len| hand_in(&mut gateway, now, client(1), &request(1, session, len)[0]);
     assert_eq!(update(at(0), SACK_LEN_MAX + 1), Fate::Ignored);
     assert!((0..UPDATES_MAX).all(|_| update(at(0), SACK_LEN_MAX) == Fate::Passed));
-    assert_eq!(update(at(0), UPDATE_LEN_MAX + 1), Fate::Ignored, "a SACK takes no credit, and gets no DROP");
+    assert_eq!(
+        update(at(0), UPDATE_LEN_MAX + 1),
+        Fate::Ignored,
+        "a SACK takes no credit, and gets no DROP"
+    );
     assert!((0..UPDATES_MAX).all(|_| update(at(0), UPDATE_LEN_MAX) == Fate::Passed));
     assert_eq!(update(at(0), 9), Fate::Dropped);
     assert_eq!(update(at(0) + UPDATES_WINDOW, 9), Fate::Passed);
@@ -247,19 +427,46 @@ fn session_updates_at_the_limit_and_one_past_it() {
 
 #[test]
 fn remembered_operations_at_the_limit_and_one_past_it() {
-    let mut gateway = Gateway::new(GatewayConfig { remembered_max: 3, ..config() }, 1);
+    let mut gateway = Gateway::new(
+        GatewayConfig {
+            remembered_max: 3,
+            ..config()
+        },
+        1,
+    );
     let pass = |gateway: &mut Gateway, seq: u64| {
-        assert_eq!(hand_in(gateway, at(0), client(1), &request(seq as u16, session(9, seq), 5)[0]), Fate::Passed);
-        hand_in(gateway, at(0), NODE, &write_feedback(&feedback(1, seq as u16)));
+        assert_eq!(
+            hand_in(
+                gateway,
+                at(0),
+                client(1),
+                &request(seq as u16, session(9, seq), 5)[0]
+            ),
+            Fate::Passed
+        );
+        hand_in(
+            gateway,
+            at(0),
+            NODE,
+            &write_feedback(&feedback(1, seq as u16)),
+        );
     };
     (0..3).for_each(|seq| pass(&mut gateway, seq));
     assert_eq!(gateway.gateway_counters().operations_forgotten, 0);
     pass(&mut gateway, 3);
     assert_eq!(gateway.gateway_counters().operations_forgotten, 1);
     pass(&mut gateway, 1);
-    assert_eq!(gateway.gateway_counters().requests_admitted, 4, "the operation is remembered");
+    assert_eq!(
+        gateway.gateway_counters().requests_admitted,
+        4,
+        "the operation is remembered"
+    );
     pass(&mut gateway, 0);
-    assert_eq!(gateway.gateway_counters().requests_admitted, 5, "the operation was forgotten");
+    assert_eq!(
+        gateway.gateway_counters().requests_admitted,
+        5,
+        "the operation was forgotten"
+    );
 }
 
 #[test]
@@ -272,17 +479,43 @@ fn unsuitable_packets_are_counted_and_ignored() {
         extensions: Extensions::default(),
     };
     let packet = |head: &MessageHead| head.packets(b"", 1472).unwrap().remove(0);
-    assert_eq!(hand_in(&mut gateway, at(0), client(1), &packet(&head)), Fate::Ignored);
+    assert_eq!(
+        hand_in(&mut gateway, at(0), client(1), &packet(&head)),
+        Fate::Ignored
+    );
     head.policy = Policy::Replicated;
     let nowhere = Address::new(client(1).ip(), 0);
-    assert_eq!(hand_in(&mut gateway, at(0), nowhere, &packet(&head)), Fate::Ignored);
+    assert_eq!(
+        hand_in(&mut gateway, at(0), nowhere, &packet(&head)),
+        Fate::Ignored
+    );
     head.kind = MessageType::Response;
-    assert_eq!(hand_in(&mut gateway, at(0), client(1), &packet(&head)), Fate::Ignored);
-    assert_eq!(hand_in(&mut gateway, at(0), STRANGER, &write_feedback(&feedback(1, 1))), Fate::Ignored);
-    assert_eq!(hand_in(&mut gateway, at(0), client(1), b"noise noise noise"), Fate::Ignored);
+    assert_eq!(
+        hand_in(&mut gateway, at(0), client(1), &packet(&head)),
+        Fate::Ignored
+    );
+    assert_eq!(
+        hand_in(
+            &mut gateway,
+            at(0),
+            STRANGER,
+            &write_feedback(&feedback(1, 1))
+        ),
+        Fate::Ignored
+    );
+    assert_eq!(
+        hand_in(&mut gateway, at(0), client(1), b"noise noise noise"),
+        Fate::Ignored
+    );
     head.kind = MessageType::Request;
-    head.extensions.forwarded = Some(Forwarded { client: client(1), hop: 1 });
-    assert_eq!(hand_in(&mut gateway, at(0), client(1), &packet(&head)), Fate::Ignored);
+    head.extensions.forwarded = Some(Forwarded {
+        client: client(1),
+        hop: 1,
+    });
+    assert_eq!(
+        hand_in(&mut gateway, at(0), client(1), &packet(&head)),
+        Fate::Ignored
+    );
     let counters = gateway.gateway_counters();
     assert_eq!(
         [
@@ -299,44 +532,111 @@ fn unsuitable_packets_are_counted_and_ignored() {
 
 #[test]
 fn a_request_for_another_cluster_is_ignored() {
-    let mut gateway = Gateway::new(GatewayConfig { receivers: [NODE].into(), ..config() }, 1);
-    let node = NodeAddresses { requests: NODE, group_requests: NODE };
-    hand_in(&mut gateway, at(0), NODE, &write_nodes(7, 1, 0, [node].into_iter()));
+    let mut gateway = Gateway::new(
+        GatewayConfig {
+            receivers: [NODE].into(),
+            ..config()
+        },
+        1,
+    );
+    let node = NodeAddresses {
+        requests: NODE,
+        group_requests: NODE,
+    };
+    hand_in(
+        &mut gateway,
+        at(0),
+        NODE,
+        &write_nodes(7, 1, 0, [node].into_iter()),
+    );
 
     for (cluster, fate) in [(8, Fate::Ignored), (7, Fate::Passed)] {
-        let extensions = Extensions { session: session(1, 0), cluster: Some(cluster), ..Extensions::default() };
-        let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: 1, extensions };
+        let extensions = Extensions {
+            session: session(1, 0),
+            cluster: Some(cluster),
+            ..Extensions::default()
+        };
+        let head = MessageHead {
+            kind: MessageType::Request,
+            policy: Policy::Replicated,
+            rid: 1,
+            extensions,
+        };
         let packets = head.packets(b"write", 1472).unwrap();
-        assert_eq!(hand_in(&mut gateway, at(0), client(1), &packets[0]), fate, "cluster {cluster}");
+        assert_eq!(
+            hand_in(&mut gateway, at(0), client(1), &packets[0]),
+            fate,
+            "cluster {cluster}"
+        );
     }
     assert_eq!(gateway.gateway_counters().packets_refused_other_cluster, 1);
 }
 
 #[test]
 fn the_gateway_follows_changes_of_the_members() {
-    let mut gateway = Gateway::new(GatewayConfig { receivers: [NODE, OTHER_NODE].into(), ..config() }, 1);
+    let mut gateway = Gateway::new(
+        GatewayConfig {
+            receivers: [NODE, OTHER_NODE].into(),
+            ..config()
+        },
+        1,
+    );
     let named = |epoch, nodes: &[Address]| {
-        let node = |at: &Address| NodeAddresses { requests: *at, group_requests: *at };
+        let node = |at: &Address| NodeAddresses {
+            requests: *at,
+            group_requests: *at,
+        };
         write_nodes(0, epoch, 0, nodes.iter().map(node))
     };
     let receivers = |gateway: &mut Gateway, rid| {
-        gateway.handle_packet(at(0), client(1), &request(rid, session(1, rid.into()), 10)[0]);
-        let Output::Send { to, .. } = gateway.poll_output(at(0)) else { panic!("the request must be admitted") };
+        gateway.handle_packet(
+            at(0),
+            client(1),
+            &request(rid, session(1, rid.into()), 10)[0],
+        );
+        let Output::Send { to, .. } = gateway.poll_output(at(0)) else {
+            panic!("the request must be admitted")
+        };
         to.addresses().to_vec()
     };
     // The sender of this report is unknown.
     hand_in(&mut gateway, at(0), STRANGER, &named(9, &[STRANGER]));
     assert_eq!(receivers(&mut gateway, 1), [NODE, OTHER_NODE]);
-    hand_in(&mut gateway, at(0), NODE, &named(2, &[OTHER_NODE, STRANGER]));
-    assert_eq!((receivers(&mut gateway, 2), gateway.epoch()), (vec![OTHER_NODE, STRANGER], 2));
-    hand_in(&mut gateway, at(0), STRANGER, &write_feedback(&feedback(1, 1)));
+    hand_in(
+        &mut gateway,
+        at(0),
+        NODE,
+        &named(2, &[OTHER_NODE, STRANGER]),
+    );
+    assert_eq!(
+        (receivers(&mut gateway, 2), gateway.epoch()),
+        (vec![OTHER_NODE, STRANGER], 2)
+    );
+    hand_in(
+        &mut gateway,
+        at(0),
+        STRANGER,
+        &write_feedback(&feedback(1, 1)),
+    );
     assert_eq!(gateway.in_flight(), 1, "the sender is a member now");
     // This sender became a member with the previous report.
     hand_in(&mut gateway, at(0), STRANGER, &named(3, &[STRANGER]));
-    hand_in(&mut gateway, at(0), NODE, &named(2, &[OTHER_NODE, STRANGER]));
+    hand_in(
+        &mut gateway,
+        at(0),
+        NODE,
+        &named(2, &[OTHER_NODE, STRANGER]),
+    );
     assert_eq!(receivers(&mut gateway, 3), [STRANGER]);
     let counters = gateway.gateway_counters();
-    assert_eq!((counters.feedback_ignored_unknown_sender, counters.nodes_changed, counters.nodes_outdated), (1, 2, 1));
+    assert_eq!(
+        (
+            counters.feedback_ignored_unknown_sender,
+            counters.nodes_changed,
+            counters.nodes_outdated
+        ),
+        (1, 2, 1)
+    );
 }
 
 /// One step of a random schedule.

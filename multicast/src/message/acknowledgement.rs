@@ -86,22 +86,39 @@ impl AppendAck {
     /// are present.
     #[inline]
     pub fn encoded_len(&self) -> usize {
-        let optional =
-            [(self.heartbeat, 8), (self.reject.is_some(), 24), (self.arrived > 0, 8), (self.disk_size.is_some(), 8)];
-        54 + optional.iter().map(|(is_present, len)| usize::from(*is_present) * len).sum::<usize>()
+        let optional = [
+            (self.heartbeat, 8),
+            (self.reject.is_some(), 24),
+            (self.arrived > 0, 8),
+            (self.disk_size.is_some(), 8),
+        ];
+        54 + optional
+            .iter()
+            .map(|(is_present, len)| usize::from(*is_present) * len)
+            .sum::<usize>()
     }
 
     /// Writes the fields.
     pub fn emit(&self, to: &mut Writer) {
         let heartbeat = u8::from(self.heartbeat) + u8::from(self.of_copy);
         to.u8(heartbeat + 8 * u8::from(self.disk_size.is_some()));
-        to.u8(u8::from(self.reject.is_some()) + 2 * u8::from(self.arrived > 0) + 4 * (self.format.number() - 1));
+        to.u8(u8::from(self.reject.is_some())
+            + 2 * u8::from(self.arrived > 0)
+            + 4 * (self.format.number() - 1));
         for number in [self.matched, self.applied, self.commit, self.arm] {
             to.u64(number);
         }
         to.u32(self.version);
-        to.u64(if self.arm != 0 { self.epoch } else { self.clock });
-        to.u64(if self.arm != 0 { self.tag } else { self.fingerprint });
+        to.u64(if self.arm != 0 {
+            self.epoch
+        } else {
+            self.clock
+        });
+        to.u64(if self.arm != 0 {
+            self.tag
+        } else {
+            self.fingerprint
+        });
         if self.heartbeat {
             to.u32(self.disk_wait_us);
             to.u32(self.service_wait_us);
@@ -133,7 +150,8 @@ impl AppendAck {
         let (heartbeat, of_copy) = (heartbeat > 0, heartbeat == 2);
         let parts = from.u8()?;
         let format = Format::new(parts / 4 + 1).expect("six bits name a format");
-        let (rejects, has_arrived) = (parts & 1 != 0, parts & 2 != 0);
+        let rejects = parts & 1 != 0;
+        let has_arrived = parts & 2 != 0;
         let mut ack = Self {
             matched: from.number()?,
             applied: from.number()?,
@@ -166,12 +184,18 @@ impl AppendAck {
             ack.service_wait_us = from.u32()?;
         }
         if rejects {
-            ack.reject = Some(Reject { index: from.number()?, hint: from.number()?, hint_term: from.number()? });
+            ack.reject = Some(Reject {
+                index: from.number()?,
+                hint: from.number()?,
+                hint_term: from.number()?,
+            });
         }
         if has_arrived {
             ack.arrived = from.number()?;
             if ack.arrived == 0 {
-                return Err(MessageError::BadValue("index of an Append that has arrived"));
+                return Err(MessageError::BadValue(
+                    "index of an Append that has arrived",
+                ));
             }
         }
         if has_disk_size {

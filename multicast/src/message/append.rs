@@ -35,7 +35,14 @@ impl AppendHead {
 
     /// Writes the fields. The caller writes the entries after them.
     pub fn emit(&self, to: &mut Writer) {
-        for number in [self.prev, self.prev_term, self.commit, self.persisted, self.arm, self.entries_term] {
+        for number in [
+            self.prev,
+            self.prev_term,
+            self.commit,
+            self.persisted,
+            self.arm,
+            self.entries_term,
+        ] {
             to.u64(number);
         }
         to.u32(self.count);

@@ -120,7 +120,9 @@ impl Arm {
     /// # Errors
     /// [`MessageError`] if a field is missing or invalid, or if a member occurs twice.
     pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let (request, epoch, first) = (from.u64()?, from.u64()?, from.number()?);
+        let request = from.u64()?;
+        let epoch = from.u64()?;
+        let first = from.number()?;
         if first == 0 {
             return Err(MessageError::BadValue("first index of the term"));
         }
@@ -143,9 +145,20 @@ impl Arm {
             if members.iter().any(|other| other.id.node() == node) {
                 return Err(MessageError::BadValue("member list"));
             }
-            members.push(ArmMember { id, voter, boot_id, address });
+            members.push(ArmMember {
+                id,
+                voter,
+                boot_id,
+                address,
+            });
         }
-        Ok(Self { request, epoch, first, unicast, members })
+        Ok(Self {
+            request,
+            epoch,
+            first,
+            unicast,
+            members,
+        })
     }
 }
 
@@ -161,7 +174,10 @@ impl Armed {
     /// # Errors
     /// [`MessageError`] if a field is missing or invalid.
     pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        Ok(Self { request: from.u64()?, arm: arm_id(from)? })
+        Ok(Self {
+            request: from.u64()?,
+            arm: arm_id(from)?,
+        })
     }
 }
 
@@ -187,7 +203,9 @@ impl AggCommit {
     /// # Errors
     /// [`MessageError`] if a field is missing or invalid.
     pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let (arm, epoch, commit) = (arm_id(from)?, from.u64()?, from.number()?);
+        let arm = arm_id(from)?;
+        let epoch = from.u64()?;
+        let commit = from.number()?;
         let count = from.count(MEMBERS_MAX, FIGURES_LEN, "number of members")?;
         let mut members = Vec::with_capacity(count);
         for _ in 0..count {
@@ -196,16 +214,30 @@ impl AggCommit {
                 return Err(MessageError::BadValue("reserved field"));
             }
             let id = MemberId::new(node, Incarnation(from.u32()?));
-            members.push(Figures { id, matched: from.number()?, applied: from.number()?, tag: from.u64()? });
+            members.push(Figures {
+                id,
+                matched: from.number()?,
+                applied: from.number()?,
+                tag: from.u64()?,
+            });
         }
-        Ok(Self { arm, epoch, commit, members })
+        Ok(Self {
+            arm,
+            epoch,
+            commit,
+            members,
+        })
     }
 }
 
 fn node(from: &mut Reader<'_>) -> Result<NodeId, MessageError> {
     let node = NodeId(from.u16()?);
     let good = node != NodeId::NONE && node.0 <= NodeId::MAX;
-    if good { Ok(node) } else { Err(MessageError::BadValue("node id")) }
+    if good {
+        Ok(node)
+    } else {
+        Err(MessageError::BadValue("node id"))
+    }
 }
 
 fn arm_id(from: &mut Reader<'_>) -> Result<u64, MessageError> {

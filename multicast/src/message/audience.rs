@@ -12,10 +12,15 @@ use super::{ENVELOPE_LEN, kind};
 /// parse. It looks only at the message kind, and at the field that says whether the aggregator is
 /// in use (the arm id).
 pub fn is_for_aggregator(packet: &[u8]) -> bool {
-    let Ok(view) = Packet::new_checked(packet) else { return false };
+    let Ok(view) = Packet::new_checked(packet) else {
+        return false;
+    };
     let body = view.payload();
-    let has_arm =
-        |at: usize| body.get(ENVELOPE_LEN + at..).and_then(<[u8]>::first_chunk).is_some_and(|arm| *arm != [0; 8]);
+    let has_arm = |at: usize| {
+        body.get(ENVELOPE_LEN + at..)
+            .and_then(<[u8]>::first_chunk)
+            .is_some_and(|arm| *arm != [0; 8])
+    };
     let is_read = match body.get(1) {
         Some(&kind::APPEND) => has_arm(4 * 8),
         Some(&kind::APPEND_ACK) => has_arm(2 + 3 * 8),
@@ -34,7 +39,11 @@ pub fn is_for_aggregator(packet: &[u8]) -> bool {
 pub fn may_come_from_aggregator(packet: &[u8]) -> bool {
     whole_message(packet).is_some_and(|(extensions, body)| match body.get(1) {
         Some(&kind::APPEND) => {
-            extensions.digest.is_some() && Extensions { digest: None, ..extensions } == Extensions::default()
+            extensions.digest.is_some()
+                && Extensions {
+                    digest: None,
+                    ..extensions
+                } == Extensions::default()
         }
         other => matches!(other, Some(&(kind::ARMED | kind::AGG_COMMIT))),
     })
@@ -46,5 +55,10 @@ pub(crate) fn whole_message(packet: &[u8]) -> Option<(Extensions, &[u8])> {
     let view = Packet::new_checked(packet).ok()?;
     let header = Header::parse(&view).ok()?;
     let is_whole = header.kind == MessageType::RaftMessage && header.first && header.last;
-    is_whole.then(|| (header.extensions, &packet[packet.len() - view.payload().len()..]))
+    is_whole.then(|| {
+        (
+            header.extensions,
+            &packet[packet.len() - view.payload().len()..],
+        )
+    })
 }

@@ -12,7 +12,10 @@ pub enum MessageError {
     #[error("{0} bytes follow the end of the message")]
     TrailingBytes(usize),
     /// The sender uses another version of the wire format of internal messages than this program.
-    #[error("the sender uses version {theirs} of the internal messages, this node uses {ours}; upgrade the older one")]
+    #[error(
+        "the sender uses version {theirs} of the internal messages, this node uses {ours}; \
+         upgrade the older one"
+    )]
     Version {
         /// Version of the message.
         theirs: u8,
@@ -110,7 +113,9 @@ impl<'a> Reader<'a> {
     /// [`MessageError::Truncated`] if fewer bytes are left. This applies to all methods below.
     #[inline]
     pub fn slice(&mut self, len: usize) -> Result<&'a [u8], MessageError> {
-        let slice = self.bytes[self.at..].get(..len).ok_or(MessageError::Truncated)?;
+        let slice = self.bytes[self.at..]
+            .get(..len)
+            .ok_or(MessageError::Truncated)?;
         self.at += len;
         Ok(slice)
     }
@@ -190,7 +195,11 @@ impl<'a> Reader<'a> {
     #[inline]
     pub fn padding(&mut self) -> Result<u16, MessageError> {
         let len = self.u16()?;
-        self.slice(len.into())?.iter().all(|byte| *byte == 0).then_some(len).ok_or(MessageError::BadValue("padding"))
+        self.slice(len.into())?
+            .iter()
+            .all(|byte| *byte == 0)
+            .then_some(len)
+            .ok_or(MessageError::BadValue("padding"))
     }
 
     /// Reads a term or an index, which must be less than [`NUMBER_MAX`].
@@ -200,7 +209,11 @@ impl<'a> Reader<'a> {
     #[inline]
     pub fn number(&mut self) -> Result<u64, MessageError> {
         let number = self.u64()?;
-        if number < NUMBER_MAX { Ok(number) } else { Err(MessageError::BadValue("term or index")) }
+        if number < NUMBER_MAX {
+            Ok(number)
+        } else {
+            Err(MessageError::BadValue("term or index"))
+        }
     }
 
     /// Reads and validates the number of items in a list, so that a sender cannot cause a large
@@ -210,7 +223,12 @@ impl<'a> Reader<'a> {
     /// `BadValue(name)` if the number exceeds `max`. `Truncated` if the rest of the message is too
     /// short for that many items of `item_len_min` bytes.
     #[inline]
-    pub fn count(&mut self, max: usize, item_len_min: usize, name: &'static str) -> Result<usize, MessageError> {
+    pub fn count(
+        &mut self,
+        max: usize,
+        item_len_min: usize,
+        name: &'static str,
+    ) -> Result<usize, MessageError> {
         let count = self.u32()? as usize;
         if count > max {
             return Err(MessageError::BadValue(name));

@@ -83,7 +83,15 @@ impl Envelope {
     /// Creates the envelope (common header) of a message between nodes. It states that the sender
     /// does not know the cluster id, and has stored nothing on disk.
     pub const fn new(group: GroupId, from: MemberId, boot_id: u64, term: Term) -> Self {
-        Self { group, from, cluster: ClusterId::UNKNOWN, boot_id, term, stored: 0, process: 0 }
+        Self {
+            group,
+            from,
+            cluster: ClusterId::UNKNOWN,
+            boot_id,
+            term,
+            stored: 0,
+            process: 0,
+        }
     }
 
     /// Starts encoding a message of type `kind` with this envelope as its header. Returns a writer
@@ -118,7 +126,10 @@ impl Envelope {
     pub fn parse(from: &mut Reader<'_>) -> Result<(Self, u8), MessageError> {
         let version = from.u8()?;
         if version != VERSION {
-            return Err(MessageError::Version { theirs: version, ours: VERSION });
+            return Err(MessageError::Version {
+                theirs: version,
+                ours: VERSION,
+            });
         }
         let kind = from.u8()?;
         let node = NodeId(from.u16()?);
@@ -127,10 +138,24 @@ impl Envelope {
             return Err(MessageError::BadValue("node id"));
         }
         let from_member = MemberId::new(node, Incarnation(from.u32()?));
-        let (cluster, boot_id) = (ClusterId(from.u64()?), from.u64()?);
-        let (term, stored) = (from.number()?, from.u64()?);
-        let (group, process) = (GroupId(from.u32()?), from.u32()?);
-        Ok((Self { group, from: from_member, cluster, boot_id, term, stored, process }, kind))
+        let cluster = ClusterId(from.u64()?);
+        let boot_id = from.u64()?;
+        let term = from.number()?;
+        let stored = from.u64()?;
+        let group = GroupId(from.u32()?);
+        let process = from.u32()?;
+        Ok((
+            Self {
+                group,
+                from: from_member,
+                cluster,
+                boot_id,
+                term,
+                stored,
+                process,
+            },
+            kind,
+        ))
     }
 }
 

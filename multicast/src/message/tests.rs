@@ -14,11 +14,15 @@ fn armed_has_the_documented_layout() {
         ..Envelope::new(GroupId(0x0102_0304), AGGREGATOR, 0x1111_2222_3333_4444, 7)
     };
     let mut to = envelope.emit(kind::ARMED);
-    Armed { request: 8, arm: 0x99 }.emit(&mut to);
+    Armed {
+        request: 8,
+        arm: 0x99,
+    }
+    .emit(&mut to);
     let expected: [u8; ENVELOPE_LEN + 16] = [
-        9, 21, 0, 0, 0, 0, 0, 0, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22, 0x22, 0x33, 0x33,
-        0x44, 0x44, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 2, 3, 4, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0, 0, 8, 0,
-        0, 0, 0, 0, 0, 0, 0x99,
+        9, 21, 0, 0, 0, 0, 0, 0, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22,
+        0x22, 0x33, 0x33, 0x44, 0x44, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 2, 3, 4,
+        0, 0, 0, 10, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 0x99,
     ];
     assert_eq!(to.finish(), expected);
 }
@@ -40,11 +44,23 @@ fn only_aggregators_send_as_node_0() {
 
 #[test]
 fn an_acknowledgement_with_an_arm_id_has_no_other_purpose() {
-    let reject = Reject { index: 1, hint: 1, hint_term: 1 };
-    for (arm, heartbeat, reject, good) in
-        [(0, true, Some(reject), true), (1, false, None, true), (1, true, None, false), (1, false, Some(reject), false)]
-    {
-        let ack = AppendAck { arm, heartbeat, reject, ..AppendAck::default() };
+    let reject = Reject {
+        index: 1,
+        hint: 1,
+        hint_term: 1,
+    };
+    for (arm, heartbeat, reject, good) in [
+        (0, true, Some(reject), true),
+        (1, false, None, true),
+        (1, true, None, false),
+        (1, false, Some(reject), false),
+    ] {
+        let ack = AppendAck {
+            arm,
+            heartbeat,
+            reject,
+            ..AppendAck::default()
+        };
         let bytes = emit(kind::APPEND_ACK, |to| ack.emit(to));
         assert_eq!(Seen::parse(&bytes).is_ok(), good, "{ack:?}");
     }
@@ -53,34 +69,81 @@ fn an_acknowledgement_with_an_arm_id_has_no_other_purpose() {
 #[test]
 fn member_count_at_the_limit_and_one_past_it() {
     for (count, good) in [(MEMBERS_MAX, true), (MEMBERS_MAX + 1, false)] {
-        let members = (1..=count as u16).map(|node| ArmMember { id: member(node), ..any_of(node) }).collect();
-        let arm = Arm { request: 1, epoch: 1, first: 1, unicast: false, members };
+        let members = (1..=count as u16)
+            .map(|node| ArmMember {
+                id: member(node),
+                ..any_of(node)
+            })
+            .collect();
+        let arm = Arm {
+            request: 1,
+            epoch: 1,
+            first: 1,
+            unicast: false,
+            members,
+        };
         let bytes = emit(kind::ARM, |to| arm.emit(to));
         assert_eq!(Seen::parse(&bytes).is_ok(), good, "{count}");
-        let members =
-            (1..=count as u16).map(|node| Figures { id: member(node), matched: 1, applied: 1, tag: 7 }).collect();
-        let commit = AggCommit { arm: 1, epoch: 1, commit: 1, members };
+        let members = (1..=count as u16)
+            .map(|node| Figures {
+                id: member(node),
+                matched: 1,
+                applied: 1,
+                tag: 7,
+            })
+            .collect();
+        let commit = AggCommit {
+            arm: 1,
+            epoch: 1,
+            commit: 1,
+            members,
+        };
         let mut to = Writer::behind(0, 0);
         commit.emit(&mut to);
-        assert_eq!(AggCommit::parse(&mut Reader::new(&to.finish())).is_ok(), good, "{count}");
+        assert_eq!(
+            AggCommit::parse(&mut Reader::new(&to.finish())).is_ok(),
+            good,
+            "{count}"
+        );
     }
 }
 
 #[test]
 fn an_arm_lists_each_member_once() {
-    let arm = Arm { request: 1, epoch: 1, first: 1, unicast: false, members: vec![any_of(1), any_of(2), any_of(1)] };
+    let arm = Arm {
+        request: 1,
+        epoch: 1,
+        first: 1,
+        unicast: false,
+        members: vec![any_of(1), any_of(2), any_of(1)],
+    };
     let bytes = emit(kind::ARM, |to| arm.emit(to));
-    assert_eq!(Seen::parse(&bytes), Err(MessageError::BadValue("member list")));
+    assert_eq!(
+        Seen::parse(&bytes),
+        Err(MessageError::BadValue("member list"))
+    );
 }
 
 #[test]
 fn index_0_and_arm_id_0_are_invalid() {
-    let arm = Arm { request: 1, epoch: 1, first: 0, unicast: false, members: vec![any_of(1)] };
+    let arm = Arm {
+        request: 1,
+        epoch: 1,
+        first: 0,
+        unicast: false,
+        members: vec![any_of(1)],
+    };
     let bytes = emit(kind::ARM, |to| arm.emit(to));
-    assert_eq!(Seen::parse(&bytes), Err(MessageError::BadValue("first index of the term")));
+    assert_eq!(
+        Seen::parse(&bytes),
+        Err(MessageError::BadValue("first index of the term"))
+    );
     let mut to = Writer::behind(0, 0);
     Armed { request: 1, arm: 0 }.emit(&mut to);
-    assert_eq!(Armed::parse(&mut Reader::new(&to.finish())), Err(MessageError::BadValue("arm id")));
+    assert_eq!(
+        Armed::parse(&mut Reader::new(&to.finish())),
+        Err(MessageError::BadValue("arm id"))
+    );
 }
 
 proptest! {
@@ -130,7 +193,12 @@ fn member(node: u16) -> MemberId {
 }
 
 fn any_of(node: u16) -> ArmMember {
-    ArmMember { id: member(node), voter: true, boot_id: 1, address: Address::v4(Ipv4Addr::LOCALHOST, node) }
+    ArmMember {
+        id: member(node),
+        voter: true,
+        boot_id: 1,
+        address: Address::v4(Ipv4Addr::LOCALHOST, node),
+    }
 }
 
 fn envelope() -> Envelope {
@@ -166,8 +234,8 @@ fn emit_seen(envelope: &Envelope, seen: &Seen) -> Vec<u8> {
 }
 
 fn any_envelope() -> impl Strategy<Value = Envelope> {
-    let sender =
-        (1..=NodeId::MAX, any::<u32>()).prop_map(|(node, number)| MemberId::new(NodeId(node), Incarnation(number)));
+    let sender = (1..=NodeId::MAX, any::<u32>())
+        .prop_map(|(node, number)| MemberId::new(NodeId(node), Incarnation(number)));
     (any::<[u32; 2]>(), sender, any::<[u64; 3]>(), 1..NUMBER_MAX).prop_map(
         |([group, process], from, [cluster, boot_id, stored], term)| Envelope {
             group: GroupId(group),
@@ -183,32 +251,74 @@ fn any_envelope() -> impl Strategy<Value = Envelope> {
 
 fn any_commit() -> impl Strategy<Value = AggCommit> {
     let number = || 0..NUMBER_MAX;
-    let figures =
-        (1..=NodeId::MAX, any::<u32>(), number(), number()).prop_map(|(node, incarnation, matched, applied)| Figures {
+    let figures = (1..=NodeId::MAX, any::<u32>(), number(), number()).prop_map(
+        |(node, incarnation, matched, applied)| Figures {
             tag: !matched,
             id: MemberId::new(NodeId(node), Incarnation(incarnation)),
             matched,
             applied,
-        });
-    (1..=u64::MAX, any::<u64>(), number(), prop::collection::vec(figures, 0..=MEMBERS_MAX))
-        .prop_map(|(arm, epoch, commit, members)| AggCommit { arm, epoch, commit, members })
+        },
+    );
+    (
+        1..=u64::MAX,
+        any::<u64>(),
+        number(),
+        prop::collection::vec(figures, 0..=MEMBERS_MAX),
+    )
+        .prop_map(|(arm, epoch, commit, members)| AggCommit {
+            arm,
+            epoch,
+            commit,
+            members,
+        })
 }
 
 fn any_seen() -> impl Strategy<Value = Seen> {
     let number = || 0..NUMBER_MAX;
-    let append = (1..NUMBER_MAX, 1..1000u64, number(), number(), any::<u64>(), any::<u32>()).prop_map(
-        |(prev, prev_term, commit, persisted, arm, count)| {
-            let (entries_term, count) = (prev_term + 1, count >> 8);
-            Seen::Append(AppendHead { prev, prev_term, commit, persisted, arm, entries_term, count })
-        },
-    );
-    let reject = (number(), number(), number()).prop_map(|(index, hint, hint_term)| Reject { index, hint, hint_term });
-    let ack = (number(), number(), number(), any::<u64>(), any::<bool>(), prop::option::of(reject)).prop_map(
-        |(matched, applied, commit, arm, heartbeat, reject)| {
+    let append = (
+        1..NUMBER_MAX,
+        1..1000u64,
+        number(),
+        number(),
+        any::<u64>(),
+        any::<u32>(),
+    )
+        .prop_map(|(prev, prev_term, commit, persisted, arm, count)| {
+            let entries_term = prev_term + 1;
+            let count = count >> 8;
+            Seen::Append(AppendHead {
+                prev,
+                prev_term,
+                commit,
+                persisted,
+                arm,
+                entries_term,
+                count,
+            })
+        });
+    let reject = (number(), number(), number()).prop_map(|(index, hint, hint_term)| Reject {
+        index,
+        hint,
+        hint_term,
+    });
+    let ack = (
+        number(),
+        number(),
+        number(),
+        any::<u64>(),
+        any::<bool>(),
+        prop::option::of(reject),
+    )
+        .prop_map(|(matched, applied, commit, arm, heartbeat, reject)| {
             let plain = heartbeat || reject.is_some();
-            let (arm, epoch) = if plain || arm == 0 { (0, 0) } else { (arm, arm ^ 5) };
+            let (arm, epoch) = if plain || arm == 0 {
+                (0, 0)
+            } else {
+                (arm, arm ^ 5)
+            };
             let clock = if arm == 0 { matched } else { 0 };
-            let (version, of_copy) = (7, heartbeat && matched > applied);
+            let version = 7;
+            let of_copy = heartbeat && matched > applied;
             Seen::AppendAck(AppendAck {
                 tag: arm.rotate_left(7),
                 matched,
@@ -228,21 +338,39 @@ fn any_seen() -> impl Strategy<Value = Seen> {
                 arrived: if heartbeat { applied } else { 0 },
                 reject,
             })
-        },
-    );
+        });
     let members = prop::collection::btree_map(
         1..=NodeId::MAX,
-        (any::<u32>(), any::<bool>(), any::<u64>(), any::<u32>(), any::<u16>()),
+        (
+            any::<u32>(),
+            any::<bool>(),
+            any::<u64>(),
+            any::<u32>(),
+            any::<u16>(),
+        ),
         0..=MEMBERS_MAX,
     );
-    let arm = (any::<u64>(), any::<u64>(), 1..NUMBER_MAX, members).prop_map(|(request, epoch, first, members)| {
-        let members = members.into_iter().map(|(node, (incarnation, voter, boot_id, ip, port))| ArmMember {
-            id: MemberId::new(NodeId(node), Incarnation(incarnation)),
-            voter,
-            boot_id,
-            address: Address::v4(Ipv4Addr::from_bits(ip), port),
-        });
-        Seen::Arm(Arm { request, epoch, first, unicast: false, members: members.collect() })
-    });
+    let arm = (any::<u64>(), any::<u64>(), 1..NUMBER_MAX, members).prop_map(
+        |(request, epoch, first, members)| {
+            let members =
+                members
+                    .into_iter()
+                    .map(
+                        |(node, (incarnation, voter, boot_id, ip, port))| ArmMember {
+                            id: MemberId::new(NodeId(node), Incarnation(incarnation)),
+                            voter,
+                            boot_id,
+                            address: Address::v4(Ipv4Addr::from_bits(ip), port),
+                        },
+                    );
+            Seen::Arm(Arm {
+                request,
+                epoch,
+                first,
+                unicast: false,
+                members: members.collect(),
+            })
+        },
+    );
     prop_oneof![append, ack, arm, Just(Seen::Other)]
 }

@@ -94,12 +94,20 @@ impl Router {
     pub fn new(mut config: RouterConfig, seed: u64) -> Self {
         config.credit_deadline = config.credit_deadline.max(Duration::from_millis(1));
         let mut workers = Workers::new(config.choice, config.bound, config.workers_max, seed);
-        config.servers.iter().for_each(|server| workers.add_server(*server));
+        config
+            .servers
+            .iter()
+            .for_each(|server| workers.add_server(*server));
         Self {
             workers,
             credits: Credits::new(config.credit_deadline, config.in_flight_max, seed)
                 .with_feedback_window(config.feedback_window),
-            waiting: Waiting::new(config.waiting_max, config.waiting_bytes_max, config.waiting_age_max, seed),
+            waiting: Waiting::new(
+                config.waiting_max,
+                config.waiting_bytes_max,
+                config.waiting_age_max,
+                seed,
+            ),
             forwarder: Forwarder::new(),
             transmits: VecDeque::new(),
             counters: RouterCounters::default(),
@@ -111,7 +119,10 @@ impl Router {
     /// needed.
     pub fn next_timeout(&self) -> Option<Instant> {
         let silent = self.workers.next_silent(self.config.silence);
-        [self.credits.next_expiry(), silent, self.waiting.next_old()].into_iter().flatten().min()
+        [self.credits.next_expiry(), silent, self.waiting.next_old()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the oldest packet to send.
@@ -154,12 +165,24 @@ impl Router {
     pub fn check(&self) -> Result<(), String> {
         let timeout = self.next_timeout().unwrap_or(Instant::FAR_FUTURE);
         for (rpc, held) in self.credits.iter() {
-            invariant!(timeout <= held.since + self.config.credit_deadline, "the credit of {rpc:?} has no timer");
+            invariant!(
+                timeout <= held.since + self.config.credit_deadline,
+                "the credit of {rpc:?} has no timer"
+            );
             let is_at_worker = self.workers.address(held.owner).is_some();
-            invariant!(!is_at_worker || !self.waiting.contains(rpc), "{rpc:?} waits, although a worker has it");
+            invariant!(
+                !is_at_worker || !self.waiting.contains(rpc),
+                "{rpc:?} waits, although a worker has it"
+            );
         }
-        let credits_of = |worker| self.credits.iter().filter(|(_, held)| held.owner == worker).count();
-        self.workers.check(timeout, self.config.silence, credits_of)?;
+        let credits_of = |worker| {
+            self.credits
+                .iter()
+                .filter(|(_, held)| held.owner == worker)
+                .count()
+        };
+        self.workers
+            .check(timeout, self.config.silence, credits_of)?;
         self.waiting.check(timeout)
     }
 }
@@ -207,19 +230,35 @@ impl Role for Router {
             self.counters.requests_refused_waited_too_long += 1;
             self.refuse(rpc, &extensions);
         }
-        verify!(self.next_timeout().is_none_or(|at| at > now), "a timeout handles all that is due");
+        verify!(
+            self.next_timeout().is_none_or(|at| at > now),
+            "a timeout handles all that is due"
+        );
     }
 
     fn poll_output(&mut self, _: Instant) -> Output {
         match self.poll_transmit() {
-            Some(Transmit { from: Some(from), to, packet }) => Output::SendAs { from, to, packet },
-            Some(Transmit { from: None, to, packet }) => Output::Send { to: To::One(to), packet },
+            Some(Transmit {
+                from: Some(from),
+                to,
+                packet,
+            }) => Output::SendAs { from, to, packet },
+            Some(Transmit {
+                from: None,
+                to,
+                packet,
+            }) => Output::Send {
+                to: To::One(to),
+                packet,
+            },
             None => Output::Timeout(self.next_timeout().unwrap_or(Instant::FAR_FUTURE)),
         }
     }
 
     fn counters(&self) -> Vec<(String, u64)> {
-        let all = Self::counters(self).iter().chain(self.credits_counters().iter());
+        let all = Self::counters(self)
+            .iter()
+            .chain(self.credits_counters().iter());
         all.map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
@@ -229,10 +268,19 @@ impl Role for Router {
             waiting_requests: self.waiting() as u64,
             workers: self.workers().count() as u64,
         };
-        let mut all: Vec<_> = own.iter().map(|(name, value)| (name.to_owned(), value)).collect();
+        let mut all: Vec<_> = own
+            .iter()
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect();
         for (address, unanswered) in self.workers() {
-            let worker = WorkerGauges { worker_in_flight_requests: unanswered as u64 };
-            all.extend(worker.iter().map(|(name, value)| (format!("{name}.{address}"), value)));
+            let worker = WorkerGauges {
+                worker_in_flight_requests: unanswered as u64,
+            };
+            all.extend(
+                worker
+                    .iter()
+                    .map(|(name, value)| (format!("{name}.{address}"), value)),
+            );
         }
         all
     }
@@ -240,7 +288,13 @@ impl Role for Router {
 
 /// The forwarding and queueing of client requests.
 impl Router {
-    fn handle_request(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>, header: &Header) {
+    fn handle_request(
+        &mut self,
+        now: Instant,
+        from: Address,
+        packet: &Packet<&[u8]>,
+        header: &Header,
+    ) {
         if header.policy != Policy::LoadBalanced {
             self.counters.packets_refused_wrong_policy += 1;
             return;
@@ -249,7 +303,10 @@ impl Router {
             self.counters.packets_refused_unusable_source += 1;
             return;
         }
-        let rpc = RpcId { client: from, rid: header.rid };
+        let rpc = RpcId {
+            client: from,
+            rid: header.rid,
+        };
         let is_plain = packet.header_len() == HEADER_LEN;
         let bytes = match self.config.servers.is_empty() {
             true => self.forwarder.forward(packet, header, from),
@@ -262,7 +319,10 @@ impl Router {
             }
             return;
         };
-        if let Some(worker) = self.credits.get(&rpc).and_then(|held| self.workers.address(held.owner))
+        if let Some(worker) = self
+            .credits
+            .get(&rpc)
+            .and_then(|held| self.workers.address(held.owner))
             && !mutated!(RouterTearsRequests)
         {
             // This is another packet or a copy of a request that a worker has.
@@ -276,7 +336,10 @@ impl Router {
         if is_new && self.waiting.is_empty() && self.send(now, rpc, std::slice::from_ref(&bytes)) {
             return;
         }
-        match self.waiting.push(now, rpc, if header.first { 0 } else { header.order }, bytes) {
+        match self
+            .waiting
+            .push(now, rpc, if header.first { 0 } else { header.order }, bytes)
+        {
             Ok(()) => self.counters.requests_waited += u64::from(is_new),
             Err(Full::Copy) => self.counters.packets_of_known_requests += 1,
             Err(Full::Requests | Full::Bytes) => {
@@ -290,7 +353,9 @@ impl Router {
     /// Sends a request to one of the router's backend servers (workers). Returns `false` if no
     /// worker is available, or if too many requests are in flight in total.
     fn send(&mut self, now: Instant, rpc: RpcId, packets: &[Bytes]) -> bool {
-        let Some((worker, address)) = self.workers.choose() else { return false };
+        let Some((worker, address)) = self.workers.choose() else {
+            return false;
+        };
         // If the request holds a credit already, it was for a worker that is gone.
         if !self.credits.charge(now, rpc, worker) {
             self.counters.credits_exhausted += 1;
@@ -333,7 +398,11 @@ impl Router {
     /// this copy of the request, so it was certainly not executed.
     fn refuse(&mut self, rpc: RpcId, request: &Extensions) {
         let packet = self.forwarder.write_drop(rpc.rid, request);
-        self.transmits.push_back(Transmit { from: None, to: rpc.client, packet });
+        self.transmits.push_back(Transmit {
+            from: None,
+            to: rpc.client,
+            packet,
+        });
     }
 }
 
@@ -346,7 +415,8 @@ impl Router {
             Err(error) => return self.reject(error.into()),
         };
         let registration = answered.filter(|answered| answered.registers);
-        let is_replaced = registration.is_some_and(|answered| !self.register(now, from, answered.epoch));
+        let is_replaced =
+            registration.is_some_and(|answered| !self.register(now, from, answered.epoch));
         if is_replaced || !self.workers.heard(now, from) {
             self.counters.feedback_ignored_unknown_sender += 1;
             return;
@@ -368,7 +438,11 @@ impl Router {
     /// Handles the registration of the worker at `from`. Returns `false` only if a later process at
     /// that address has replaced the sender.
     fn register(&mut self, now: Instant, from: Address, epoch: u64) -> bool {
-        let permitted = self.config.permitted.as_ref().is_none_or(|permitted| permitted.contains(&from));
+        let permitted = self
+            .config
+            .permitted
+            .as_ref()
+            .is_none_or(|permitted| permitted.contains(&from));
         if !permitted || !self.config.servers.is_empty() || from.port() == 0 {
             self.counters.workers_refused_not_permitted += 1;
             return true;

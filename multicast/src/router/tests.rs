@@ -24,8 +24,16 @@ fn at(ms: u64) -> Instant {
 }
 
 fn request(rid: u16, len: usize) -> Vec<Bytes> {
-    let extensions = Extensions { no_handshake: len > 1400, ..Extensions::default() };
-    let head = MessageHead { kind: MessageType::Request, policy: Policy::LoadBalanced, rid, extensions };
+    let extensions = Extensions {
+        no_handshake: len > 1400,
+        ..Extensions::default()
+    };
+    let head = MessageHead {
+        kind: MessageType::Request,
+        policy: Policy::LoadBalanced,
+        rid,
+        extensions,
+    };
     head.packets(&vec![7; len], 1472).unwrap()
 }
 
@@ -47,25 +55,48 @@ fn send(router: &mut Router, now: Instant, from: u8, rid: u16) -> Vec<Address> {
 }
 
 fn drain(router: &mut Router) -> Vec<Address> {
-    std::iter::from_fn(|| router.poll_transmit()).map(|sent| sent.to).collect()
+    std::iter::from_fn(|| router.poll_transmit())
+        .map(|sent| sent.to)
+        .collect()
 }
 
 fn answer(router: &mut Router, now: Instant, by: Address, from: u8, rid: u16) -> Vec<Address> {
-    router.handle_packet(now, by, &write_feedback(&Feedback { rid, client: client(from) }));
+    router.handle_packet(
+        now,
+        by,
+        &write_feedback(&Feedback {
+            rid,
+            client: client(from),
+        }),
+    );
     drain(router)
 }
 
 #[test]
 fn requests_go_to_the_shortest_queue_or_wait() {
-    let mut router = router(RouterConfig { bound: 2, ..RouterConfig::default() }, 2);
-    let order: Vec<_> = (0..4).flat_map(|rid| send(&mut router, at(0), 1, rid)).collect();
+    let mut router = router(
+        RouterConfig {
+            bound: 2,
+            ..RouterConfig::default()
+        },
+        2,
+    );
+    let order: Vec<_> = (0..4)
+        .flat_map(|rid| send(&mut router, at(0), 1, rid))
+        .collect();
     assert_eq!(order, [worker(0), worker(1), worker(0), worker(1)]);
     assert!(send(&mut router, at(0), 1, 4).is_empty() && send(&mut router, at(0), 1, 5).is_empty());
     assert_eq!((router.in_flight(), router.waiting()), (4, 2));
     // The first free worker gets the oldest waiting request.
     assert_eq!(answer(&mut router, at(1), worker(1), 1, 3), [worker(1)]);
     assert_eq!(answer(&mut router, at(1), worker(1), 1, 4), [worker(1)]);
-    assert_eq!(router.workers().map(|(_, unanswered)| unanswered).collect::<Vec<_>>(), [2, 2]);
+    assert_eq!(
+        router
+            .workers()
+            .map(|(_, unanswered)| unanswered)
+            .collect::<Vec<_>>(),
+        [2, 2]
+    );
 }
 
 #[test]
@@ -76,17 +107,34 @@ fn requests_are_forwarded_with_the_clients_address() {
     assert_eq!(from, None);
     let header = Header::parse(&Packet::new_checked(&packet[..]).unwrap()).unwrap();
     assert_eq!((to, header.rid), (worker(0), 9));
-    assert_eq!(header.extensions.forwarded, Some(Forwarded { client: client(3), hop: 1 }));
+    assert_eq!(
+        header.extensions.forwarded,
+        Some(Forwarded {
+            client: client(3),
+            hop: 1
+        })
+    );
 }
 
 #[test]
 fn plain_servers_get_unchanged_requests() {
     let servers = vec![worker(1), worker(2)];
-    let mut router = Router::new(RouterConfig { bound: 1, servers: servers.clone(), ..RouterConfig::default() }, 1);
+    let mut router = Router::new(
+        RouterConfig {
+            bound: 1,
+            servers: servers.clone(),
+            ..RouterConfig::default()
+        },
+        1,
+    );
     for (rid, server) in (1..).zip(&servers) {
         let request = request(rid, 5).remove(0);
         router.handle_packet(at(0), client(3), &request);
-        let sent = Transmit { from: Some(client(3)), to: *server, packet: request };
+        let sent = Transmit {
+            from: Some(client(3)),
+            to: *server,
+            packet: request,
+        };
         assert_eq!(router.poll_transmit(), Some(sent));
     }
     // The next request waits for a free server. Servers are never evicted, and no other worker can
@@ -96,24 +144,51 @@ fn plain_servers_get_unchanged_requests() {
     router.handle_packet(at(1), worker(1), &Outbox::new(1).registration(true));
     assert_eq!(answer(&mut router, at(2), worker(2), 3, 2), [worker(2)]);
     router.handle_timeout(at(60_000));
-    assert_eq!(router.workers().map(|(at, _)| at).collect::<Vec<_>>(), servers);
+    assert_eq!(
+        router.workers().map(|(at, _)| at).collect::<Vec<_>>(),
+        servers
+    );
     // Requests with extensions are refused, because a plain server would take them for a part of
     // the body.
     drain(&mut router);
     router.handle_packet(at(60_000), client(3), &request(4, 2000)[0]);
     let refused = router.poll_transmit().unwrap();
-    assert_eq!((refused.from, refused.to, refused.packet), (None, client(3), r2p2::wire::write_drop(4)));
     assert_eq!(
-        (router.counters().packets_refused_not_forwardable, router.counters().workers_refused_not_permitted),
+        (refused.from, refused.to, refused.packet),
+        (None, client(3), r2p2::wire::write_drop(4))
+    );
+    assert_eq!(
+        (
+            router.counters().packets_refused_not_forwardable,
+            router.counters().workers_refused_not_permitted
+        ),
         (1, 1)
     );
 }
 
 #[test]
 fn other_choices_forward_immediately() {
-    let mut shortest = router(RouterConfig { choice: Choice::ShortestQueue, ..RouterConfig::default() }, 3);
-    let mut turn = router(RouterConfig { choice: Choice::RoundRobin, ..RouterConfig::default() }, 3);
-    let mut random = router(RouterConfig { choice: Choice::Random, ..RouterConfig::default() }, 3);
+    let mut shortest = router(
+        RouterConfig {
+            choice: Choice::ShortestQueue,
+            ..RouterConfig::default()
+        },
+        3,
+    );
+    let mut turn = router(
+        RouterConfig {
+            choice: Choice::RoundRobin,
+            ..RouterConfig::default()
+        },
+        3,
+    );
+    let mut random = router(
+        RouterConfig {
+            choice: Choice::Random,
+            ..RouterConfig::default()
+        },
+        3,
+    );
     let mut shares: BTreeMap<Address, u32> = BTreeMap::new();
     for rid in 0..300 {
         let to = send(&mut shortest, at(0), 1, rid);
@@ -121,16 +196,27 @@ fn other_choices_forward_immediately() {
         // No worker has this address, so the FEEDBACK has no effect.
         answer(&mut shortest, at(0), worker(9), 1, rid);
         assert_eq!(send(&mut turn, at(0), 1, rid), [worker((rid % 3) as u8)]);
-        *shares.entry(send(&mut random, at(0), 1, rid)[0]).or_default() += 1;
+        *shares
+            .entry(send(&mut random, at(0), 1, rid)[0])
+            .or_default() += 1;
     }
-    assert!(shares.values().all(|share| (60..140).contains(share)), "{shares:?}");
+    assert!(
+        shares.values().all(|share| (60..140).contains(share)),
+        "{shares:?}"
+    );
     answer(&mut shortest, at(0), worker(2), 1, 2);
     assert_eq!(send(&mut shortest, at(0), 2, 1), [worker(2)]);
 }
 
 #[test]
 fn all_packets_of_a_request_go_to_the_same_worker() {
-    let mut router = router(RouterConfig { bound: 1, ..RouterConfig::default() }, 2);
+    let mut router = router(
+        RouterConfig {
+            bound: 1,
+            ..RouterConfig::default()
+        },
+        2,
+    );
     let packets = request(1, 4000);
     router.handle_packet(at(0), client(1), &packets[2]);
     assert_eq!(send(&mut router, at(0), 2, 7), [worker(0), worker(1)]);
@@ -151,36 +237,73 @@ fn all_packets_of_a_request_go_to_the_same_worker() {
 
 #[test]
 fn waiting_requests_are_limited_in_number_and_age() {
-    let mut router = router(RouterConfig { bound: 1, waiting_max: 2, ..RouterConfig::default() }, 1);
+    let mut router = router(
+        RouterConfig {
+            bound: 1,
+            waiting_max: 2,
+            ..RouterConfig::default()
+        },
+        1,
+    );
     (0..3).for_each(|rid| drop(send(&mut router, at(0), 1, rid)));
-    assert_eq!((router.waiting(), send(&mut router, at(0), 1, 3)), (2, vec![client(1)]));
+    assert_eq!(
+        (router.waiting(), send(&mut router, at(0), 1, 3)),
+        (2, vec![client(1)])
+    );
     assert_eq!(router.counters().requests_refused_full, 1);
     router.handle_timeout(at(99));
     assert!(drain(&mut router).is_empty());
     assert_eq!(router.next_timeout(), Some(at(100)));
     router.handle_timeout(at(100));
-    assert_eq!((drain(&mut router), router.waiting()), (vec![client(1); 2], 0));
+    assert_eq!(
+        (drain(&mut router), router.waiting()),
+        (vec![client(1); 2], 0)
+    );
 }
 
 #[test]
 fn waiting_bytes_at_the_limit_and_one_past_it() {
     let len = request(1, 5)[0].len() + r2p2::FORWARDED_LEN;
-    let config = RouterConfig { bound: 1, waiting_bytes_max: 2 * len, ..RouterConfig::default() };
+    let config = RouterConfig {
+        bound: 1,
+        waiting_bytes_max: 2 * len,
+        ..RouterConfig::default()
+    };
     let mut router = router(config, 1);
     (0..3).for_each(|rid| drop(send(&mut router, at(0), 1, rid)));
-    assert_eq!((router.waiting(), send(&mut router, at(0), 1, 3)), (2, vec![client(1)]));
+    assert_eq!(
+        (router.waiting(), send(&mut router, at(0), 1, 3)),
+        (2, vec![client(1)])
+    );
     answer(&mut router, at(0), worker(0), 1, 0);
-    assert!(send(&mut router, at(0), 1, 3).is_empty(), "the queue has room again");
+    assert!(
+        send(&mut router, at(0), 1, 3).is_empty(),
+        "the queue has room again"
+    );
 }
 
 #[test]
 fn workers_register_leave_and_are_evicted() {
-    let config = RouterConfig { workers_max: 2, permitted: Some((0..4).map(worker).collect()), ..Default::default() };
+    let config = RouterConfig {
+        workers_max: 2,
+        permitted: Some((0..4).map(worker).collect()),
+        ..Default::default()
+    };
     let mut router = router(config, 2);
     for (number, epoch) in [(2, 7), (9, 7), (0, 0)] {
-        router.handle_packet(at(0), worker(number), &Outbox::new(epoch).registration(false));
+        router.handle_packet(
+            at(0),
+            worker(number),
+            &Outbox::new(epoch).registration(false),
+        );
     }
-    assert_eq!((router.counters().workers_refused_full, router.counters().workers_refused_not_permitted), (1, 1));
+    assert_eq!(
+        (
+            router.counters().workers_refused_full,
+            router.counters().workers_refused_not_permitted
+        ),
+        (1, 1)
+    );
     assert_eq!(router.counters().workers_registered, 2);
     // One worker leaves.
     router.handle_packet(at(0), worker(0), &Outbox::new(0).registration(true));
@@ -195,9 +318,16 @@ fn workers_register_leave_and_are_evicted() {
     router.handle_timeout(at(1499));
     assert_eq!(router.workers().count(), 1);
     router.handle_timeout(at(1500));
-    assert_eq!((router.workers().count(), router.counters().workers_evicted), (0, 1));
+    assert_eq!(
+        (router.workers().count(), router.counters().workers_evicted),
+        (0, 1)
+    );
     assert!(send(&mut router, at(1500), 1, 2).is_empty());
-    assert_eq!(answer(&mut router, at(1500), worker(1), 1, 1), [], "the sender is no longer a worker");
+    assert_eq!(
+        answer(&mut router, at(1500), worker(1), 1, 1),
+        [],
+        "the sender is no longer a worker"
+    );
     assert_eq!(router.counters().feedback_ignored_unknown_sender, 3);
     // A new worker gets the waiting request.
     router.handle_packet(at(1550), worker(3), &Outbox::new(1).registration(false));
@@ -221,18 +351,33 @@ fn a_living_worker_returns_after_a_late_first_message_of_its_predecessor() {
         router.handle_timeout(at(time));
         router.handle_packet(at(time), worker(0), &Outbox::new(0).registration(false));
     }
-    assert_eq!((router.counters().workers_evicted, router.counters().workers_registered), (1, 3));
+    assert_eq!(
+        (
+            router.counters().workers_evicted,
+            router.counters().workers_registered
+        ),
+        (1, 3)
+    );
 }
 
 #[test]
 fn only_the_requests_worker_returns_its_credit() {
-    let mut router = router(RouterConfig { bound: 1, ..RouterConfig::default() }, 2);
+    let mut router = router(
+        RouterConfig {
+            bound: 1,
+            ..RouterConfig::default()
+        },
+        2,
+    );
     assert_eq!(send(&mut router, at(0), 1, 1), [worker(0)]);
     answer(&mut router, at(0), worker(1), 1, 1);
     answer(&mut router, at(0), client(1), 1, 1);
     assert_eq!(router.in_flight(), 1);
     assert_eq!(
-        (router.credits_counters().feedback_ignored_wrong_sender, router.counters().feedback_ignored_unknown_sender),
+        (
+            router.credits_counters().feedback_ignored_wrong_sender,
+            router.counters().feedback_ignored_unknown_sender
+        ),
         (1, 1)
     );
     answer(&mut router, at(0), worker(0), 1, 1);
@@ -241,11 +386,24 @@ fn only_the_requests_worker_returns_its_credit() {
 
 #[test]
 fn requests_in_flight_at_the_limit_and_one_past_it() {
-    let config = RouterConfig { in_flight_max: 2, choice: Choice::ShortestQueue, ..RouterConfig::default() };
+    let config = RouterConfig {
+        in_flight_max: 2,
+        choice: Choice::ShortestQueue,
+        ..RouterConfig::default()
+    };
     let mut router = router(config, 2);
-    assert_eq!((send(&mut router, at(0), 1, 1).len(), send(&mut router, at(0), 1, 2).len()), (1, 1));
+    assert_eq!(
+        (
+            send(&mut router, at(0), 1, 1).len(),
+            send(&mut router, at(0), 1, 2).len()
+        ),
+        (1, 1)
+    );
     assert!(send(&mut router, at(0), 1, 3).is_empty());
-    assert_eq!((router.counters().credits_exhausted, router.waiting()), (1, 1));
+    assert_eq!(
+        (router.counters().credits_exhausted, router.waiting()),
+        (1, 1)
+    );
     assert_eq!(answer(&mut router, at(0), worker(0), 1, 1).len(), 1);
 }
 

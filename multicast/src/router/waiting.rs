@@ -37,7 +37,11 @@ pub(super) enum Full {
 
 impl Waiting {
     pub(super) fn new(limit: usize, bytes_max: usize, age_max: Duration, seed: u64) -> Self {
-        Self { requests: ExpiringMap::new(age_max, limit, seed), bytes: 0, bytes_max }
+        Self {
+            requests: ExpiringMap::new(age_max, limit, seed),
+            bytes: 0,
+            bytes_max,
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -57,10 +61,18 @@ impl Waiting {
     /// A different packet with the same index belongs to a new request: the client has given up the
     /// waiting one and reused its id. It replaces only that packet, and the position in the queue
     /// stays the same.
-    pub(super) fn push(&mut self, now: Instant, rpc: RpcId, order: u16, packet: Bytes) -> Result<(), Full> {
+    pub(super) fn push(
+        &mut self,
+        now: Instant,
+        rpc: RpcId,
+        order: u16,
+        packet: Bytes,
+    ) -> Result<(), Full> {
         let bytes = self.bytes + packet.len();
         let request = self.requests.get_mut(&rpc);
-        let at = request.as_ref().and_then(|request| request.orders.iter().position(|known| *known == order));
+        let at = request
+            .as_ref()
+            .and_then(|request| request.orders.iter().position(|known| *known == order));
         let replaced = match (request, at) {
             // A duplicate needs no room, so it must not get its request refused in a full queue.
             (Some(request), Some(at)) if request.packets[at] == packet => return Err(Full::Copy),
@@ -72,8 +84,13 @@ impl Waiting {
                 0
             }
             (None, _) => {
-                let request = Request { orders: vec![order], packets: vec![packet] };
-                self.requests.insert(now, rpc, request).map_err(|_| Full::Requests)?;
+                let request = Request {
+                    orders: vec![order],
+                    packets: vec![packet],
+                };
+                self.requests
+                    .insert(now, rpc, request)
+                    .map_err(|_| Full::Requests)?;
                 0
             }
         };
@@ -84,7 +101,9 @@ impl Waiting {
     /// Returns the id and the packets of the request that has waited longest for a free backend
     /// server.
     pub(super) fn first(&self) -> Option<(RpcId, &[Bytes])> {
-        self.requests.oldest().map(|(rpc, request)| (rpc, &request.packets[..]))
+        self.requests
+            .oldest()
+            .map(|(rpc, request)| (rpc, &request.packets[..]))
     }
 
     pub(super) fn remove(&mut self, rpc: &RpcId) {
@@ -96,10 +115,17 @@ impl Waiting {
     /// Removes the oldest request if it has waited too long for a free server, and returns its id
     /// and the extensions of its packet header.
     pub(super) fn pop_old(&mut self, now: Instant) -> Option<(RpcId, Extensions)> {
-        let (rpc, request) =
-            self.requests.oldest().filter(|_| self.requests.next_end().is_some_and(|end| end <= now))?;
-        let packet = request.packets.first().and_then(|packet| Packet::new_checked(&packet[..]).ok());
-        let extensions = packet.and_then(|packet| Header::parse(&packet).ok()).map(|header| header.extensions);
+        let (rpc, request) = self
+            .requests
+            .oldest()
+            .filter(|_| self.requests.next_end().is_some_and(|end| end <= now))?;
+        let packet = request
+            .packets
+            .first()
+            .and_then(|packet| Packet::new_checked(&packet[..]).ok());
+        let extensions = packet
+            .and_then(|packet| Header::parse(&packet).ok())
+            .map(|header| header.extensions);
         self.remove(&rpc);
         Some((rpc, extensions.unwrap_or_default()))
     }
@@ -107,9 +133,21 @@ impl Waiting {
     /// Checks the queue's invariants: its byte count matches the queued packets, and no queued
     /// request expires before `timeout`, the router's next wake-up.
     pub(super) fn check(&self, timeout: Instant) -> Result<(), String> {
-        let bytes: usize = self.requests.iter().flat_map(|(_, request, _)| &request.packets).map(Bytes::len).sum();
-        invariant!(bytes == self.bytes, "the queue counts {} of {bytes} bytes", self.bytes);
-        invariant!(self.requests.iter().all(|(.., end)| timeout <= end), "a waiting request has no timer");
+        let bytes: usize = self
+            .requests
+            .iter()
+            .flat_map(|(_, request, _)| &request.packets)
+            .map(Bytes::len)
+            .sum();
+        invariant!(
+            bytes == self.bytes,
+            "the queue counts {} of {bytes} bytes",
+            self.bytes
+        );
+        invariant!(
+            self.requests.iter().all(|(.., end)| timeout <= end),
+            "a waiting request has no timer"
+        );
         Ok(())
     }
 
@@ -127,8 +165,15 @@ mod tests {
     #[test]
     fn a_full_queue_still_recognises_a_duplicate() {
         let mut waiting = Waiting::new(2, 4, Duration::from_secs(1), 0);
-        let rpc = RpcId { client: Address::new([10, 0, 0, 1], 9), rid: 1 };
-        let mut push = |order, packet| waiting.push(Instant::ZERO, rpc, order, Bytes::from_static(packet));
-        assert_eq!([push(0, b"full"), push(0, b"full"), push(1, b"x")], [Ok(()), Err(Full::Copy), Err(Full::Bytes)]);
+        let rpc = RpcId {
+            client: Address::new([10, 0, 0, 1], 9),
+            rid: 1,
+        };
+        let mut push =
+            |order, packet| waiting.push(Instant::ZERO, rpc, order, Bytes::from_static(packet));
+        assert_eq!(
+            [push(0, b"full"), push(0, b"full"), push(1, b"x")],
+            [Ok(()), Err(Full::Copy), Err(Full::Bytes)]
+        );
     }
 }

@@ -80,17 +80,25 @@ impl Workers {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (Address, usize)> {
-        self.all.iter().map(|worker| (worker.me.address, worker.unanswered))
+        self.all
+            .iter()
+            .map(|worker| (worker.me.address, worker.unanswered))
     }
 
     /// Returns the address of a server behind the router, or `None` if the registration that
     /// `worker` refers to has ended.
     pub(super) fn address(&self, worker: WorkerRef) -> Option<Address> {
-        self.all.iter().find(|known| known.me == worker).map(|known| known.me.address)
+        self.all
+            .iter()
+            .find(|known| known.me == worker)
+            .map(|known| known.me.address)
     }
 
     pub(super) fn register(&mut self, now: Instant, address: Address, epoch: u64) -> Registration {
-        let known = self.all.iter().position(|worker| worker.me.address == address);
+        let known = self
+            .all
+            .iter()
+            .position(|worker| worker.me.address == address);
         if let Some(index) = known {
             if self.all[index].epoch == epoch {
                 return Registration::Known;
@@ -104,21 +112,36 @@ impl Workers {
             if self.replaced.len() >= self.limit {
                 self.replaced.pop_front();
             }
-            self.replaced.push_back((address, self.all.remove(index).epoch));
+            self.replaced
+                .push_back((address, self.all.remove(index).epoch));
         } else if self.all.len() >= self.limit {
             return Registration::Full;
         }
-        let me = WorkerRef { address, number: self.next_number };
+        let me = WorkerRef {
+            address,
+            number: self.next_number,
+        };
         self.next_number += 1;
-        self.all.push(Worker { me, epoch, unanswered: 0, heard: now, chosen: 0 });
+        self.all.push(Worker {
+            me,
+            epoch,
+            unanswered: 0,
+            heard: now,
+            chosen: 0,
+        });
         Registration::New
     }
 
     /// Notes that a packet has arrived from `address`. Returns whether a worker (a server behind
     /// this router) has that address.
     pub(super) fn heard(&mut self, now: Instant, address: Address) -> bool {
-        let worker = self.all.iter_mut().find(|worker| worker.me.address == address);
-        worker.map(|worker| worker.heard = worker.heard.max(now)).is_some()
+        let worker = self
+            .all
+            .iter_mut()
+            .find(|worker| worker.me.address == address);
+        worker
+            .map(|worker| worker.heard = worker.heard.max(now))
+            .is_some()
     }
 
     /// Removes the worker (a server behind the router) at `address` if it registered with `epoch`,
@@ -126,7 +149,8 @@ impl Workers {
     /// last message of one may arrive after the first message of its successor.
     pub(super) fn remove(&mut self, address: Address, epoch: u64) -> bool {
         let before = self.all.len();
-        self.all.retain(|worker| (worker.me.address, worker.epoch) != (address, epoch));
+        self.all
+            .retain(|worker| (worker.me.address, worker.epoch) != (address, epoch));
         self.all.len() < before
     }
 
@@ -134,7 +158,12 @@ impl Workers {
     /// `silence`, and returns their addresses.
     pub(super) fn pop_silent(&mut self, now: Instant, silence: Duration) -> Vec<Address> {
         let silent = |worker: &Worker| worker.heard + silence <= now;
-        let gone = self.all.iter().filter(|worker| silent(worker)).map(|worker| worker.me.address).collect();
+        let gone = self
+            .all
+            .iter()
+            .filter(|worker| silent(worker))
+            .map(|worker| worker.me.address)
+            .collect();
         self.all.retain(|worker| !silent(worker));
         gone
     }
@@ -150,7 +179,9 @@ impl Workers {
     }
 
     fn is_free(&self, worker: &Worker) -> bool {
-        self.choice != Choice::Jbsq || worker.unanswered < self.bound || mutated!(RouterIgnoresBound)
+        self.choice != Choice::Jbsq
+            || worker.unanswered < self.bound
+            || mutated!(RouterIgnoresBound)
     }
 
     /// Chooses the backend server (worker) for the next request by the configured load-balancing
@@ -160,7 +191,9 @@ impl Workers {
             Choice::Random if self.all.is_empty() => None,
             Choice::Random => Some(self.rng.random_range(0..self.all.len())),
             Choice::RoundRobin => self.least(|worker| (0, worker.chosen)),
-            Choice::Jbsq | Choice::ShortestQueue => self.least(|worker| (worker.unanswered, worker.chosen)),
+            Choice::Jbsq | Choice::ShortestQueue => {
+                self.least(|worker| (worker.unanswered, worker.chosen))
+            }
         }?;
         self.turn += 1;
         let worker = &mut self.all[chosen];
@@ -169,8 +202,13 @@ impl Workers {
     }
 
     fn least(&self, key: impl Fn(&Worker) -> (usize, u64)) -> Option<usize> {
-        let free = self.all.iter().enumerate().filter(|(_, worker)| self.is_free(worker));
-        free.min_by_key(|(_, worker)| key(worker)).map(|(index, _)| index)
+        let free = self
+            .all
+            .iter()
+            .enumerate()
+            .filter(|(_, worker)| self.is_free(worker));
+        free.min_by_key(|(_, worker)| key(worker))
+            .map(|(index, _)| index)
     }
 
     /// Checks the router's records of its backend servers (workers). No two workers may share an
@@ -182,10 +220,31 @@ impl Workers {
         silence: Duration,
         credits_of: impl Fn(WorkerRef) -> usize,
     ) -> Result<(), String> {
-        for (at, Worker { me, unanswered, heard, .. }) in self.all.iter().enumerate() {
-            invariant!(self.all[..at].iter().all(|other| other.me.address != me.address), "{me:?} shares its address");
-            invariant!(*unanswered == credits_of(*me), "{me:?} counts {unanswered} of {} requests", credits_of(*me));
-            invariant!(timeout <= *heard + silence, "the silence of {me:?} has no timer");
+        for (
+            at,
+            Worker {
+                me,
+                unanswered,
+                heard,
+                ..
+            },
+        ) in self.all.iter().enumerate()
+        {
+            invariant!(
+                self.all[..at]
+                    .iter()
+                    .all(|other| other.me.address != me.address),
+                "{me:?} shares its address"
+            );
+            invariant!(
+                *unanswered == credits_of(*me),
+                "{me:?} counts {unanswered} of {} requests",
+                credits_of(*me)
+            );
+            invariant!(
+                timeout <= *heard + silence,
+                "the silence of {me:?} has no timer"
+            );
         }
         Ok(())
     }

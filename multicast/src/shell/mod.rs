@@ -80,7 +80,10 @@ impl Default for RoleOptions {
 ///
 /// # Errors
 /// [`RoleStartError`] with the cause and a remedy.
-#[expect(clippy::disallowed_methods, reason = "the shell runs the core on its own thread")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the shell runs the core on its own thread"
+)]
 pub fn start<R: Role>(
     core: R,
     clock: Clock,
@@ -91,12 +94,26 @@ pub fn start<R: Role>(
     let mut setup = Setup::new(clock);
     setup.set_spin(options.spin);
     assert_eq!(setup.add_socket(own, options.socket), OWN);
-    let joined: Vec<SocketId> = joined.into_iter().map(|socket| setup.add_socket(socket, options.socket)).collect();
-    let protector = options.protector.map(|config| new_protector(config, &joined));
+    let joined: Vec<SocketId> = joined
+        .into_iter()
+        .map(|socket| setup.add_socket(socket, options.socket))
+        .collect();
+    let protector = options
+        .protector
+        .map(|config| new_protector(config, &joined));
     let raw = match options.send_as_clients {
         true => {
-            let socket = raw_socket().map_err(|source| RoleStartError::Raw { role: R::NAME, source })?;
-            Some(setup.add_socket(socket, SocketOptions { runs: false, ..options.socket }))
+            let socket = raw_socket().map_err(|source| RoleStartError::Raw {
+                role: R::NAME,
+                source,
+            })?;
+            Some(setup.add_socket(
+                socket,
+                SocketOptions {
+                    runs: false,
+                    ..options.socket
+                },
+            ))
         }
         false => None,
     };
@@ -104,7 +121,8 @@ pub fn start<R: Role>(
     if let Some(advice) = datapath.advice() {
         tracing::warn!(role = R::NAME, "{advice}");
     }
-    let (address, waker) = (datapath.local_address(OWN), datapath.waker());
+    let address = datapath.local_address(OWN);
+    let waker = datapath.waker();
     let asked = Arc::new(AtomicBool::new(false));
     let (relocator, locations) = mpsc::sync_channel(1);
     let (rekeyer, protectors) = mpsc::sync_channel(1);
@@ -126,7 +144,9 @@ pub fn start<R: Role>(
         questions: Vec::new(),
         counters: ShellCounters::default(),
     };
-    let thread = thread::Builder::new().name(R::NAME.to_owned()).spawn(move || shell.run())?;
+    let thread = thread::Builder::new()
+        .name(R::NAME.to_owned())
+        .spawn(move || shell.run())?;
     tracing::info!(role = R::NAME, %address, datapath = options.datapath.name(), "role started");
     Ok(RunningRole {
         name: R::NAME,
@@ -140,7 +160,9 @@ pub fn start<R: Role>(
 
 fn new_protector(config: ProtectorConfig, joined: &[SocketId]) -> PacketProtector {
     let mut protector = PacketProtector::new(config);
-    joined.iter().for_each(|socket| protector.set_audience(socket.0, MEMBERS_MAX + 1));
+    joined
+        .iter()
+        .for_each(|socket| protector.set_audience(socket.0, MEMBERS_MAX + 1));
     protector
 }
 
@@ -190,7 +212,8 @@ impl RunningRole {
     /// keys. They take effect before the next packets are read. Senders must then authenticate
     /// again, as after a restart.
     pub fn rekeyer(&self) -> impl Fn(ProtectorConfig) + Send + use<> {
-        let (rekeyer, waker) = (self.rekeyer.clone(), self.stopper.waker.clone());
+        let rekeyer = self.rekeyer.clone();
+        let waker = self.stopper.waker.clone();
         move |config| {
             // Sending fails only if the role has stopped.
             _ = rekeyer.send(config);
@@ -217,8 +240,12 @@ impl RunningRole {
     }
 
     fn join(&mut self) -> Result<(), RoleError> {
-        let Some(thread) = self.thread.take() else { return Ok(()) };
-        thread.join().unwrap_or(Err(RoleError::Panicked { role: self.name }))
+        let Some(thread) = self.thread.take() else {
+            return Ok(());
+        };
+        thread
+            .join()
+            .unwrap_or(Err(RoleError::Panicked { role: self.name }))
     }
 }
 
@@ -263,8 +290,9 @@ pub enum RoleStartError {
     Setup(#[from] SetupError),
     /// The raw socket could not be created.
     #[error(
-        "the {role} needs a raw socket to send packets with its clients' addresses, but cannot open one: {source}; start \
-         it as root, or give the program the capability: sudo setcap cap_net_raw+ep PROGRAM"
+        "the {role} needs a raw socket to send packets with its clients' addresses, but cannot \
+         open one: {source}; start it as root, or give the program the capability: sudo setcap \
+         cap_net_raw+ep PROGRAM"
     )]
     Raw {
         /// Kind of process that failed to start: gateway, router or aggregator.
@@ -284,7 +312,10 @@ pub enum RoleError {
     #[error("the role's sockets failed: {0}; the system is out of resources, or this is a bug")]
     Sockets(#[from] io::Error),
     /// The thread panicked, which is a bug.
-    #[error("the thread of the {role} panicked; the message is on standard error; this is a bug, please report it")]
+    #[error(
+        "the thread of the {role} panicked; the message is on standard error; this is a bug, \
+         please report it"
+    )]
     Panicked {
         /// Name of the network role whose thread panicked: aggregator, gateway or router.
         role: &'static str,
@@ -354,9 +385,13 @@ impl<R: Role> Shell<R> {
                 }
                 self.addresses = Some(addresses);
             }
-            if let (Ok(config), Some(protector)) = (self.protectors.try_recv(), self.datapath.protector_mut()) {
+            if let (Ok(config), Some(protector)) =
+                (self.protectors.try_recv(), self.datapath.protector_mut())
+            {
                 *protector = new_protector(config, &self.joined);
-                self.addresses.iter().for_each(|addresses| protector.set_addresses(OWN.0, addresses));
+                self.addresses
+                    .iter()
+                    .for_each(|addresses| protector.set_addresses(OWN.0, addresses));
             }
             let mut more = false;
             for socket in (0..=self.joined.len()).map(SocketId) {
@@ -370,8 +405,11 @@ impl<R: Role> Shell<R> {
             let now = self.clock.now();
             // The own socket is read first but processed last, because its packets refer to
             // datagrams that went to the whole group.
-            let (to_all, to_us) = (self.received.iter(), self.received.iter());
-            let in_order = to_all.filter(|one| one.socket != OWN).chain(to_us.filter(|one| one.socket == OWN));
+            let to_all = self.received.iter();
+            let to_us = self.received.iter();
+            let in_order = to_all
+                .filter(|one| one.socket != OWN)
+                .chain(to_us.filter(|one| one.socket == OWN));
             for received in in_order {
                 match Question::of(received.bytes) {
                     None => self.core.handle_packet(now, received.from, received.bytes),
@@ -379,7 +417,9 @@ impl<R: Role> Shell<R> {
                     Some(Question::Status { .. }) if self.questions.len() >= ADMIN_MAX => {
                         self.counters.admin_requests_dropped_full += 1;
                     }
-                    Some(Question::Status { rid, nonce }) => self.questions.push((received.from, rid, nonce)),
+                    Some(Question::Status { rid, nonce }) => {
+                        self.questions.push((received.from, rid, nonce))
+                    }
                 }
             }
             self.received.clear();
@@ -388,12 +428,20 @@ impl<R: Role> Shell<R> {
             }
             self.timeout = loop {
                 match self.core.poll_output(now) {
-                    Output::Send { to, packet } => self.outgoing.push_many(OWN, to.addresses(), packet),
+                    Output::Send { to, packet } => {
+                        self.outgoing.push_many(OWN, to.addresses(), packet)
+                    }
                     Output::SendAs { from, to, packet } => match self.raw {
                         Some(raw) => {
                             // The configuration permits raw forwarding only with IPv4 addresses.
-                            if let (SocketAddr::V4(source), SocketAddr::V4(worker)) = (from.into(), to.into()) {
-                                self.outgoing.push(raw, to, r2p2_udp::write_datagram(source, worker, &packet));
+                            if let (SocketAddr::V4(source), SocketAddr::V4(worker)) =
+                                (from.into(), to.into())
+                            {
+                                self.outgoing.push(
+                                    raw,
+                                    to,
+                                    r2p2_udp::write_datagram(source, worker, &packet),
+                                );
                             }
                         }
                         None => debug_assert!(false, "the option send_as_clients is set"),
@@ -407,7 +455,11 @@ impl<R: Role> Shell<R> {
             self.answer()?;
             self.counters.sleeps += u64::from(!more);
             // With a deadline in the past, `wait` only checks which sockets are readable.
-            self.datapath.inner_mut().wait(Some(if more { Instant::ZERO } else { self.timeout }))?;
+            self.datapath.inner_mut().wait(Some(if more {
+                Instant::ZERO
+            } else {
+                self.timeout
+            }))?;
         }
         Ok(())
     }
@@ -420,36 +472,71 @@ impl<R: Role> Shell<R> {
         self.counters.admin_requests_answered += self.questions.len() as u64;
         let report = self.status().encode_to_vec();
         for (to, rid, nonce) in self.questions.drain(..) {
-            let extensions = Extensions { admin: true, entry_index: nonce, ..Extensions::default() };
+            let extensions = Extensions {
+                admin: true,
+                entry_index: nonce,
+                ..Extensions::default()
+            };
             let outgoing = &mut self.outgoing;
-            let written = write_response(rid, extensions, &report, BASE_PACKET_MAX - SEAL_LEN, &mut |packet| {
-                outgoing.push(OWN, to, packet);
-            });
-            debug_assert!(written.is_ok(), "a report fits into the packets of one message");
+            let written = write_response(
+                rid,
+                extensions,
+                &report,
+                BASE_PACKET_MAX - SEAL_LEN,
+                &mut |packet| {
+                    outgoing.push(OWN, to, packet);
+                },
+            );
+            debug_assert!(
+                written.is_ok(),
+                "a report fits into the packets of one message"
+            );
         }
         self.datapath.transmit(&mut self.outgoing)
     }
 
     fn status(&self) -> RoleStatus {
-        let runtime = self.counters.iter().map(|(name, value)| (format!("runtime.{name}"), value));
-        let core = self.core.counters().into_iter().map(|(name, value)| (format!("{}.{name}", R::NAME), value));
-        let gauges = self.core.gauges().into_iter().map(|(name, value)| (format!("{}.{name}", R::NAME), value));
-        let sockets = (0..1 + self.joined.len() + usize::from(self.raw.is_some())).flat_map(|index| {
-            let part = match SocketId(index) {
-                OWN => "own".to_owned(),
-                raw if Some(raw) == self.raw => "raw".to_owned(),
-                _ => format!("joined{index}"),
-            };
-            let counters = self.datapath.inner().measured(SocketId(index));
-            counters.map(move |(name, value)| (format!("socket.{name}.{part}"), value))
-        });
-        let protector = self.datapath.protector().into_iter().flat_map(|protector| protector.counters().iter());
+        let runtime = self
+            .counters
+            .iter()
+            .map(|(name, value)| (format!("runtime.{name}"), value));
+        let core = self
+            .core
+            .counters()
+            .into_iter()
+            .map(|(name, value)| (format!("{}.{name}", R::NAME), value));
+        let gauges = self
+            .core
+            .gauges()
+            .into_iter()
+            .map(|(name, value)| (format!("{}.{name}", R::NAME), value));
+        let sockets =
+            (0..1 + self.joined.len() + usize::from(self.raw.is_some())).flat_map(|index| {
+                let part = match SocketId(index) {
+                    OWN => "own".to_owned(),
+                    raw if Some(raw) == self.raw => "raw".to_owned(),
+                    _ => format!("joined{index}"),
+                };
+                let counters = self.datapath.inner().measured(SocketId(index));
+                counters.map(move |(name, value)| (format!("socket.{name}.{part}"), value))
+            });
+        let protector = self
+            .datapath
+            .protector()
+            .into_iter()
+            .flat_map(|protector| protector.counters().iter());
         let protector = protector.map(|(name, value)| (format!("protector.{name}"), value));
         let process = (self.process_counters)();
         let value = |(name, value)| CounterValue { name, value };
         RoleStatus {
             role: R::NAME.to_owned(),
-            counters: core.chain(runtime).chain(sockets).chain(protector).chain(process).map(value).collect(),
+            counters: core
+                .chain(runtime)
+                .chain(sockets)
+                .chain(protector)
+                .chain(process)
+                .map(value)
+                .collect(),
             group: self.group,
             gauges: gauges.map(value).collect(),
             address: self.datapath.inner().local_address(OWN).to_string(),
@@ -479,19 +566,25 @@ impl Question {
     /// Returns the admin request in a packet, if it has one. A few bytes suffice to recognise most
     /// other packets.
     fn of(bytes: &[u8]) -> Option<Self> {
-        let [_, header_size, kind, ..] = bytes else { return None };
+        let [_, header_size, kind, ..] = bytes else {
+            return None;
+        };
         if kind >> 4 != MessageType::Request as u8 || usize::from(*header_size) == HEADER_LEN {
             return None;
         }
         let packet = Packet::new_checked(bytes).ok()?;
-        if !packet.extensions().any(|extension| extension.is_ok_and(|extension| extension.kind == ADMIN)) {
+        if !packet
+            .extensions()
+            .any(|extension| extension.is_ok_and(|extension| extension.kind == ADMIN))
+        {
             return None;
         }
         let header = Header::parse(&packet).ok()?;
         match packet.payload() {
-            b"" | b"status" if header.first && header.last => {
-                Some(Self::Status { rid: header.rid, nonce: header.extensions.entry_index })
-            }
+            b"" | b"status" if header.first && header.last => Some(Self::Status {
+                rid: header.rid,
+                nonce: header.extensions.entry_index,
+            }),
             _ => Some(Self::InvalidCommand),
         }
     }

@@ -41,7 +41,10 @@ impl Role for Forwarder {
 
     fn poll_output(&mut self, _: Instant) -> Output {
         match self.waiting.pop() {
-            Some(packet) => Output::Send { to: self.to.clone(), packet },
+            Some(packet) => Output::Send {
+                to: self.to.clone(),
+                packet,
+            },
             None => Output::Timeout(self.greet_at),
         }
     }
@@ -55,10 +58,15 @@ impl Role for Forwarder {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "these tests send through real sockets")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "these tests send through real sockets"
+)]
 fn bind() -> UdpSocket {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound");
-    socket.set_read_timeout(Some(GUARD)).expect("the timeout is valid");
+    socket
+        .set_read_timeout(Some(GUARD))
+        .expect("the timeout is valid");
     socket
 }
 
@@ -67,7 +75,12 @@ fn at(socket: &UdpSocket) -> Address {
 }
 
 fn forwarder(to: To, greet_at: Instant) -> Forwarder {
-    Forwarder { to, greet_at, waiting: Vec::new(), forwarded: 0 }
+    Forwarder {
+        to,
+        greet_at,
+        waiting: Vec::new(),
+        forwarded: 0,
+    }
 }
 
 fn receive(socket: &UdpSocket) -> Vec<u8> {
@@ -78,28 +91,50 @@ fn receive(socket: &UdpSocket) -> Vec<u8> {
 }
 
 fn ask(socket: &UdpSocket, role: &RunningRole, rid: u16, body: &[u8]) {
-    let extensions = Extensions { admin: true, ..Extensions::default() };
-    let head =
-        r2p2::MessageHead { kind: MessageType::Request, policy: Policy::Fixed, ..response_head(rid, extensions) };
+    let extensions = Extensions {
+        admin: true,
+        ..Extensions::default()
+    };
+    let head = r2p2::MessageHead {
+        kind: MessageType::Request,
+        policy: Policy::Fixed,
+        ..response_head(rid, extensions)
+    };
     r2p2::message::write_packets(&head, body, 1472, &mut |packet| {
-        socket.send_to(&packet, role.address()).expect("loopback accepts datagrams");
+        socket
+            .send_to(&packet, role.address())
+            .expect("loopback accepts datagrams");
     })
     .expect("the body fits into one packet");
 }
 
 #[test]
 fn packets_are_forwarded_in_order_from_the_roles_address() {
-    let (client, one, two) = (bind(), bind(), bind());
+    let client = bind();
+    let one = bind();
+    let two = bind();
     let core = forwarder(To::Each([at(&one), at(&two)].into()), Instant::FAR_FUTURE);
-    let role = start(core, Clock::new(), bind(), Vec::new(), RoleOptions::default()).expect("the role can start");
+    let role = start(
+        core,
+        Clock::new(),
+        bind(),
+        Vec::new(),
+        RoleOptions::default(),
+    )
+    .expect("the role can start");
     for number in 0..100 {
-        client.send_to(&[number], role.address()).expect("loopback accepts datagrams");
+        client
+            .send_to(&[number], role.address())
+            .expect("loopback accepts datagrams");
     }
     for receiver in [&one, &two] {
         for number in 0..100 {
             let mut buffer = [0; 10];
             let (len, from) = receiver.recv_from(&mut buffer).expect("a datagram arrives");
-            assert_eq!((&buffer[..len], from), (&[number][..], role.address().into()));
+            assert_eq!(
+                (&buffer[..len], from),
+                (&[number][..], role.address().into())
+            );
         }
     }
     role.stop();
@@ -108,13 +143,20 @@ fn packets_are_forwarded_in_order_from_the_roles_address() {
 
 #[test]
 fn a_role_receives_on_joined_sockets_and_gets_timeouts() {
-    let (receiver, joined) = (bind(), bind());
+    let receiver = bind();
+    let joined = bind();
     let group = at(&joined);
     let clock = Clock::new();
-    let core = forwarder(To::One(at(&receiver)), clock.now() + Duration::from_millis(5));
-    let role = start(core, clock, bind(), vec![joined], RoleOptions::default()).expect("the role can start");
+    let core = forwarder(
+        To::One(at(&receiver)),
+        clock.now() + Duration::from_millis(5),
+    );
+    let role = start(core, clock, bind(), vec![joined], RoleOptions::default())
+        .expect("the role can start");
     assert_eq!(receive(&receiver), b"it is time");
-    receiver.send_to(b"to the group", group).expect("loopback accepts datagrams");
+    receiver
+        .send_to(b"to the group", group)
+        .expect("loopback accepts datagrams");
     assert_eq!(receive(&receiver), b"to the group");
     drop(role);
 }
@@ -123,9 +165,14 @@ fn a_role_receives_on_joined_sockets_and_gets_timeouts() {
 fn the_shell_answers_status_requests_itself() {
     let client = bind();
     let core = forwarder(To::One(at(&client)), Instant::FAR_FUTURE);
-    let options = RoleOptions { group: 7, ..RoleOptions::default() };
+    let options = RoleOptions {
+        group: 7,
+        ..RoleOptions::default()
+    };
     let role = start(core, Clock::new(), bind(), Vec::new(), options).expect("the role can start");
-    client.send_to(b"pass this on", role.address()).expect("loopback accepts datagrams");
+    client
+        .send_to(b"pass this on", role.address())
+        .expect("loopback accepts datagrams");
     assert_eq!(receive(&client), b"pass this on");
 
     // Requests that only nodes support are counted and not answered.
@@ -134,7 +181,10 @@ fn the_shell_answers_status_requests_itself() {
     let reply = receive(&client);
     let packet = Packet::new_checked(&reply[..]).expect("the packet is valid");
     let header = Header::parse(&packet).expect("the header is valid");
-    assert_eq!((header.kind, header.rid, header.extensions.admin), (MessageType::Response, 9, true));
+    assert_eq!(
+        (header.kind, header.rid, header.extensions.admin),
+        (MessageType::Response, 9, true)
+    );
     let status = RoleStatus::decode(packet.payload()).expect("the report is valid");
     assert_eq!((status.role.as_str(), status.group), ("forwarder", 7));
     assert_eq!(status.address, role.address().to_string());

@@ -48,10 +48,17 @@ impl Archive {
         clusters.extend(bases.iter().map(|base| base.cluster.0));
 
         let list = |cluster| History::list(files, directory, ClusterId(cluster), &bases);
-        let mut histories = clusters.into_iter().map(list).collect::<Result<Vec<_>, _>>()?;
+        let mut histories = clusters
+            .into_iter()
+            .map(list)
+            .collect::<Result<Vec<_>, _>>()?;
         histories.retain(|history| history.last() > 0);
         histories.sort_by_cached_key(History::newest_time);
-        Ok(Self { files: Arc::clone(files), histories, unreadable })
+        Ok(Self {
+            files: Arc::clone(files),
+            histories,
+            unreadable,
+        })
     }
 
     /// The history of each cluster that has a file here. The most recently written one is last.
@@ -61,7 +68,9 @@ impl Archive {
 
     /// Returns the history of `cluster`, if it has a file here.
     pub fn history(&self, cluster: ClusterId) -> Option<&History> {
-        self.histories.iter().find(|history| history.cluster() == cluster)
+        self.histories
+            .iter()
+            .find(|history| history.cluster() == cluster)
     }
 
     /// The errors of the bases that were left out. The other files remain usable.

@@ -32,8 +32,8 @@ pub enum ArchiveError {
     ClusterWithoutId,
     /// A segment has no valid signature.
     #[error(
-        "{} is not signed with this key; name the key file that the cluster had at the time with --key. If nobody \
-         else could write to the archive, --trust checks only for damage",
+        "{} is not signed with this key; name the key file that the cluster had at the time with \
+         --key. If nobody else could write to the archive, --trust checks only for damage",
         .0.display()
     )]
     Unsigned(PathBuf),
@@ -77,7 +77,10 @@ pub enum ArchiveError {
         time: Option<UnixTime>,
     },
     /// An operator has set the cluster's clock back across the target.
-    #[error("the cluster's clock was set back at entry {0}, so that time occurs twice; name an entry instead")]
+    #[error(
+        "the cluster's clock was set back at entry {0}, so that time occurs twice; name an entry \
+         instead"
+    )]
     AmbiguousTime(LogIndex),
     /// This build cannot execute a version of the service in the archive.
     #[error("{0}")]
@@ -86,7 +89,10 @@ pub enum ArchiveError {
     #[error(transparent)]
     Restore(#[from] RestoreError),
     /// The service has panicked on an entry that the cluster executed.
-    #[error("the service panicked on entry {index}: {message}. Use the binary that the nodes ran at the time")]
+    #[error(
+        "the service panicked on entry {index}: {message}. Use the binary that the nodes ran at \
+         the time"
+    )]
     Panic {
         /// The entry.
         index: LogIndex,
@@ -95,7 +101,8 @@ pub enum ArchiveError {
     },
     /// The replayed state is not the one that the cluster had.
     #[error(
-        "the state after entry {index} differs from the hash in {}. Use the binary that the nodes ran at the time",
+        "the state after entry {index} differs from the hash in {}. Use the binary that the nodes \
+         ran at the time",
         path.display()
     )]
     HashMismatch {

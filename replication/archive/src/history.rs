@@ -62,12 +62,25 @@ impl History {
     ) -> Result<Self, StorageError> {
         let directory = archive.join(cluster.to_string());
         let names = names_in(files, &directory)?;
-        let mut segments: Vec<_> = names.iter().filter_map(|name| SegmentFile::named(&directory, name)).collect();
+        let mut segments: Vec<_> = names
+            .iter()
+            .filter_map(|name| SegmentFile::named(&directory, name))
+            .collect();
         segments.sort();
 
-        let mut bases: Vec<_> = bases.iter().filter(|base| base.cluster == cluster).cloned().collect();
+        let mut bases: Vec<_> = bases
+            .iter()
+            .filter(|base| base.cluster == cluster)
+            .cloned()
+            .collect();
         bases.sort_by_key(|base| base.info.index);
-        Ok(Self { files: Arc::clone(files), cluster, directory, bases, segments })
+        Ok(Self {
+            files: Arc::clone(files),
+            cluster,
+            directory,
+            bases,
+            segments,
+        })
     }
 
     /// The cluster's id.
@@ -83,7 +96,9 @@ impl History {
     /// Index of the last entry in any file, even if a gap precedes it. It is 0 without files.
     pub fn last(&self) -> LogIndex {
         let newest_base = self.bases.last().map_or(0, |base| base.info.index);
-        self.last_segment().map_or(0, |segment| segment.last).max(newest_base)
+        self.last_segment()
+            .map_or(0, |segment| segment.last)
+            .max(newest_base)
     }
 
     /// Returns the recoverable ranges, oldest first. It goes by the names of the files, so only a
@@ -97,8 +112,14 @@ impl History {
             }
             let last = self.reach(first);
             let until = self.time_of_segment_end(last);
-            let from = written_at(base).map(|written| until.map_or(written, |until| written.min(until)));
-            ranges.push(Range { first, last, from, until });
+            let from =
+                written_at(base).map(|written| until.map_or(written, |until| written.min(until)));
+            ranges.push(Range {
+                first,
+                last,
+                from,
+                until,
+            });
         }
         ranges
     }
@@ -114,7 +135,10 @@ impl History {
             Target::Time(time) => self.locate(time)?,
         };
 
-        let newest = self.bases.iter().rfind(|base| base.info.index <= *candidates.start());
+        let newest = self
+            .bases
+            .iter()
+            .rfind(|base| base.info.index <= *candidates.start());
         let reached = newest.map(|base| self.reach(base.info.index));
         if let Some(base) = newest.filter(|_| reached >= Some(*candidates.end())) {
             return Ok(base);
@@ -122,8 +146,12 @@ impl History {
 
         // After a gap, the archiver fetches entries while it takes the base. Only the replay can
         // tell whether a base among them precedes a time.
-        let within = self.bases.iter().find(|base| candidates.contains(&base.info.index));
-        within.ok_or_else(|| reached.map_or(ArchiveError::NoBase, |reached| self.gap_after(reached)))
+        let within = self
+            .bases
+            .iter()
+            .find(|base| candidates.contains(&base.info.index));
+        within
+            .ok_or_else(|| reached.map_or(ArchiveError::NoBase, |reached| self.gap_after(reached)))
     }
 
     /// Reads and checks every file that a replay to the last entry needs.
@@ -133,8 +161,13 @@ impl History {
     pub fn verify_newest(&self, verifier: &dyn Verifier) -> Result<(), ArchiveError> {
         let base = self.base_for(Target::Entry(self.last()))?;
         verifier.verify_backup(&base.path)?;
-        FileSnapshotStore::inspect(&self.files, &base.path)?.scrub(base.info.id, 0, base.info.chunks())?;
-        self.segments_after(base.info.index).try_for_each(|segment| self.read(segment, verifier).map(drop))
+        FileSnapshotStore::inspect(&self.files, &base.path)?.scrub(
+            base.info.id,
+            0,
+            base.info.chunks(),
+        )?;
+        self.segments_after(base.info.index)
+            .try_for_each(|segment| self.read(segment, verifier).map(drop))
     }
 
     /// Returns a range of entries that includes all whose times are within `times`. It is empty if
@@ -147,9 +180,21 @@ impl History {
         times: &RangeInclusive<UnixTime>,
         verifier: &dyn Verifier,
     ) -> Result<RangeInclusive<LogIndex>, ArchiveError> {
-        let sides: Vec<_> = self.headers().map(|(segment, header)| (segment, header.compare_with(times))).collect();
-        let last_earlier = sides.iter().take_while(|(_, side)| side.is_lt()).last().map(|(segment, _)| *segment);
-        let first_later = sides.iter().rev().take_while(|(_, side)| side.is_gt()).last().map(|(segment, _)| *segment);
+        let sides: Vec<_> = self
+            .headers()
+            .map(|(segment, header)| (segment, header.compare_with(times)))
+            .collect();
+        let last_earlier = sides
+            .iter()
+            .take_while(|(_, side)| side.is_lt())
+            .last()
+            .map(|(segment, _)| *segment);
+        let first_later = sides
+            .iter()
+            .rev()
+            .take_while(|(_, side)| side.is_gt())
+            .last()
+            .map(|(segment, _)| *segment);
 
         // A changed header must not hide entries from an audit.
         for limit in last_earlier.into_iter().chain(first_later) {
@@ -164,7 +209,9 @@ impl History {
     /// # Errors
     /// That segment is damaged or not authentic.
     pub fn revoked_keys(&self, verifier: &dyn Verifier) -> Result<Vec<u32>, ArchiveError> {
-        let Some(newest) = self.last_segment() else { return Ok(Vec::new()) };
+        let Some(newest) = self.last_segment() else {
+            return Ok(Vec::new());
+        };
         Ok(self.read(newest, verifier)?.header().revoked.clone())
     }
 
@@ -172,26 +219,42 @@ impl History {
     pub fn gap_after(&self, index: LogIndex) -> ArchiveError {
         let before_segments = self.segments.iter().map(|segment| segment.first - 1);
         let bases = self.bases.iter().map(|base| base.info.index);
-        let last = before_segments.chain(bases).filter(|last| *last > index).min();
-        ArchiveError::Gap { directory: self.directory.clone(), first: index + 1, last: last.unwrap_or(index + 1) }
+        let last = before_segments
+            .chain(bases)
+            .filter(|last| *last > index)
+            .min();
+        ArchiveError::Gap {
+            directory: self.directory.clone(),
+            first: index + 1,
+            last: last.unwrap_or(index + 1),
+        }
     }
 
     /// Returns the error for a target that turns out to precede the base at `index`.
     pub(crate) fn missing_before(&self, index: LogIndex) -> ArchiveError {
         let earlier = self.bases.iter().rfind(|base| base.info.index < index);
-        let reached = earlier.map(|base| self.reach(base.info.index)).filter(|reached| *reached < index);
+        let reached = earlier
+            .map(|base| self.reach(base.info.index))
+            .filter(|reached| *reached < index);
         reached.map_or(ArchiveError::NoBase, |reached| self.gap_after(reached))
     }
 
     pub(crate) fn after_end(&self) -> ArchiveError {
-        ArchiveError::AfterEnd { last: self.last(), time: self.time_of_segment_end(self.last()) }
+        ArchiveError::AfterEnd {
+            last: self.last(),
+            time: self.time_of_segment_end(self.last()),
+        }
     }
 
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
     }
 
-    pub(crate) fn read(&self, segment: &SegmentFile, verifier: &dyn Verifier) -> Result<Segment, ArchiveError> {
+    pub(crate) fn read(
+        &self,
+        segment: &SegmentFile,
+        verifier: &dyn Verifier,
+    ) -> Result<Segment, ArchiveError> {
         segment.read(&self.files, self.cluster, verifier)
     }
 
@@ -200,26 +263,41 @@ impl History {
     }
 
     /// Returns the segments that have an entry after `index`.
-    pub(crate) fn segments_after(&self, index: LogIndex) -> impl Iterator<Item = &SegmentFile> + Clone {
-        self.segments.iter().filter(move |segment| segment.last > index)
+    pub(crate) fn segments_after(
+        &self,
+        index: LogIndex,
+    ) -> impl Iterator<Item = &SegmentFile> + Clone {
+        self.segments
+            .iter()
+            .filter(move |segment| segment.last > index)
     }
 
     /// Returns the total size of the segments after `index`, in bytes.
     pub(crate) fn bytes_after(&self, index: LogIndex) -> u64 {
-        self.segments_after(index).map(|segment| segment.len(&self.files)).sum()
+        self.segments_after(index)
+            .map(|segment| segment.len(&self.files))
+            .sum()
     }
 
     /// Returns the last entry to which the segments continue from `index` without a gap.
     pub(crate) fn reach(&self, index: LogIndex) -> LogIndex {
         let extend = |reached: LogIndex, segment: &SegmentFile| {
-            if segment.first <= reached + 1 { reached.max(segment.last) } else { reached }
+            if segment.first <= reached + 1 {
+                reached.max(segment.last)
+            } else {
+                reached
+            }
         };
         self.segments.iter().fold(index, extend)
     }
 
     /// Returns the time of the newest file.
     pub(crate) fn newest_time(&self) -> Option<UnixTime> {
-        self.bases.iter().filter_map(written_at).max().max(self.newest_time_of_entries())
+        self.bases
+            .iter()
+            .filter_map(written_at)
+            .max()
+            .max(self.newest_time_of_entries())
     }
 
     /// Returns the time of the last entry in a segment.
@@ -231,7 +309,9 @@ impl History {
     /// a sync.
     pub(crate) fn sync_names(&self) -> Result<(), StorageError> {
         let directories = [parent(&self.directory), &self.directory];
-        let mut existing = directories.into_iter().filter(|directory| self.files.kind(directory).is_some());
+        let mut existing = directories
+            .into_iter()
+            .filter(|directory| self.files.kind(directory).is_some());
         existing.try_for_each(|directory| self.files.sync_directory(directory))
     }
 
@@ -269,8 +349,13 @@ impl History {
 
     /// Iterates over the headers that can be read and match their file names.
     fn headers(&self) -> impl Iterator<Item = (&SegmentFile, Header)> {
-        let peeked = self.segments.iter().filter_map(|segment| Some((segment, segment.peek(&self.files)?)));
-        peeked.filter(|(segment, header)| header.first == segment.first && header.last == segment.last)
+        let peeked = self
+            .segments
+            .iter()
+            .filter_map(|segment| Some((segment, segment.peek(&self.files)?)));
+        peeked.filter(|(segment, header)| {
+            header.first == segment.first && header.last == segment.last
+        })
     }
 
     fn time_of_segment_end(&self, last: LogIndex) -> Option<UnixTime> {
@@ -281,5 +366,7 @@ impl History {
 
 /// Returns when a backup was written, if it has a label.
 pub(crate) fn written_at(backup: &Backup) -> Option<UnixTime> {
-    Some(UnixTime::from_nanos(backup.written_us()?.saturating_mul(1000)))
+    Some(UnixTime::from_nanos(
+        backup.written_us()?.saturating_mul(1000),
+    ))
 }

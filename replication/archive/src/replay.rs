@@ -11,7 +11,9 @@ use hovercraft_core::log::clock::LogClock;
 use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::service::{Reply, Versions};
-use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotWanted};
+use hovercraft_core::snapshot::{
+    Opened, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotWanted,
+};
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::table::{EngineFiles, Store, peek_tables};
 use hovercraft_core::{Instant, LogIndex, Membership, Settings, Skip, UnixTime};
@@ -86,14 +88,21 @@ impl Replay {
         mut backup: Opened,
         tables: Option<&TableFiles<'_>>,
     ) -> Result<Self, ArchiveError> {
-        let meta = SnapshotMeta::parse(&backup.meta).ok_or_else(|| ArchiveError::Format(path.to_owned()))?;
-        versions.check(&meta.settings.service).map_err(ArchiveError::Incompatible)?;
+        let meta = SnapshotMeta::parse(&backup.meta)
+            .ok_or_else(|| ArchiveError::Format(path.to_owned()))?;
+        versions
+            .check(&meta.settings.service)
+            .map_err(ArchiveError::Incompatible)?;
 
         // No WAL owns these tables, so any id will do.
         let open_store = |tables: &TableFiles<'_>| Store::open(tables(), 0);
         match tables {
             Some(tables) if peek_tables(&mut backup)? => {
-                let wanted = SnapshotWanted { index: meta.index, term: meta.term, meta: backup.meta };
+                let wanted = SnapshotWanted {
+                    index: meta.index,
+                    term: meta.term,
+                    meta: backup.meta,
+                };
                 let checkpoint = open_store(tables)?.restore(&wanted, &mut backup.state)?;
                 // A store finds restored tables when it is opened, as at the first start of a node.
                 applier = applier.with_store(open_store(tables)?);
@@ -107,7 +116,10 @@ impl Replay {
         }
         if applier.applied() != meta.index || meta.index != backup.info.index {
             let detail = "its state and its metadata are of different entries".to_owned();
-            return Err(ArchiveError::Damaged { path: path.to_owned(), detail });
+            return Err(ArchiveError::Damaged {
+                path: path.to_owned(),
+                detail,
+            });
         }
 
         let clock = LogClock::new(applier.apply_report().clock, meta.log_time);
@@ -196,7 +208,11 @@ impl Replay {
         // a time.
         if let Target::Time(time) = target
             && self.time().is_none()
-            && history.ranges().first().and_then(|range| range.from).is_none_or(|from| time < from)
+            && history
+                .ranges()
+                .first()
+                .and_then(|range| range.from)
+                .is_none_or(|from| time < from)
         {
             return Err(ArchiveError::NoBase);
         }
@@ -222,16 +238,22 @@ impl Replay {
     ) -> Result<(), ArchiveError> {
         if segment.term_at(self.index()) != self.meta.term {
             let one = segment.path().to_owned();
-            return Err(ArchiveError::Conflict { one, other: self.source.clone(), index: self.index() });
+            return Err(ArchiveError::Conflict {
+                one,
+                other: self.source.clone(),
+                index: self.index(),
+            });
         }
         segment.path().clone_into(&mut self.source);
 
         let records = segment.records_from(self.index() + 1);
         let mut clock = self.clock;
-        let beyond_target = (self.index() + 1..).zip(records).position(|(index, record)| {
-            clock = clock.after(&record.entry, &record.body);
-            is_after(target, index, clock.now())
-        });
+        let beyond_target = (self.index() + 1..)
+            .zip(records)
+            .position(|(index, record)| {
+                clock = clock.after(&record.entry, &record.body);
+                is_after(target, index, clock.now())
+            });
 
         for records in records[..beyond_target.unwrap_or(records.len())].chunks(LOOK_AHEAD) {
             self.execute_records(segment, records, observer)?;
@@ -251,13 +273,32 @@ impl Replay {
         observer: &mut dyn Observer,
     ) -> Result<(), ArchiveError> {
         let header = segment.header();
-        let hash_at = |index| header.hashes.binary_search_by_key(&index, ConfirmedHash::index).ok();
+        let hash_at = |index| {
+            header
+                .hashes
+                .binary_search_by_key(&index, ConfirmedHash::index)
+                .ok()
+        };
 
         let mut queue = VecDeque::with_capacity(records.len());
-        for (index, LogRecord { entry, body, .. }) in (self.index() + 1..).zip(records.iter().cloned()) {
-            queue.extend(header.skips.get(&index).map(|bits| Work::Skip(index, Skip::from_bits(*bits))));
+        for (index, LogRecord { entry, body, .. }) in
+            (self.index() + 1..).zip(records.iter().cloned())
+        {
+            queue.extend(
+                header
+                    .skips
+                    .get(&index)
+                    .map(|bits| Work::Skip(index, Skip::from_bits(*bits))),
+            );
             let received = Instant::ZERO;
-            queue.push_back(Work::Apply(Committed { index, entry, body, received, replayed: true, part: Part::WHOLE }));
+            queue.push_back(Work::Apply(Committed {
+                index,
+                entry,
+                body,
+                received,
+                replayed: true,
+                part: Part::WHOLE,
+            }));
             queue.extend(hash_at(index).map(|_| Work::Digest));
         }
 
@@ -273,7 +314,12 @@ impl Replay {
                         queue.push_front(Work::Apply(committed));
                     }
                 }
-                Some(work) => _ = self.applier.handle(work, &mut |_, _| {}).expect("only an entry halts the service"),
+                Some(work) => {
+                    _ = self
+                        .applier
+                        .handle(work, &mut |_, _| {})
+                        .expect("only an entry halts the service")
+                }
                 None => return Ok(()),
             }
 
@@ -281,7 +327,10 @@ impl Replay {
                 self.check_tables()?;
                 let archived = hash_at(digest.index).map(|position| header.hashes[position]);
                 if !archived.is_some_and(|hash| hash.matches(digest, self.versions.version())) {
-                    return Err(ArchiveError::HashMismatch { path: self.source.clone(), index: digest.index });
+                    return Err(ArchiveError::HashMismatch {
+                        path: self.source.clone(),
+                        index: digest.index,
+                    });
                 }
                 self.verified = Some(digest.index);
             }
@@ -289,15 +338,23 @@ impl Replay {
     }
 
     /// Executes some operations of an entry. Returns whether the entry is complete.
-    fn apply(&mut self, committed: &mut Committed, observer: &mut dyn Observer) -> Result<bool, ArchiveError> {
+    fn apply(
+        &mut self,
+        committed: &mut Committed,
+        observer: &mut dyn Observer,
+    ) -> Result<bool, ArchiveError> {
         match committed.entry.kind {
             EntryKind::Settings => {
-                let next = Settings::parse(&committed.body).expect("the segment has checked its records");
+                let next =
+                    Settings::parse(&committed.body).expect("the segment has checked its records");
                 let active = self.applier.settings().service_version();
-                self.versions.check_change(active, &next.service).map_err(ArchiveError::Incompatible)?;
+                self.versions
+                    .check_change(active, &next.service)
+                    .map_err(ArchiveError::Incompatible)?;
             }
             EntryKind::Membership => {
-                self.meta.membership = Membership::parse(&committed.body).expect("the segment has checked its records");
+                self.meta.membership = Membership::parse(&committed.body)
+                    .expect("the segment has checked its records");
             }
             _ => {}
         }
@@ -305,7 +362,12 @@ impl Replay {
         let clock = self.clock.after(&committed.entry, &committed.body);
         let time = clock.time_of_day();
         let mut observe = |applier: &mut Applier, operation: &Committed, effect| {
-            observer.executed(&Executed { operation, time, effect, reply: applier.last_reply() });
+            observer.executed(&Executed {
+                operation,
+                time,
+                effect,
+                reply: applier.last_reply(),
+            });
             true
         };
         match self.applier.apply(committed, &mut |_, _| {}, &mut observe) {
@@ -315,14 +377,21 @@ impl Replay {
             }
             Err(panic) => {
                 self.check_tables()?;
-                Err(ArchiveError::Panic { index: panic.index, message: panic.message.into() })
+                Err(ArchiveError::Panic {
+                    index: panic.index,
+                    message: panic.message.into(),
+                })
             }
         }
     }
 
     fn checkpoint_if_due(&mut self) -> Result<(), StorageError> {
         let growth = self.applier.apply_report().table_growth;
-        if let Some(store) = self.applier.store().filter(|_| growth >= self.saved_growth + CHECKPOINT_BYTES) {
+        if let Some(store) = self
+            .applier
+            .store()
+            .filter(|_| growth >= self.saved_growth + CHECKPOINT_BYTES)
+        {
             let saved = self.applier.freeze().save(store, &self.snapshot_wanted())?;
             if let SnapshotStoreEvent::NotSaved(Some(error)) = saved {
                 return Err(error);
@@ -347,7 +416,11 @@ impl Replay {
             membership: self.meta.membership.clone(),
             ..self.meta
         };
-        SnapshotWanted { index: meta.index, term: meta.term, meta: meta.emit() }
+        SnapshotWanted {
+            index: meta.index,
+            term: meta.term,
+            meta: meta.emit(),
+        }
     }
 }
 

@@ -110,7 +110,11 @@ impl SegmentFile {
     /// Returns `None` if `name` is not that of a segment.
     pub(crate) fn named(directory: &Path, name: &str) -> Option<Self> {
         let (first, last) = name.strip_suffix(SUFFIX)?.split_once('-')?;
-        let file = Self { first: first.parse().ok()?, last: last.parse().ok()?, path: directory.join(name) };
+        let file = Self {
+            first: first.parse().ok()?,
+            last: last.parse().ok()?,
+            path: directory.join(name),
+        };
         Some(file).filter(|file| (1..=file.last).contains(&file.first) && file.last < LogIndex::MAX)
     }
 
@@ -165,7 +169,10 @@ impl SegmentFile {
 
     /// Returns the length of the file in bytes, or 0 if it cannot be opened.
     pub(crate) fn len(&self, files: &Files) -> u64 {
-        files.open(&self.path, Access::Read).and_then(|file| file.size()).unwrap_or(0)
+        files
+            .open(&self.path, Access::Read)
+            .and_then(|file| file.size())
+            .unwrap_or(0)
     }
 
     /// Reads and checks the whole segment, which must belong to `cluster`.
@@ -194,7 +201,9 @@ impl SegmentFile {
     ) -> Result<Segment, ArchiveError> {
         let header_len = self.header_len(bytes)?;
         let truncated = || self.damaged("it is truncated");
-        let (signed, signature) = bytes.split_last_chunk::<{ size_of::<Signature>() }>().ok_or_else(truncated)?;
+        let (signed, signature) = bytes
+            .split_last_chunk::<{ size_of::<Signature>() }>()
+            .ok_or_else(truncated)?;
         let (contents, checksum) = signed.split_last_chunk().ok_or_else(truncated)?;
         if crc32fast::hash(contents) != u32::from_be_bytes(*checksum) {
             return Err(self.damaged("it does not match its checksum"));
@@ -203,13 +212,22 @@ impl SegmentFile {
             return Err(ArchiveError::Unsigned(self.path.clone()));
         }
 
-        let header = contents.get(PREFIX_LEN..PREFIX_LEN + header_len).ok_or_else(truncated)?;
-        let header = Header::decode(header).map_err(|_| self.damaged("its header cannot be decoded"))?;
+        let header = contents
+            .get(PREFIX_LEN..PREFIX_LEN + header_len)
+            .ok_or_else(truncated)?;
+        let header =
+            Header::decode(header).map_err(|_| self.damaged("its header cannot be decoded"))?;
         if header.cluster != cluster.0 {
-            return Err(ArchiveError::Foreign { path: self.path.clone(), found: ClusterId(header.cluster) });
+            return Err(ArchiveError::Foreign {
+                path: self.path.clone(),
+                found: ClusterId(header.cluster),
+            });
         }
         if header.first != self.first || header.last != self.last {
-            return Err(self.damaged(format!("it contains entries {} to {}", header.first, header.last)));
+            return Err(self.damaged(format!(
+                "it contains entries {} to {}",
+                header.first, header.last
+            )));
         }
 
         let mut rest = bytes.slice(PREFIX_LEN + header_len..contents.len());
@@ -222,7 +240,11 @@ impl SegmentFile {
         if rest.has_remaining() {
             return Err(self.damaged("it has data after its last entry"));
         }
-        Ok(Segment { path: self.path.clone(), header, records })
+        Ok(Segment {
+            path: self.path.clone(),
+            header,
+            records,
+        })
     }
 
     fn header_len(&self, mut prefix: &[u8]) -> Result<usize, ArchiveError> {
@@ -237,7 +259,10 @@ impl SegmentFile {
     }
 
     fn damaged(&self, detail: impl Into<String>) -> ArchiveError {
-        ArchiveError::Damaged { path: self.path.clone(), detail: detail.into() }
+        ArchiveError::Damaged {
+            path: self.path.clone(),
+            detail: detail.into(),
+        }
     }
 }
 
@@ -260,18 +285,29 @@ impl Segment {
 
     /// Returns the records from `index` on, which must not precede the segment.
     pub(crate) fn records_from(&self, index: LogIndex) -> &[LogRecord] {
-        self.records.get((index - self.header.first) as usize..).unwrap_or_default()
+        self.records
+            .get((index - self.header.first) as usize..)
+            .unwrap_or_default()
     }
 
     /// Returns the term of an entry in the segment, or of the entry before it.
     pub(crate) fn term_at(&self, index: LogIndex) -> Term {
-        if index < self.header.first { self.header.previous_term } else { self.records_from(index)[0].term }
+        if index < self.header.first {
+            self.header.previous_term
+        } else {
+            self.records_from(index)[0].term
+        }
     }
 
     /// Compares the entries that a segment with the same or a later start shares with this one.
     pub(crate) fn check_overlap(&self, later: &Self) -> Result<(), ArchiveError> {
         let first = later.header.first;
-        match self.records_from(first).iter().zip(&later.records).position(|(one, other)| one != other) {
+        match self
+            .records_from(first)
+            .iter()
+            .zip(&later.records)
+            .position(|(one, other)| one != other)
+        {
             Some(position) => Err(ArchiveError::Conflict {
                 one: self.path.clone(),
                 other: later.path.clone(),

@@ -34,12 +34,20 @@ impl Staging {
     /// The directory cannot be created or cleared.
     pub fn open(files: &Files, destination: &Path) -> Result<Self, StorageError> {
         let path = destination.join(STAGING);
-        for name in names_in(files, &path)?.iter().filter(|name| *name != RECEIVING) {
+        for name in names_in(files, &path)?
+            .iter()
+            .filter(|name| *name != RECEIVING)
+        {
             remove_file(files, &path.join(name))?;
         }
 
         let store = FileSnapshotStore::open_backups(files, &path, true)?;
-        Ok(Self { files: Arc::clone(files), destination: destination.to_owned(), path, store })
+        Ok(Self {
+            files: Arc::clone(files),
+            destination: destination.to_owned(),
+            path,
+            store,
+        })
     }
 
     /// Deletes any unfinished backup in `destination`, whose lock the caller holds.
@@ -61,16 +69,27 @@ impl Staging {
     ///
     /// # Errors
     /// A file cannot be written or signed.
-    pub fn publish(mut self, info: &SnapshotInfo, now: UnixTime, signer: &dyn Signer) -> Result<Backup, ArchiveError> {
+    pub fn publish(
+        mut self,
+        info: &SnapshotInfo,
+        now: UnixTime,
+        signer: &dyn Signer,
+    ) -> Result<Backup, ArchiveError> {
         let files = &self.files;
         let snapshot = file_name(info);
         let staged = self.path.join(&snapshot);
-        let service = self.store.open(info.id)?.and_then(|opened| service_of_snapshot(&opened.meta));
+        let service = self
+            .store
+            .open(info.id)?
+            .and_then(|opened| service_of_snapshot(&opened.meta));
         let service = service.ok_or_else(|| ArchiveError::Format(staged.clone()))?;
         Backup::open(files, &staged)?.write_label(files, service.name(), now.as_nanos() / 1000)?;
         signer.sign_backup(&self.path, info)?;
 
-        for name in names_in(files, &self.path)?.iter().filter(|name| **name != snapshot) {
+        for name in names_in(files, &self.path)?
+            .iter()
+            .filter(|name| **name != snapshot)
+        {
             self.move_out(name)?;
         }
         files.sync_directory(&self.destination)?;
@@ -93,7 +112,10 @@ impl Staging {
         now: UnixTime,
         signer: &dyn Signer,
     ) -> Result<Backup, ArchiveError> {
-        let cluster = self.store.open(info.id)?.and_then(|opened| cluster_of_snapshot(&opened.meta));
+        let cluster = self
+            .store
+            .open(info.id)?
+            .and_then(|opened| cluster_of_snapshot(&opened.meta));
         if cluster.is_some_and(|cluster| !cluster.is_complete()) {
             return Err(ArchiveError::ClusterWithoutId);
         }
@@ -102,6 +124,8 @@ impl Staging {
 
     fn move_out(&self, name: &str) -> Result<(), StorageError> {
         let to = self.destination.join(name);
-        self.files.rename(&self.path.join(name), &to).map_err(|error| io_error_at(&to, error))
+        self.files
+            .rename(&self.path.join(name), &to)
+            .map_err(|error| io_error_at(&to, error))
     }
 }

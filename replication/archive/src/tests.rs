@@ -17,8 +17,8 @@ use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore};
 use hovercraft_core::storage::hashes::StateHash;
 use hovercraft_core::storage::{StorageError, StoredRecord};
 use hovercraft_core::{
-    Addresses, Class, ClusterId, Context, Incarnation, Instant, LogIndex, MemberId, Membership, NodeId, QueryContext,
-    Service, Settings, UnixTime,
+    Addresses, Class, ClusterId, Context, Incarnation, Instant, LogIndex, MemberId, Membership,
+    NodeId, QueryContext, Service, Settings, UnixTime,
 };
 use hovercraft_simulated_disk::{Fault, Loss, SimulatedDisk, Trap};
 use hovercraft_storage::snapshot_store::FileSnapshotStore;
@@ -58,7 +58,10 @@ impl Service for Counter {
 fn new_applier() -> (Applier, Versions) {
     let service: Box<dyn Machine> = Counter::default().into_state_machine().into();
     let versions = service.versions("counter").unwrap();
-    (Applier::new(service, ApplierConfig::new(NodeId(1))), versions)
+    (
+        Applier::new(service, ApplierConfig::new(NodeId(1))),
+        versions,
+    )
 }
 
 /// The time of the entry `index`, unless the clock was set back before it.
@@ -75,7 +78,11 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let mut fixture = Self { disk: SimulatedDisk::new(0), cluster: CLUSTER, log: Vec::new() };
+        let mut fixture = Self {
+            disk: SimulatedDisk::new(0),
+            cluster: CLUSTER,
+            log: Vec::new(),
+        };
         fixture.write_log();
         fixture
     }
@@ -83,17 +90,36 @@ impl Fixture {
     fn write_log(&mut self) {
         let at = |index| Instant::ZERO + Duration::from_secs(index);
         let service = Arc::clone(new_applier().1.own());
-        let settings = Settings { cluster: self.cluster, service, ..Settings::default() }.emit();
+        let settings = Settings {
+            cluster: self.cluster,
+            service,
+            ..Settings::default()
+        }
+        .emit();
 
         self.log = vec![(Entry::settings(settings.len(), at(1)), settings)];
-        let write = |index| (Entry { kind: EntryKind::Request, time: at(index), ..Entry::term_start() }, Bytes::new());
+        let write = |index| {
+            (
+                Entry {
+                    kind: EntryKind::Request,
+                    time: at(index),
+                    ..Entry::term_start()
+                },
+                Bytes::new(),
+            )
+        };
         self.log.extend((2..=LAST).map(write));
         self.set_clock(2, ZERO, false);
     }
 
     fn set_clock(&mut self, index: LogIndex, zero: UnixTime, goes_back: bool) {
         let (entry, body) = &mut self.log[index as usize - 1];
-        *body = TickEntry { clock: Some(zero), goes_back, updates: Vec::new() }.emit();
+        *body = TickEntry {
+            clock: Some(zero),
+            goes_back,
+            updates: Vec::new(),
+        }
+        .emit();
         *entry = Entry::tick(NodeId::NONE, body.len(), entry.time);
     }
 
@@ -105,33 +131,54 @@ impl Fixture {
     fn state_at(&self, last: LogIndex) -> Applier {
         let (mut applier, _) = new_applier();
         for (index, (entry, body)) in (1..=last).zip(self.log.iter().cloned()) {
-            let committed =
-                Committed { index, entry, body, received: Instant::ZERO, replayed: true, part: Part::WHOLE };
-            applier.handle(Work::Apply(committed), &mut |_, _| {}).unwrap();
+            let committed = Committed {
+                index,
+                entry,
+                body,
+                received: Instant::ZERO,
+                replayed: true,
+                part: Part::WHOLE,
+            };
+            applier
+                .handle(Work::Apply(committed), &mut |_, _| {})
+                .unwrap();
         }
         applier
     }
 
     fn clock_at(&self, index: LogIndex) -> LogClock {
-        self.log[..index as usize].iter().fold(LogClock::default(), |clock, (entry, body)| clock.after(entry, body))
+        self.log[..index as usize]
+            .iter()
+            .fold(LogClock::default(), |clock, (entry, body)| {
+                clock.after(entry, body)
+            })
     }
 
     fn try_base(&self, index: LogIndex, signer: &dyn Signer) -> Result<PathBuf, ArchiveError> {
         let address = "127.0.0.1:1".parse().unwrap();
-        let addresses = Addresses { peers: address, requests: address, group_requests: None };
+        let addresses = Addresses {
+            peers: address,
+            requests: address,
+            group_requests: None,
+        };
         let state = self.state_at(index);
         let meta = SnapshotMeta {
             index,
             term: 1,
             known_in: 1,
             log_time: self.clock_at(index).log_time(),
-            membership: Membership::of_voters([(MemberId::new(NodeId(1), Incarnation(1)), addresses)]),
+            membership: Membership::of_voters([(
+                MemberId::new(NodeId(1), Incarnation(1)),
+                addresses,
+            )]),
             settings: state.settings().clone(),
             sessionless: Vec::new(),
         };
 
         let mut staging = Staging::open(&self.files(), DIRECTORY.as_ref())?;
-        let info = staging.store().put(index, 1, &meta.emit(), Box::new(state.freeze()))?;
+        let info = staging
+            .store()
+            .put(index, 1, &meta.emit(), Box::new(state.freeze()))?;
         Ok(staging.publish_base(&info, time_of(index), signer)?.path)
     }
 
@@ -150,7 +197,14 @@ impl Fixture {
             previous_term: 1,
             first_time_ns: self.clock_at(first).now().as_nanos(),
             clock: self.clock_at(last),
-            hashes: vec![StateHash { index: last, replies, ..StateHash::default() }.into()],
+            hashes: vec![
+                StateHash {
+                    index: last,
+                    replies,
+                    ..StateHash::default()
+                }
+                .into(),
+            ],
             ..Header::default()
         }
     }
@@ -158,7 +212,14 @@ impl Fixture {
     fn try_segment(&self, header: &Header) -> Result<PathBuf, ArchiveError> {
         let mut records = Vec::new();
         for (entry, body) in &self.log[header.first as usize - 1..header.last as usize] {
-            records.extend(StoredRecord { term: 1, entry: entry.to_bytes(), body: body.clone() }.head());
+            records.extend(
+                StoredRecord {
+                    term: 1,
+                    entry: entry.to_bytes(),
+                    body: body.clone(),
+                }
+                .head(),
+            );
             records.extend(body);
         }
         let directory = Path::new(DIRECTORY).join(self.cluster.to_string());
@@ -175,14 +236,21 @@ impl Fixture {
     }
 
     fn ranges(&self) -> Vec<(LogIndex, LogIndex)> {
-        self.archive().histories().iter().flat_map(History::ranges).map(|range| (range.first, range.last)).collect()
+        self.archive()
+            .histories()
+            .iter()
+            .flat_map(History::ranges)
+            .map(|range| (range.first, range.last))
+            .collect()
     }
 
     fn replay_with(&self, target: Target, verifier: &dyn Verifier) -> Result<Replay, ArchiveError> {
         let archive = self.archive();
         let history = archive.history(self.cluster).unwrap();
         let base = history.base_for(target)?;
-        let opened = FileSnapshotStore::inspect(&self.files(), &base.path)?.open(base.info.id)?.unwrap();
+        let opened = FileSnapshotStore::inspect(&self.files(), &base.path)?
+            .open(base.info.id)?
+            .unwrap();
 
         let (applier, versions) = new_applier();
         let mut replay = Replay::load(applier, versions, &base.path, opened, None)?;
@@ -192,7 +260,10 @@ impl Fixture {
 
     fn replay(&self, target: Target) -> Result<LogIndex, ArchiveError> {
         let replay = self.replay_with(target, &Unsigned)?;
-        assert_eq!(replay.applier().snapshot(), self.state_at(replay.index()).snapshot());
+        assert_eq!(
+            replay.applier().snapshot(),
+            self.state_at(replay.index()).snapshot()
+        );
         Ok(replay.index())
     }
 }
@@ -207,7 +278,9 @@ impl Signer for Strict {
 
     fn sign_backup(&self, directory: &Path, _: &SnapshotInfo) -> Result<(), ArchiveError> {
         let file = self.0.open(&directory.join("signature"), Access::Replace);
-        Ok(file.and_then(|file| file.sync_all()).map_err(hovercraft_core::storage::io_error)?)
+        Ok(file
+            .and_then(|file| file.sync_all())
+            .map_err(hovercraft_core::storage::io_error)?)
     }
 }
 
@@ -236,9 +309,20 @@ fn every_entry_and_every_time_of_a_range_can_be_reached() {
         assert_eq!(fixture.replay(Target::Time(time_of(index))).unwrap(), index);
     }
     for index in 5..LAST {
-        assert_eq!(fixture.replay(Target::Time(time_of(index) + Duration::from_millis(999))).unwrap(), index);
+        assert_eq!(
+            fixture
+                .replay(Target::Time(time_of(index) + Duration::from_millis(999)))
+                .unwrap(),
+            index
+        );
     }
-    assert_eq!(fixture.replay_with(Target::Entry(20), &Unsigned).unwrap().verified(), Some(11));
+    assert_eq!(
+        fixture
+            .replay_with(Target::Entry(20), &Unsigned)
+            .unwrap()
+            .verified(),
+        Some(11)
+    );
 }
 
 #[test]
@@ -247,11 +331,27 @@ fn points_outside_the_archive_are_refused() {
     fixture.base(5);
     fixture.segment(4, 10);
 
-    for early in [Target::Entry(4), Target::Time(time_of(4)), Target::Time(UnixTime::EPOCH)] {
-        assert!(matches!(fixture.replay(early), Err(ArchiveError::NoBase)), "{early:?}");
+    for early in [
+        Target::Entry(4),
+        Target::Time(time_of(4)),
+        Target::Time(UnixTime::EPOCH),
+    ] {
+        assert!(
+            matches!(fixture.replay(early), Err(ArchiveError::NoBase)),
+            "{early:?}"
+        );
     }
-    for late in [Target::Entry(11), Target::Time(time_of(10) + Duration::from_nanos(1))] {
-        assert!(matches!(fixture.replay(late), Err(ArchiveError::AfterEnd { last: 10, .. })), "{late:?}");
+    for late in [
+        Target::Entry(11),
+        Target::Time(time_of(10) + Duration::from_nanos(1)),
+    ] {
+        assert!(
+            matches!(
+                fixture.replay(late),
+                Err(ArchiveError::AfterEnd { last: 10, .. })
+            ),
+            "{late:?}"
+        );
     }
 }
 
@@ -261,9 +361,18 @@ fn before_the_clock_is_set_a_time_is_covered_from_the_oldest_base_on() {
     fixture.base(1);
     fixture.segment(2, 10);
 
-    assert!(matches!(fixture.replay(Target::Time(ZERO)), Err(ArchiveError::NoBase)));
+    assert!(matches!(
+        fixture.replay(Target::Time(ZERO)),
+        Err(ArchiveError::NoBase)
+    ));
     assert_eq!(fixture.replay(Target::Time(time_of(1))).unwrap(), 1);
-    assert_eq!(fixture.replay_with(Target::Entry(1), &Unsigned).unwrap().time(), None);
+    assert_eq!(
+        fixture
+            .replay_with(Target::Entry(1), &Unsigned)
+            .unwrap()
+            .time(),
+        None
+    );
 }
 
 #[test]
@@ -273,8 +382,23 @@ fn a_missing_segment_blocks_later_points_until_the_next_base() {
     fixture.segment(6, 10);
     fixture.segment(21, 30);
 
-    for target in [Target::Entry(15), Target::Entry(30), Target::Time(time_of(10)), Target::Time(time_of(25))] {
-        assert!(matches!(fixture.replay(target), Err(ArchiveError::Gap { first: 11, last: 20, .. })), "{target:?}");
+    for target in [
+        Target::Entry(15),
+        Target::Entry(30),
+        Target::Time(time_of(10)),
+        Target::Time(time_of(25)),
+    ] {
+        assert!(
+            matches!(
+                fixture.replay(target),
+                Err(ArchiveError::Gap {
+                    first: 11,
+                    last: 20,
+                    ..
+                })
+            ),
+            "{target:?}"
+        );
     }
 
     fixture.base(24);
@@ -283,9 +407,15 @@ fn a_missing_segment_blocks_later_points_until_the_next_base() {
     assert!(fixture.replay(Target::Time(time_of(23))).is_err());
 
     let archive = fixture.archive();
-    let during =
-        |first, last| archive.histories()[0].entries_during(&(time_of(first)..=time_of(last)), &Unsigned).unwrap();
-    assert_eq!([during(7, 8), during(14, 15), during(22, 99)], [1..=20, 11..=20, 11..=30]);
+    let during = |first, last| {
+        archive.histories()[0]
+            .entries_during(&(time_of(first)..=time_of(last)), &Unsigned)
+            .unwrap()
+    };
+    assert_eq!(
+        [during(7, 8), during(14, 15), during(22, 99)],
+        [1..=20, 11..=20, 11..=30]
+    );
     assert!(during(31, 99).is_empty());
 }
 
@@ -293,12 +423,23 @@ fn a_missing_segment_blocks_later_points_until_the_next_base() {
 fn a_search_by_time_trusts_neither_estimates_nor_unchecked_headers() {
     let fixture = Fixture::new();
     fixture.base(5);
-    let too_late = |header| Header { first_time_ns: time_of(99).as_nanos(), ..header };
-    fixture.try_segment(&Header { exact_from: 11, ..too_late(fixture.header(6, 10)) }).unwrap();
-    let forged = fixture.try_segment(&too_late(fixture.header(11, 20))).unwrap();
+    let too_late = |header| Header {
+        first_time_ns: time_of(99).as_nanos(),
+        ..header
+    };
+    fixture
+        .try_segment(&Header {
+            exact_from: 11,
+            ..too_late(fixture.header(6, 10))
+        })
+        .unwrap();
+    let forged = fixture
+        .try_segment(&too_late(fixture.header(11, 20)))
+        .unwrap();
 
     let archive = fixture.archive();
-    let during = |verifier| archive.histories()[0].entries_during(&(time_of(7)..=time_of(15)), verifier);
+    let during =
+        |verifier| archive.histories()[0].entries_during(&(time_of(7)..=time_of(15)), verifier);
     assert_eq!(during(&Unsigned).unwrap(), 1..=10);
     let strict = Strict(fixture.files());
     assert!(matches!(during(&strict), Err(ArchiveError::Unsigned(path)) if path == forged));
@@ -307,14 +448,21 @@ fn a_search_by_time_trusts_neither_estimates_nor_unchecked_headers() {
 #[test]
 fn a_time_that_occurs_twice_is_refused() {
     let mut fixture = Fixture::new();
-    fixture.set_clock(21, UnixTime::from_nanos(ZERO.as_nanos() - 10_000_000_000), true);
+    fixture.set_clock(
+        21,
+        UnixTime::from_nanos(ZERO.as_nanos() - 10_000_000_000),
+        true,
+    );
     fixture.base(5);
     fixture.base(35);
     fixture.segment(6, 20);
     fixture.segment(21, LAST);
 
     assert_eq!(fixture.replay(Target::Time(time_of(10))).unwrap(), 10);
-    assert!(matches!(fixture.replay(Target::Time(time_of(15))), Err(ArchiveError::AmbiguousTime(21))));
+    assert!(matches!(
+        fixture.replay(Target::Time(time_of(15))),
+        Err(ArchiveError::AmbiguousTime(21))
+    ));
     assert_eq!(fixture.replay(Target::Time(time_of(27))).unwrap(), 37);
 }
 
@@ -328,14 +476,29 @@ fn files_of_another_history_are_named() {
         let path = fixture.try_segment(&header).unwrap();
 
         let error = fixture.replay(Target::Entry(20)).unwrap_err();
-        assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
+        assert!(
+            error.to_string().contains(path.to_str().unwrap()),
+            "{error}"
+        );
         error
     };
 
-    let error = with_second_segment(&|fixture| Header { cluster: 9, ..fixture.header(11, 20) });
-    assert!(matches!(error, ArchiveError::Foreign { found: ClusterId(9), .. }));
+    let error = with_second_segment(&|fixture| Header {
+        cluster: 9,
+        ..fixture.header(11, 20)
+    });
+    assert!(matches!(
+        error,
+        ArchiveError::Foreign {
+            found: ClusterId(9),
+            ..
+        }
+    ));
 
-    let error = with_second_segment(&|fixture| Header { previous_term: 2, ..fixture.header(11, 20) });
+    let error = with_second_segment(&|fixture| Header {
+        previous_term: 2,
+        ..fixture.header(11, 20)
+    });
     assert!(matches!(error, ArchiveError::Conflict { index: 10, .. }));
 
     let error = with_second_segment(&|fixture| {
@@ -349,7 +512,10 @@ fn files_of_another_history_are_named() {
         fixture.set_clock(15, ZERO, false);
         header
     });
-    assert!(matches!(error, ArchiveError::HashMismatch { index: 20, .. }));
+    assert!(matches!(
+        error,
+        ArchiveError::HashMismatch { index: 20, .. }
+    ));
 }
 
 #[test]
@@ -358,7 +524,9 @@ fn an_unsigned_segment_is_refused() {
     fixture.base(5);
     let path = fixture.segment(6, 10);
 
-    let error = fixture.replay_with(Target::Entry(7), &Strict(fixture.files())).unwrap_err();
+    let error = fixture
+        .replay_with(Target::Entry(7), &Strict(fixture.files()))
+        .unwrap_err();
     assert!(matches!(error, ArchiveError::Unsigned(found) if found == path));
 }
 
@@ -371,11 +539,20 @@ fn pruning_keeps_what_a_recovery_to_the_cutoff_needs() {
     }
 
     for (cutoff, first) in [(14, 5), (24, 15), (99, 25)] {
-        fixture.archive().prune(time_of(cutoff), Some(CLUSTER)).unwrap();
+        fixture
+            .archive()
+            .prune(time_of(cutoff), Some(CLUSTER))
+            .unwrap();
         assert_eq!(fixture.ranges(), [(first, 35)]);
         assert_eq!(fixture.replay(Target::Entry(first + 1)).unwrap(), first + 1);
     }
-    assert_eq!(fixture.disk.sizes(|name| name.ends_with(".log") || name.ends_with(".label")).len(), 2);
+    assert_eq!(
+        fixture
+            .disk
+            .sizes(|name| name.ends_with(".log") || name.ends_with(".label"))
+            .len(),
+        2
+    );
 }
 
 #[test]
@@ -388,7 +565,10 @@ fn an_earlier_cluster_expires_only_when_its_successor_has_run_for_the_whole_peri
     fixture.segment(21, 30);
 
     let prune = |cutoff| {
-        fixture.archive().prune(time_of(cutoff), Some(fixture.cluster)).unwrap();
+        fixture
+            .archive()
+            .prune(time_of(cutoff), Some(fixture.cluster))
+            .unwrap();
         fixture.ranges()
     };
     assert_eq!(prune(99), [(5, 10)]);
@@ -403,18 +583,32 @@ fn after_a_crash_at_any_step_each_file_is_complete_or_absent() {
         let fixture = Fixture::new();
         fixture.disk.set_trap(Some((Trap::Crash, changes)));
         let written = fixture.try_base(5, &Strict(fixture.files()));
-        let is_done = written.and_then(|_| fixture.try_segment(&fixture.header(6, 10))).is_ok();
+        let is_done = written
+            .and_then(|_| fixture.try_segment(&fixture.header(6, 10)))
+            .is_ok();
 
         for seed in 0..8 {
-            let after = Fixture { disk: fixture.disk.copy(seed), ..Fixture::new() };
-            after.disk.lose_power(if seed == 0 { Loss::Everything } else { Loss::Random });
+            let after = Fixture {
+                disk: fixture.disk.copy(seed),
+                ..Fixture::new()
+            };
+            after.disk.lose_power(if seed == 0 {
+                Loss::Everything
+            } else {
+                Loss::Random
+            });
             assert!(after.archive().unreadable().is_empty());
             assert!(!is_done || after.ranges() == [(5, 10)]);
 
             for (_, last) in after.ranges() {
                 assert_eq!(after.replay(Target::Entry(last)).unwrap(), last);
                 assert!(after.archive().histories()[0].bases()[0].label.is_some());
-                assert!(after.files().kind(&Path::new(DIRECTORY).join("signature")).is_some());
+                assert!(
+                    after
+                        .files()
+                        .kind(&Path::new(DIRECTORY).join("signature"))
+                        .is_some()
+                );
             }
             // The next process is not stopped by the remains.
             after.base(5);
@@ -434,7 +628,10 @@ fn a_full_disk_leaves_the_archive_as_it_was() {
 
     let assert_refused = || {
         let error = fixture.try_segment(&fixture.header(11, 20)).unwrap_err();
-        assert!(matches!(error, ArchiveError::Storage(StorageError::Full(_))), "{error}");
+        assert!(
+            matches!(error, ArchiveError::Storage(StorageError::Full(_))),
+            "{error}"
+        );
         assert_eq!(fixture.disk.used_bytes(), used);
         assert_eq!(fixture.replay(Target::Entry(10)).unwrap(), 10);
     };
@@ -478,6 +675,14 @@ fn the_snapshot_that_a_cluster_was_restored_from_is_no_base() {
     fixture.cluster = ClusterId::of_origin(7);
     fixture.write_log();
 
-    assert!(matches!(fixture.try_base(5, &Unsigned), Err(ArchiveError::ClusterWithoutId)));
-    assert!(Archive::list(&fixture.files(), DIRECTORY.as_ref()).unwrap().history(fixture.cluster).is_none());
+    assert!(matches!(
+        fixture.try_base(5, &Unsigned),
+        Err(ArchiveError::ClusterWithoutId)
+    ));
+    assert!(
+        Archive::list(&fixture.files(), DIRECTORY.as_ref())
+            .unwrap()
+            .history(fixture.cluster)
+            .is_none()
+    );
 }

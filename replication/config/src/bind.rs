@@ -16,8 +16,8 @@ const RETRIES: (u32, Duration) = (100, Duration::from_millis(10));
 pub enum BindError {
     /// Another socket uses the port.
     #[error(
-        "UDP port {} at {} is already in use; find the process that has it with `ss -ulnp 'sport = :{}'` and stop it, \
-         or change {} in the configuration",
+        "UDP port {} at {} is already in use; find the process that has it with `ss -ulnp 'sport = \
+         :{}'` and stop it, or change {} in the configuration",
         address.port(),
         address.ip(),
         address.port(),
@@ -32,8 +32,8 @@ pub enum BindError {
     /// The operating system refuses to bind a socket to the address, for a reason that no other
     /// variant covers.
     #[error(
-        "cannot open a UDP socket at {address}: {source}; check that this machine has that address (`ip addr`) and \
-         that the port is at least 1024, or change {} in the configuration",
+        "cannot open a UDP socket at {address}: {source}; check that this machine has that \
+         address (`ip addr`) and that the port is at least 1024, or change {} in the configuration",
         keys_behind(field)
     )]
     Rejected {
@@ -50,7 +50,9 @@ pub enum BindError {
 fn keys_behind(field: &str) -> String {
     match field {
         "requests" => "the node's `advertise` (or its `requests`)".to_owned(),
-        "peers" => "the node's `advertise`, which also takes the next port (or its `peers`)".to_owned(),
+        "peers" => {
+            "the node's `advertise`, which also takes the next port (or its `peers`)".to_owned()
+        }
         _ => format!("`{field}`"),
     }
 }
@@ -60,7 +62,10 @@ fn keys_behind(field: &str) -> String {
 pub fn bind(field: &'static str, address: Address) -> Result<UdpSocket, BindError> {
     let mut opened = open(address);
     for _ in 0..RETRIES.0 {
-        if !opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
+        if !opened
+            .as_ref()
+            .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+        {
             break;
         }
         #[expect(clippy::disallowed_methods, reason = "no event announces a free port")]
@@ -69,7 +74,11 @@ pub fn bind(field: &'static str, address: Address) -> Result<UdpSocket, BindErro
     }
     opened.map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => BindError::PortInUse { field, address },
-        _ => BindError::Rejected { field, address, source },
+        _ => BindError::Rejected {
+            field,
+            address,
+            source,
+        },
     })
 }
 

@@ -131,7 +131,10 @@ impl ClientOptions {
     /// replaced.
     #[must_use]
     pub fn with_key_file(self, path: impl Into<PathBuf>) -> Self {
-        Self { keys: KeySource::File(path.into()), ..self }
+        Self {
+            keys: KeySource::File(path.into()),
+            ..self
+        }
     }
 
     /// Returns the provider of the client's datapath, ready to open one.
@@ -146,7 +149,9 @@ impl ClientOptions {
             return Err(SetupError::Attach {
                 datapath: provider.name(),
                 interface: self.network_interface.to_string(),
-                reason: "it does not verify UDP checksums, so the client needs a key; remove `insecure`".into(),
+                reason: "it does not verify UDP checksums, so the client needs a key; remove \
+                         `insecure`"
+                    .into(),
             });
         }
         datapath::attach(provider, || self.network_interface.clone(), &[])
@@ -157,7 +162,10 @@ impl ClientOptions {
     #[doc(hidden)]
     #[must_use]
     pub fn without_bypass(self) -> Self {
-        Self { datapath: datapath::without_bypass(&self.datapath).to_owned(), ..self }
+        Self {
+            datapath: datapath::without_bypass(&self.datapath).to_owned(),
+            ..self
+        }
     }
 
     /// Returns a copy of these options for requesting reports from nodes. It raises `reply_max`,
@@ -165,8 +173,14 @@ impl ClientOptions {
     /// kernel.
     #[doc(hidden)]
     pub fn for_reports(&self) -> Self {
-        let reply_max = self.reply_max.max(hovercraft_core::log::settings::SETTINGS_LEN_MAX);
-        Self { reply_max, ..self.clone() }.without_bypass()
+        let reply_max = self
+            .reply_max
+            .max(hovercraft_core::log::settings::SETTINGS_LEN_MAX);
+        Self {
+            reply_max,
+            ..self.clone()
+        }
+        .without_bypass()
     }
 
     /// Returns a copy of these options for a client that exchanges the message types of `S`.
@@ -176,7 +190,14 @@ impl ClientOptions {
     #[doc(hidden)]
     pub fn with_interface<S: Interface>(&self) -> Result<Self, String> {
         let own = S::client_hello()?;
-        Ok(Self { interface: if own == ClientHello::default() { self.interface.clone() } else { own }, ..self.clone() })
+        Ok(Self {
+            interface: if own == ClientHello::default() {
+                self.interface.clone()
+            } else {
+                own
+            },
+            ..self.clone()
+        })
     }
 
     /// Returns a client state machine without I/O, like the one inside `PipelinedClient`. It is for
@@ -194,8 +215,14 @@ impl ClientOptions {
     /// If no such socket can be opened. The error says what to do about it.
     #[doc(hidden)]
     pub fn socket(&self) -> Result<UdpSocket, SenderError> {
-        let all = self.nodes.iter().map(|(_, at)| at).chain(self.group.receivers());
-        let mut ips = all.filter(|at| !host::is_placeholder(**at)).map(Address::ip);
+        let all = self
+            .nodes
+            .iter()
+            .map(|(_, at)| at)
+            .chain(self.group.receivers());
+        let mut ips = all
+            .filter(|at| !host::is_placeholder(**at))
+            .map(Address::ip);
         let ip: IpAddr = if ips.clone().any(|ip| ip.is_ipv6()) {
             Ipv6Addr::UNSPECIFIED.into()
         } else if ips.all(|ip| ip.is_loopback() || ip.is_multicast()) {
@@ -203,7 +230,8 @@ impl ClientOptions {
         } else {
             Ipv4Addr::UNSPECIFIED.into()
         };
-        let socket = crate::bind::open(Address::new(ip, 0)).map_err(|source| SenderError::Bind { ip, source })?;
+        let socket = crate::bind::open(Address::new(ip, 0))
+            .map_err(|source| SenderError::Bind { ip, source })?;
         self.group.configure_sender(&socket, self.ttl)?;
         Ok(socket)
     }
@@ -215,14 +243,22 @@ impl ClientOptions {
     /// If the key file cannot be used.
     #[doc(hidden)]
     pub fn protector(&self) -> Result<Option<PacketProtector>, KeyError> {
-        self.keys.load()?.map(|keys| keys.client(self.frontend_address()).map(PacketProtector::new)).transpose()
+        self.keys
+            .load()?
+            .map(|keys| {
+                keys.client(self.frontend_address())
+                    .map(PacketProtector::new)
+            })
+            .transpose()
     }
 
     /// Address of the gateway or router, if the client sends to one.
     #[doc(hidden)]
     pub fn frontend_address(&self) -> Option<Address> {
         match (self.frontend, &self.group) {
-            (Frontend::Gateway | Frontend::Router, Group::Unicast { members }) => members.first().copied(),
+            (Frontend::Gateway | Frontend::Router, Group::Unicast { members }) => {
+                members.first().copied()
+            }
             _ => None,
         }
     }
@@ -251,10 +287,17 @@ impl ClientOptions {
                 Mode::Raft | Mode::Unreplicated => Route::Sticky,
             },
             needs_cluster: true,
-            remote: self.nodes.iter().any(|(_, at)| at.ipv4().is_none_or(|ip| !ip.is_loopback())),
+            remote: self
+                .nodes
+                .iter()
+                .any(|(_, at)| at.ipv4().is_none_or(|ip| !ip.is_loopback())),
             direct_reads: self.direct_reads && self.mode.is_spread(),
             single_reads_to_group: true,
-            bundle_max: if self.bundles { r2p2::wire::BUNDLE_MAX.into() } else { 1 },
+            bundle_max: if self.bundles {
+                r2p2::wire::BUNDLE_MAX.into()
+            } else {
+                1
+            },
             timeout: self.timeout,
             session_expiry: self.session_expiry,
             acts_for: self.acts_for,
@@ -270,8 +313,15 @@ impl ClientOptions {
             nonce_seed: (self.keys != KeySource::Insecure).then(hovercraft_platform::entropy::draw),
             ..ClientConfig::default()
         };
-        let seal_len = if self.keys == KeySource::Insecure { 0 } else { r2p2::wire::SEAL_LEN };
-        let config = ClientConfig { packet_max: self.packet_max.max(512) - seal_len, ..config };
+        let seal_len = if self.keys == KeySource::Insecure {
+            0
+        } else {
+            r2p2::wire::SEAL_LEN
+        };
+        let config = ClientConfig {
+            packet_max: self.packet_max.max(512) - seal_len,
+            ..config
+        };
         // The gateway and router add an extension to each packet, and the result must still fit
         // into one packet.
         let forwarded = ClientConfig {
@@ -283,9 +333,11 @@ impl ClientOptions {
         match self.frontend {
             Frontend::Nodes => config,
             Frontend::Gateway => forwarded,
-            Frontend::Router => {
-                ClientConfig { sessions: false, policy: Some(r2p2::wire::Policy::LoadBalanced), ..forwarded }
-            }
+            Frontend::Router => ClientConfig {
+                sessions: false,
+                policy: Some(r2p2::wire::Policy::LoadBalanced),
+                ..forwarded
+            },
         }
     }
 }

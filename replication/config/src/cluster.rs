@@ -31,8 +31,8 @@ use super::node_entry::{NodeEntry, NodeSection};
 use super::ports::LocalPorts;
 use super::schema::{Section, section};
 use super::sections::{
-    AggregatorSection, ClientSection, FaultsSection, GatewaySection, HOUR_MS, LimitsSection, RouterSection,
-    TelemetrySection, TimingSection,
+    AggregatorSection, ClientSection, FaultsSection, GatewaySection, HOUR_MS, LimitsSection,
+    RouterSection, TelemetrySection, TimingSection,
 };
 use crate::NODES_MAX;
 use crate::client_options::{ClientOptions, Frontend};
@@ -238,7 +238,10 @@ impl ClusterConfig {
         Self {
             request_group: ports.request_group(),
             peer_group: ports.peer_group(),
-            aggregator: AggregatorSection { address: ports.aggregator(), ..AggregatorSection::default() },
+            aggregator: AggregatorSection {
+                address: ports.aggregator(),
+                ..AggregatorSection::default()
+            },
             nodes: (0..nodes).map(|index| ports.node(index)).collect(),
             ..Self::default()
         }
@@ -253,11 +256,21 @@ impl ClusterConfig {
     /// The file cannot be read, another user can change it, or [`ClusterConfig::parse`] fails.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
-        let in_file = |error| Problem::InFile { path: path.to_owned(), error }.into();
+        let in_file = |error| {
+            Problem::InFile {
+                path: path.to_owned(),
+                error,
+            }
+            .into()
+        };
         let text = crate::trusted::read_to_string(path).map_err(|source| {
-            source
-                .downcast()
-                .map_or_else(|source| Problem::Unreadable { path: path.to_owned(), source }, Problem::Untrusted)
+            source.downcast().map_or_else(
+                |source| Problem::Unreadable {
+                    path: path.to_owned(),
+                    source,
+                },
+                Problem::Untrusted,
+            )
         })?;
         Self::parse(&text).map_err(in_file)
     }
@@ -267,13 +280,21 @@ impl ClusterConfig {
     ///
     /// # Errors
     /// As for [`load`](Self::load), after `timeout` if the reason is a host name.
-    #[expect(clippy::disallowed_methods, reason = "no event tells that a name server knows a name")]
-    pub fn load_for_node(path: impl AsRef<Path>, node: NodeId, timeout: Duration) -> Result<Self, ConfigError> {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "no event tells that a name server knows a name"
+    )]
+    pub fn load_for_node(
+        path: impl AsRef<Path>,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Result<Self, ConfigError> {
         let path = path.as_ref();
         let clock = Clock::new();
         let end = clock.now() + timeout;
         let mut has_told = false;
-        let load = || Self::load(path).and_then(|config| config.check_own_name(node).map(|()| config));
+        let load =
+            || Self::load(path).and_then(|config| config.check_own_name(node).map(|()| config));
         loop {
             let error = match resolver::within(end.since(clock.now()).max(LOOK_UP_TIMEOUT), load) {
                 Ok(config) => return Ok(config),
@@ -296,7 +317,9 @@ impl ClusterConfig {
         if self.names.discovery.is_some() && self.names.nodes.is_empty() {
             return Err(Problem::NoIds.into());
         }
-        let (Some(entry), Some(names)) = (self.entry(node), self.names.of_node(node)) else { return Ok(()) };
+        let (Some(entry), Some(names)) = (self.entry(node), self.names.of_node(node)) else {
+            return Ok(());
+        };
         if let Some(name) = entry.addresses().all().find_map(|at| self.names.behind(at)) {
             return Err(unknown(name));
         }
@@ -313,11 +336,17 @@ impl ClusterConfig {
 
     /// The host names that could not be resolved when the configuration file was read.
     fn unknown_names(&self) -> impl Iterator<Item = &str> {
-        let of_nodes = self
-            .nodes
-            .iter()
-            .filter_map(|entry| [entry.requests, entry.peers].into_iter().find_map(|at| self.names.behind(at)));
-        of_nodes.chain(self.forwarders().into_iter().chain(self.aggregator()).filter_map(|at| self.names.behind(at)))
+        let of_nodes = self.nodes.iter().filter_map(|entry| {
+            [entry.requests, entry.peers]
+                .into_iter()
+                .find_map(|at| self.names.behind(at))
+        });
+        of_nodes.chain(
+            self.forwarders()
+                .into_iter()
+                .chain(self.aggregator())
+                .filter_map(|at| self.names.behind(at)),
+        )
     }
 
     /// Converts IPv4 multicast group addresses, such as the defaults, to IPv6 if all nodes use only
@@ -326,7 +355,10 @@ impl ClusterConfig {
         if self.nodes.iter().all(|entry| entry.peers.ip().is_ipv6()) {
             for group in [&mut self.request_group, &mut self.peer_group] {
                 if let Some(ip) = group.ipv4().filter(|ip| ip.is_multicast()) {
-                    *group = Address::v6((0xff15 << 112 | u128::from(ip.to_bits())).into(), group.port());
+                    *group = Address::v6(
+                        (0xff15 << 112 | u128::from(ip.to_bits())).into(),
+                        group.port(),
+                    );
                 }
             }
         }
@@ -356,14 +388,18 @@ impl ClusterConfig {
         config.misplaced_keys = misplaced_keys;
         if let Some(name) = &config.names.discovery {
             (config.nodes, config.names.nodes) =
-                discovery::nodes(name, config.initial_nodes, &config.names).map_err(Problem::LookUp)?;
+                discovery::nodes(name, config.initial_nodes, &config.names)
+                    .map_err(Problem::LookUp)?;
         }
         config.match_groups_to_nodes();
         let valid = config.find_problem();
         // A placeholder looks like another machine, which would hide a misspelt name behind a
         // missing key.
         let is_lost = matches!(valid, Err(Problem::NoKey { .. }))
-            || config.nodes.iter().all(|entry| host::is_placeholder(entry.requests));
+            || config
+                .nodes
+                .iter()
+                .all(|entry| host::is_placeholder(entry.requests));
         if let Some(name) = config.unknown_names().next().filter(|_| is_lost) {
             return Err(unknown(name));
         }
@@ -378,14 +414,25 @@ impl ClusterConfig {
     /// If a path is not UTF-8, or a number exceeds the range of TOML. [`ClusterConfig::validate`]
     /// rejects such numbers.
     pub fn to_toml(&self) -> String {
-        let value = |config: &Self| Value::try_from(config).expect("a valid configuration can be written as TOML");
-        let (file, mut defaults) = (value(self), value(&Self::default()));
+        let value = |config: &Self| {
+            Value::try_from(config).expect("a valid configuration can be written as TOML")
+        };
+        let file = value(self);
+        let mut defaults = value(&Self::default());
         // The file states the addresses of all processes, also those that are the default.
         if let Value::Table(defaults) = &mut defaults {
-            defaults.retain(|name, _| name != "nodes" && (name != "aggregator" || self.aggregator().is_none()));
+            defaults.retain(|name, _| {
+                name != "nodes" && (name != "aggregator" || self.aggregator().is_none())
+            });
         }
-        let mut text = "# The same file for all nodes and clients. configuration.md lists further keys.\n\n".to_owned();
-        text.extend(self.sections().iter().map(|section| section.write(&file, &defaults)));
+        let mut text = "# The same file for all nodes and clients. configuration.md lists further \
+                        keys.\n\n"
+            .to_owned();
+        text.extend(
+            self.sections()
+                .iter()
+                .map(|section| section.write(&file, &defaults)),
+        );
         text
     }
 
@@ -402,16 +449,27 @@ impl ClusterConfig {
             ("telemetry", Some(self.telemetry.fields())),
             ("faults", Some(self.faults.fields())),
         ];
-        let tables = tables.into_iter().filter_map(|(name, fields)| Some(Section::new(name, fields?)));
-        let node =
-            |(index, entry): (usize, &NodeEntry)| Section::element("nodes", index, NodeSection::from(*entry).fields());
-        tables.chain(self.nodes.iter().enumerate().map(node)).collect()
+        let tables = tables
+            .into_iter()
+            .filter_map(|(name, fields)| Some(Section::new(name, fields?)));
+        let node = |(index, entry): (usize, &NodeEntry)| {
+            Section::element("nodes", index, NodeSection::from(*entry).fields())
+        };
+        tables
+            .chain(self.nodes.iter().enumerate().map(node))
+            .collect()
     }
 
     /// Describes every TOML table that a configuration file can have, with `[[nodes]]` only once.
     pub(super) fn schema() -> Vec<Section> {
-        let (gateway, router) = (Some(GatewaySection::default()), Some(RouterSection::default()));
-        Self { gateway, router, ..Self::local(1, &LocalPorts::default()) }.sections()
+        let gateway = Some(GatewaySection::default());
+        let router = Some(RouterSection::default());
+        Self {
+            gateway,
+            router,
+            ..Self::local(1, &LocalPorts::default())
+        }
+        .sections()
     }
 }
 
@@ -448,15 +506,19 @@ impl ClusterConfig {
     /// sentence for the person who starts the cluster.
     pub fn warnings(&self) -> Vec<String> {
         let unknown = |name| {
-            format!("cannot look up the host name in `{name}`; that process counts as down until it has an address")
+            format!(
+                "cannot look up the host name in `{name}`; that process counts as down until it \
+                 has an address"
+            )
         };
         let mut warnings = self.misplaced_keys.clone();
         warnings.extend(self.unknown_names().map(unknown));
         let count = self.nodes.len();
         if count.is_multiple_of(2) {
             warnings.push(format!(
-                "`nodes` lists {count} nodes, an even number: a majority is {}, so the group survives the failure of \
-                 {} node(s), the same as with {} node(s); use {} or {} nodes",
+                "`nodes` lists {count} nodes, an even number: a majority is {}, so the group \
+                 survives the failure of {} node(s), the same as with {} node(s); use {} or {} \
+                 nodes",
                 count / 2 + 1,
                 (count - 1) / 2,
                 count - 1,
@@ -465,22 +527,23 @@ impl ClusterConfig {
             ));
         } else if count == 1 && self.mode != Mode::Unreplicated {
             warnings.push(
-                "`nodes` lists a single node, so nothing is replicated and the group survives no failure; list three \
-                 nodes, or choose mode = \"unreplicated\", which is faster"
+                "`nodes` lists a single node, so nothing is replicated and the group survives no \
+                 failure; list three nodes, or choose mode = \"unreplicated\", which is faster"
                     .to_owned(),
             );
         }
         if self.insecure {
             warnings.push(
-                "insecure = true: nothing is authenticated or encrypted, so every process that can reach these ports can \
-                 read and change everything; remove it unless you measure"
+                "insecure = true: nothing is authenticated or encrypted, so every process that \
+                 can reach these ports can read and change everything; remove it unless you \
+                 measure"
                     .to_owned(),
             );
         }
         if self.faults.any() {
             warnings.push(format!(
-                "[faults] makes every node lose {} % and duplicate {} % of its datagrams on purpose; remove the section \
-                 to stop this",
+                "[faults] makes every node lose {} % and duplicate {} % of its datagrams on \
+                 purpose; remove the section to stop this",
                 self.faults.loss * 100.0,
                 self.faults.duplicate * 100.0,
             ));
@@ -493,8 +556,15 @@ impl ClusterConfig {
     /// unless the configuration sets `durability` explicitly.
     #[doc(hidden)]
     pub fn memory_warning(&self) -> Option<String> {
-        let mut hosts = self.nodes.iter().map(|entry| entry.peers.ip()).filter(|ip| !ip.is_loopback());
-        let is_spread = self.names.discovery.is_some() || hosts.next().is_some_and(|first| hosts.any(|ip| ip != first));
+        let mut hosts = self
+            .nodes
+            .iter()
+            .map(|entry| entry.peers.ip())
+            .filter(|ip| !ip.is_loopback());
+        let is_spread = self.names.discovery.is_some()
+            || hosts
+                .next()
+                .is_some_and(|first| hosts.any(|ip| ip != first));
         self.memory_advice().filter(|_| is_spread)
     }
 
@@ -503,8 +573,8 @@ impl ClusterConfig {
     #[doc(hidden)]
     pub fn memory_advice(&self) -> Option<String> {
         (self.durability.is_none() && self.data_dir.is_none()).then(|| {
-            "this cluster keeps its data only in memory, and loses it if a majority of the nodes stops; set `data_dir` \
-             to keep it, or durability = \"memory\" to accept that"
+            "this cluster keeps its data only in memory, and loses it if a majority of the nodes \
+             stops; set `data_dir` to keep it, or durability = \"memory\" to accept that"
                 .to_owned()
         })
     }
@@ -516,8 +586,15 @@ impl ClusterConfig {
         }
 
         let is_built_in = Provider::BUILT_IN.contains(&self.datapath.as_str());
-        let needs_raw_socket = self.router.as_ref().is_some_and(|router| !router.servers.is_empty());
-        if needs_raw_socket && !is_built_in { Err(Problem::RouterServersDatapath) } else { Ok(()) }
+        let needs_raw_socket = self
+            .router
+            .as_ref()
+            .is_some_and(|router| !router.servers.is_empty());
+        if needs_raw_socket && !is_built_in {
+            Err(Problem::RouterServersDatapath)
+        } else {
+            Ok(())
+        }
     }
 
     fn validate_datapath_key(&self, key: &'static str, name: &str) -> Result<(), Problem> {
@@ -531,7 +608,13 @@ impl ClusterConfig {
         }
 
         // The binary need not have this datapath, because most readers of the file do not use it.
-        let conflict = |plain| Err(Problem::BypassUnauthenticated { key, name: name.to_owned(), plain });
+        let conflict = |plain| {
+            Err(Problem::BypassUnauthenticated {
+                key,
+                name: name.to_owned(),
+                plain,
+            })
+        };
         if self.insecure {
             return conflict("insecure");
         }
@@ -571,7 +654,11 @@ impl ClusterConfig {
         let mut ids = BTreeMap::new();
         for (index, entry) in self.nodes.iter().enumerate() {
             if let Some(first) = ids.insert(entry.id, index) {
-                return Err(Problem::DuplicateId { id: entry.id, first, second: index });
+                return Err(Problem::DuplicateId {
+                    id: entry.id,
+                    first,
+                    second: index,
+                });
             }
         }
         Ok(())
@@ -579,12 +666,20 @@ impl ClusterConfig {
 
     fn validate_addresses(&self) -> Result<(), Problem> {
         let mut used: BTreeMap<Address, String> = BTreeMap::new();
-        let mut claim = |address: Address, field: String| match used.insert(address, field.clone()) {
+        let mut claim = |address: Address, field: String| match used.insert(address, field.clone())
+        {
             None => Ok(()),
-            Some(first) => Err(Problem::DuplicateAddress { address, first, second: field }),
+            Some(first) => Err(Problem::DuplicateAddress {
+                address,
+                first,
+                second: field,
+            }),
         };
         for (index, entry) in self.nodes.iter().enumerate() {
-            if self.fan_out == FanOut::Unicast && self.sessionless_clients && entry.group_requests.is_none() {
+            if self.fan_out == FanOut::Unicast
+                && self.sessionless_clients
+                && entry.group_requests.is_none()
+            {
                 return Err(Problem::NoGroupRequests { index });
             }
             let addresses = [
@@ -603,24 +698,42 @@ impl ClusterConfig {
             let field = "aggregator.address";
             check_host(field, address)?;
             claim(address, field.to_owned())?;
-            let elsewhere = self.nodes.iter().find(|entry| !entry.peers.ip().is_loopback());
+            let elsewhere = self
+                .nodes
+                .iter()
+                .find(|entry| !entry.peers.ip().is_loopback());
             if let Some(entry) = elsewhere.filter(|_| address.ip().is_loopback()) {
-                return Err(Problem::AggregatorOnLoopback { address, peers: entry.peers });
+                return Err(Problem::AggregatorOnLoopback {
+                    address,
+                    peers: entry.peers,
+                });
             }
         }
-        let gateway = self.gateway.map(|gateway| ("gateway.address", gateway.address));
-        let router = self.router.as_ref().map(|router| ("router.address", router.address));
+        let gateway = self
+            .gateway
+            .map(|gateway| ("gateway.address", gateway.address));
+        let router = self
+            .router
+            .as_ref()
+            .map(|router| ("router.address", router.address));
         for (field, address) in gateway.into_iter().chain(router) {
             check_host(field, address)?;
             claim(address, field.to_owned())?;
         }
-        let servers = self.router.as_ref().map_or(&[][..], |router| &router.servers);
+        let servers = self
+            .router
+            .as_ref()
+            .map_or(&[][..], |router| &router.servers);
         for (index, server) in servers.iter().enumerate() {
             let field = format!("router.servers[{index}]");
             check_host(&field, *server)?;
             if let Some(first) = servers[..index].iter().position(|other| other == server) {
                 let first = format!("router.servers[{first}]");
-                return Err(Problem::DuplicateAddress { address: *server, first, second: field });
+                return Err(Problem::DuplicateAddress {
+                    address: *server,
+                    first,
+                    second: field,
+                });
             }
         }
         if self.fan_out == FanOut::Auto {
@@ -629,7 +742,9 @@ impl ClusterConfig {
                 ("peer_group", self.peer_group, self.peer_fan_out()),
             ];
             for (field, address, group) in groups {
-                group.validate().map_err(|error| Problem::Group { field, error })?;
+                group
+                    .validate()
+                    .map_err(|error| Problem::Group { field, error })?;
                 claim(address, field.to_owned())?;
             }
         }
@@ -645,22 +760,47 @@ impl ClusterConfig {
                     || own.ipv6().is_unspecified()
                     || own.ip().is_ipv4() == other.ip().is_ipv4()
             };
-            let peers = self.nodes.iter().map(|other| other.peers).chain(self.aggregator()).map(|at| (entry.peers, at));
-            let requests = self.forwarders().into_iter().chain([entry.requests]).map(|at| (entry.requests, at));
-            if let Some((_, address)) = peers.chain(requests).find(|(own, other)| !can_use(*own, *other)) {
+            let peers = self
+                .nodes
+                .iter()
+                .map(|other| other.peers)
+                .chain(self.aggregator())
+                .map(|at| (entry.peers, at));
+            let requests = self
+                .forwarders()
+                .into_iter()
+                .chain([entry.requests])
+                .map(|at| (entry.requests, at));
+            if let Some((_, address)) = peers
+                .chain(requests)
+                .find(|(own, other)| !can_use(*own, *other))
+            {
                 return Err(Problem::OtherFamily { index, address });
             }
         }
-        let raw = self.router.iter().filter(|router| !router.servers.is_empty());
-        let ipv6 = raw.flat_map(|router| router.servers.iter().chain([&router.address])).find(|at| at.ip().is_ipv6());
+        let raw = self
+            .router
+            .iter()
+            .filter(|router| !router.servers.is_empty());
+        let ipv6 = raw
+            .flat_map(|router| router.servers.iter().chain([&router.address]))
+            .find(|at| at.ip().is_ipv6());
         ipv6.map_or(Ok(()), |address| Err(Problem::RouterServersIpv6(*address)))
     }
 
     fn validate_exposure(&self) -> Result<(), Problem> {
         if self.insecure {
-            return if self.key_file.is_some() { Err(Problem::InsecureWithKey) } else { Ok(()) };
+            return if self.key_file.is_some() {
+                Err(Problem::InsecureWithKey)
+            } else {
+                Ok(())
+            };
         }
-        if self.router.as_ref().is_some_and(|router| !router.servers.is_empty()) {
+        if self
+            .router
+            .as_ref()
+            .is_some_and(|router| !router.servers.is_empty())
+        {
             return Err(Problem::RouterServersSealed);
         }
         match self.exposed().filter(|_| self.key_file.is_none()) {
@@ -679,20 +819,35 @@ impl ClusterConfig {
                 ("group_requests", entry.group_requests),
                 ("listen", entry.listen),
             ];
-            addresses.into_iter().filter_map(move |(name, address)| Some((format!("nodes[{index}].{name}"), address?)))
+            addresses.into_iter().filter_map(move |(name, address)| {
+                Some((format!("nodes[{index}].{name}"), address?))
+            })
         });
         let of_roles = [
             ("aggregator.address", self.aggregator()),
-            ("gateway.address", self.gateway.map(|gateway| gateway.address)),
-            ("router.address", self.router.as_ref().map(|router| router.address)),
+            (
+                "gateway.address",
+                self.gateway.map(|gateway| gateway.address),
+            ),
+            (
+                "router.address",
+                self.router.as_ref().map(|router| router.address),
+            ),
         ];
-        let of_roles = of_roles.into_iter().filter_map(|(field, address)| Some((field.to_owned(), address?)));
-        let exposed = of_nodes.chain(of_roles).find(|(_, address)| !address.ip().is_loopback());
+        let of_roles = of_roles
+            .into_iter()
+            .filter_map(|(field, address)| Some((field.to_owned(), address?)));
+        let exposed = of_nodes
+            .chain(of_roles)
+            .find(|(_, address)| !address.ip().is_loopback());
         match exposed {
             Some((field, address)) => Some(format!("{field} is {address}, outside this machine")),
-            None => self
-                .leaves_this_machine()
-                .then(|| format!("interface = \"{}\" carries multicast outside this machine", self.interface)),
+            None => self.leaves_this_machine().then(|| {
+                format!(
+                    "interface = \"{}\" carries multicast outside this machine",
+                    self.interface
+                )
+            }),
         }
     }
 }
@@ -713,13 +868,21 @@ impl ClusterConfig {
     /// Returns the error for a node that the configuration does not list.
     #[doc(hidden)]
     pub fn no_such_node(&self, node: NodeId) -> ConfigError {
-        Problem::NoSuchNode { node: node.0, known: self.nodes.iter().map(|entry| entry.id).collect() }.into()
+        Problem::NoSuchNode {
+            node: node.0,
+            known: self.nodes.iter().map(|entry| entry.id).collect(),
+        }
+        .into()
     }
 
     /// The durability in effect: the setting `durability` if present, else `sync` with a `data_dir`
     /// and `memory` without one.
     pub fn durability(&self) -> Durability {
-        self.durability.unwrap_or(if self.data_dir.is_some() { Durability::Sync } else { Durability::Memory })
+        self.durability.unwrap_or(if self.data_dir.is_some() {
+            Durability::Sync
+        } else {
+            Durability::Memory
+        })
     }
 
     /// Returns the directory in which a cluster without disk storage keeps its key file by default.
@@ -727,7 +890,9 @@ impl ClusterConfig {
     /// system's temporary directory, named after the user id and the replication group.
     pub fn runtime_dir(&self) -> PathBuf {
         self.runtime_dir.clone().unwrap_or_else(|| {
-            std::env::temp_dir().join(format!("hovercraft-{}", own_uid())).join(format!("group-{}", self.group))
+            std::env::temp_dir()
+                .join(format!("hovercraft-{}", own_uid()))
+                .join(format!("group-{}", self.group))
         })
     }
 
@@ -739,7 +904,12 @@ impl ClusterConfig {
         if self.insecure {
             return KeySource::Insecure;
         }
-        match (&self.key_file, self.data_dir.as_ref().filter(|_| self.durability() != Durability::Memory)) {
+        match (
+            &self.key_file,
+            self.data_dir
+                .as_ref()
+                .filter(|_| self.durability() != Durability::Memory),
+        ) {
             (Some(path), _) => KeySource::File(path.clone()),
             // The log refers to the key, so both have to survive the same failures.
             (None, Some(data_dir)) => KeySource::Own(data_dir.join(KEY_NAME)),
@@ -752,14 +922,19 @@ impl ClusterConfig {
     /// # Errors
     /// If `data_dir` is not set.
     pub fn node_dir(&self, node: NodeId) -> Result<PathBuf, ConfigError> {
-        let data_dir = self.data_dir.as_ref().ok_or(Problem::NoDataDir(self.durability().name()))?;
+        let data_dir = self
+            .data_dir
+            .as_ref()
+            .ok_or(Problem::NoDataDir(self.durability().name()))?;
         Ok(data_dir.join(format!("node-{}", node.0)))
     }
 
     /// Destination of client requests for all nodes.
     #[doc(hidden)]
     pub fn request_fan_out(&self) -> Group {
-        self.group_at(self.request_group, |entry| entry.group_requests.or(Some(entry.requests)))
+        self.group_at(self.request_group, |entry| {
+            entry.group_requests.or(Some(entry.requests))
+        })
     }
 
     /// Destination of messages that nodes send to all nodes.
@@ -777,7 +952,9 @@ impl ClusterConfig {
     /// Address of the gateway or router to which clients send instead of to the nodes.
     #[doc(hidden)]
     pub fn frontend(&self) -> Option<Address> {
-        self.gateway.map(|gateway| gateway.address).or(self.router.as_ref().map(|router| router.address))
+        self.gateway
+            .map(|gateway| gateway.address)
+            .or(self.router.as_ref().map(|router| router.address))
     }
 
     /// Addresses of the gateway and the router, if configured. Nodes trust the client address in a
@@ -807,7 +984,11 @@ impl ClusterConfig {
 
     /// Largest internal datagram, in bytes of UDP payload.
     pub fn packet_max(&self) -> usize {
-        let default = if self.leaves_this_machine() { Self::PACKET_MAX_NETWORK } else { Self::PACKET_MAX_LOOPBACK };
+        let default = if self.leaves_this_machine() {
+            Self::PACKET_MAX_NETWORK
+        } else {
+            Self::PACKET_MAX_LOOPBACK
+        };
         self.limits.packet_max.unwrap_or(default)
     }
 
@@ -815,7 +996,10 @@ impl ClusterConfig {
     #[doc(hidden)]
     pub fn leaves_this_machine(&self) -> bool {
         let peers = self.nodes.iter().any(|entry| {
-            !entry.peers.ip().is_loopback() || entry.listen.is_some_and(|listen| !listen.ip().is_loopback())
+            !entry.peers.ip().is_loopback()
+                || entry
+                    .listen
+                    .is_some_and(|listen| !listen.ip().is_loopback())
         });
         let group = self.fan_out == FanOut::Auto
             && match self.interface() {
@@ -823,9 +1007,13 @@ impl ClusterConfig {
                 Interface::Toward(_) => true,
                 Interface::Address(address) => !address.is_loopback(),
                 // An interface that does not exist exposes nothing; no node starts with it.
-                named @ Interface::Named(_) => named.resolve().is_ok_and(|interface| !interface.loopback),
+                named @ Interface::Named(_) => {
+                    named.resolve().is_ok_and(|interface| !interface.loopback)
+                }
             };
-        let aggregator = self.aggregator().is_some_and(|address| !address.ip().is_loopback());
+        let aggregator = self
+            .aggregator()
+            .is_some_and(|address| !address.ip().is_loopback());
         peers || group || aggregator
     }
 
@@ -833,27 +1021,46 @@ impl ClusterConfig {
     /// request cannot wait for a probe of the path MTU. So between machines, the limit is a size
     /// that fits through every tunnel.
     fn client_packet_max(&self) -> usize {
-        let ceiling = if self.leaves_this_machine() { BASE_PACKET_MAX } else { HEADER_LEN + PAYLOAD_MAX };
+        let ceiling = if self.leaves_this_machine() {
+            BASE_PACKET_MAX
+        } else {
+            HEADER_LEN + PAYLOAD_MAX
+        };
         let routes = self.remote_nodes().filter_map(|at| Route::to(at).ok());
-        routes.map(|route| route.packet_max.max(512)).fold(ceiling.min(self.packet_max()), usize::min)
+        routes
+            .map(|route| route.packet_max.max(512))
+            .fold(ceiling.min(self.packet_max()), usize::min)
     }
 
     /// The known addresses of nodes that are not on loopback.
     fn remote_nodes(&self) -> impl Iterator<Item = Address> {
-        self.nodes.iter().map(|entry| entry.peers).filter(|at| !at.ip().is_loopback() && !host::is_placeholder(*at))
+        self.nodes
+            .iter()
+            .map(|entry| entry.peers)
+            .filter(|at| !at.ip().is_loopback() && !host::is_placeholder(*at))
     }
 
     fn interface(&self) -> Interface {
         if self.interface == "auto" {
-            return self.remote_nodes().next().map_or(Interface::Loopback, Interface::Toward);
+            return self
+                .remote_nodes()
+                .next()
+                .map_or(Interface::Loopback, Interface::Toward);
         }
-        self.interface.parse().unwrap_or_else(|never| match never {})
+        self.interface
+            .parse()
+            .unwrap_or_else(|never| match never {})
     }
 
     fn group_at(&self, address: Address, member: impl Fn(&NodeEntry) -> Option<Address>) -> Group {
         match self.fan_out {
-            FanOut::Auto => Group::Multicast { address, interface: self.interface() },
-            FanOut::Unicast => Group::Unicast { members: self.nodes.iter().filter_map(member).collect() },
+            FanOut::Auto => Group::Multicast {
+                address,
+                interface: self.interface(),
+            },
+            FanOut::Unicast => Group::Unicast {
+                members: self.nodes.iter().filter_map(member).collect(),
+            },
         }
     }
 }
@@ -872,15 +1079,26 @@ impl ClusterConfig {
     pub fn attach_datapath(&self, node: NodeId) -> Result<Provider, SetupError> {
         let entry = self.entry(node);
         let own = entry.as_ref().map(|entry| entry.peers);
-        let advertised: Vec<_> = entry.iter().flat_map(|entry| [entry.peers, entry.requests]).collect();
-        datapath::attach(Provider::named(&self.datapath)?, || self.interface_at(own), &advertised)
+        let advertised: Vec<_> = entry
+            .iter()
+            .flat_map(|entry| [entry.peers, entry.requests])
+            .collect();
+        datapath::attach(
+            Provider::named(&self.datapath)?,
+            || self.interface_at(own),
+            &advertised,
+        )
     }
 
     /// Like [`attach_datapath`](Self::attach_datapath), for the process that advertises the address
     /// `own`.
     #[doc(hidden)]
     pub fn attach_datapath_at(&self, own: Option<Address>) -> Result<Provider, SetupError> {
-        datapath::attach(Provider::named(&self.datapath)?, || self.interface_at(own), &[])
+        datapath::attach(
+            Provider::named(&self.datapath)?,
+            || self.interface_at(own),
+            &[],
+        )
     }
 
     /// With `auto` the process's own address decides, because only datagrams for the addresses of
@@ -888,7 +1106,10 @@ impl ClusterConfig {
     fn interface_at(&self, own: Option<Address>) -> Interface {
         if self.interface == "auto"
             && let Some(own) = own.map(|own| Interface::Address(own.ip()))
-            && own.resolve().map_or_else(|error| matches!(error, InterfaceError::Down { .. }), |found| !found.loopback)
+            && own.resolve().map_or_else(
+                |error| matches!(error, InterfaceError::Down { .. }),
+                |found| !found.loopback,
+            )
         {
             return own;
         }
@@ -915,13 +1136,19 @@ impl ClusterConfig {
     pub fn node_config(&self, me: MemberId, boot_id: u64, membership: Membership) -> NodeConfig {
         // Behind a router, each node is a group of its own.
         let alone = self.mode == Mode::Unreplicated && self.router.is_some();
-        let addresses = alone.then(|| membership.get(me).map(|member| member.addresses)).flatten();
-        let membership = addresses.map_or(membership, |addresses| Membership::of_voters([(me, addresses)]));
+        let addresses = alone
+            .then(|| membership.get(me).map(|member| member.addresses))
+            .flatten();
+        let membership = addresses.map_or(membership, |addresses| {
+            Membership::of_voters([(me, addresses)])
+        });
         NodeConfig {
             group: GroupId(self.group),
             boot_id,
             addresses: self.entry(me.node()).map(NodeEntry::addresses),
-            accept_changed_replies: self.entry(me.node()).and_then(|entry| entry.accept_changed_replies),
+            accept_changed_replies: self
+                .entry(me.node())
+                .and_then(|entry| entry.accept_changed_replies),
             forwarders: self.forwarders(),
             registers: self.router.is_some(),
             mode: self.mode,
@@ -933,7 +1160,10 @@ impl ClusterConfig {
             aggregator: self.aggregator(),
             unicast: self.fan_out == FanOut::Unicast,
             timing: self.timing.timing(),
-            limits: self.limits.limits(self.packet_max() - self.seal_len(), self.durability() != Durability::Memory),
+            limits: self.limits.limits(
+                self.packet_max() - self.seal_len(),
+                self.durability() != Durability::Memory,
+            ),
             replier_choice: self.replier_choice,
             ..NodeConfig::new(me, membership)
         }
@@ -944,7 +1174,9 @@ impl ClusterConfig {
     pub fn applier_config(&self, node: NodeId) -> ApplierConfig {
         ApplierConfig {
             packet_max: self.client_packet_max(),
-            response_bytes_max: self.limits.response_bytes_max(self.durability() != Durability::Memory),
+            response_bytes_max: self
+                .limits
+                .response_bytes_max(self.durability() != Durability::Memory),
             forwarders: self.forwarders(),
             settings: self.settings(),
             ..ApplierConfig::new(node)
@@ -954,7 +1186,11 @@ impl ClusterConfig {
     /// Bytes that encryption and authentication add to each datagram; 0 with `insecure`.
     #[doc(hidden)]
     pub fn seal_len(&self) -> usize {
-        if self.insecure { 0 } else { r2p2::wire::SEAL_LEN }
+        if self.insecure {
+            0
+        } else {
+            r2p2::wire::SEAL_LEN
+        }
     }
 
     /// Returns the initial replicated settings of a new cluster, such as its session and size
@@ -981,9 +1217,15 @@ impl ClusterConfig {
             service: None,
             interface: hovercraft_core::service::ClientHello::default(),
             group_id: self.group,
-            nodes: self.nodes.iter().map(|entry| (entry.node(), entry.requests)).collect(),
+            nodes: self
+                .nodes
+                .iter()
+                .map(|entry| (entry.node(), entry.requests))
+                .collect(),
             group: match self.frontend() {
-                Some(frontend) => Group::Unicast { members: vec![frontend] },
+                Some(frontend) => Group::Unicast {
+                    members: vec![frontend],
+                },
                 None => self.request_fan_out(),
             },
             frontend: match (&self.gateway, &self.router) {
@@ -1004,7 +1246,12 @@ impl ClusterConfig {
             outstanding_max: ClientConfig::default().outstanding_max,
             request_max: self.limits.request_max,
             reply_max: self.limits.reply_max,
-            datapath: self.client.datapath.as_deref().unwrap_or_else(|| without_bypass(&self.datapath)).to_owned(),
+            datapath: self
+                .client
+                .datapath
+                .as_deref()
+                .unwrap_or_else(|| without_bypass(&self.datapath))
+                .to_owned(),
             network_interface: match self.frontend() {
                 Some(frontend) if self.interface == "auto" => Interface::Toward(frontend),
                 _ => self.interface(),
@@ -1046,7 +1293,8 @@ impl ClusterConfig {
     /// Configuration of the router core, or `None` without a router.
     #[doc(hidden)]
     pub fn router_config(&self) -> Option<RouterConfig> {
-        let (section, default) = (self.router.as_ref()?, RouterConfig::default());
+        let section = self.router.as_ref()?;
+        let default = RouterConfig::default();
         Some(RouterConfig {
             choice: section.choice,
             servers: section.servers.clone(),
@@ -1073,17 +1321,23 @@ fn check_host(field: &str, address: Address) -> Result<(), Problem> {
     } else if ip.is_multicast() {
         "a multicast address"
     } else if !address.is_host() {
-        "which is not the address of one host; write the address at which others reach the node, and for the address \
-         of its sockets `listen = \"0.0.0.0\"`"
+        "which is not the address of one host; write the address at which others reach the node, \
+         and for the address of its sockets `listen = \"0.0.0.0\"`"
     } else {
         return Ok(());
     };
-    Err(Problem::NotAHost { field: field.to_owned(), address, why })
+    Err(Problem::NotAHost {
+        field: field.to_owned(),
+        address,
+        why,
+    })
 }
 
 /// Returns the error for a host name without an address.
 fn unknown(name: &str) -> ConfigError {
     // The resolver remembers its reply while a file is read.
-    let why = host::look_up(name).err().unwrap_or_else(|| format!("cannot look up the host name in `{name}`"));
+    let why = host::look_up(name)
+        .err()
+        .unwrap_or_else(|| format!("cannot look up the host name in `{name}`"));
     Problem::LookUp(format!("{why}; check it with `getent hosts`")).into()
 }

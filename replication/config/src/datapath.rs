@@ -12,7 +12,11 @@ use r2p2_udp::{Provider, SetupError};
 
 /// Returns `name`, or `auto` if that datapath bypasses the kernel.
 pub(crate) fn without_bypass(name: &str) -> &str {
-    if Provider::is_bypassing(name) { Provider::AUTO } else { name }
+    if Provider::is_bypassing(name) {
+        Provider::AUTO
+    } else {
+        name
+    }
 }
 
 /// Attaches `provider` to the interface if it bypasses the kernel. `advertised` has the addresses
@@ -41,7 +45,10 @@ enum DeviceError {
     Interface(#[from] InterfaceError),
     #[error("this host has no route to {0}; check `ip address` and `ip route`")]
     NoRoute(IpAddr),
-    #[error("the node's address is on {0}, so no datagram would bypass the kernel; set `interface` to that or to auto")]
+    #[error(
+        "the node's address is on {0}, so no datagram would bypass the kernel; set `interface` to \
+         that or to auto"
+    )]
     Elsewhere(String),
 }
 
@@ -56,8 +63,17 @@ fn choose_device(interface: &Interface, advertised: &[Address]) -> Result<String
 
     // Behind NAT no interface has the advertised addresses.
     let device = device_of(&found);
-    let owner = |address: &Address| Interface::Address(address.ip()).resolve().ok().filter(|owner| !owner.loopback);
-    let owners: Vec<_> = advertised.iter().filter_map(owner).map(|owner| device_of(&owner)).collect();
+    let owner = |address: &Address| {
+        Interface::Address(address.ip())
+            .resolve()
+            .ok()
+            .filter(|owner| !owner.loopback)
+    };
+    let owners: Vec<_> = advertised
+        .iter()
+        .filter_map(owner)
+        .map(|owner| device_of(&owner))
+        .collect();
     match owners.first() {
         Some(owner) if !owners.contains(&device) => Err(DeviceError::Elsewhere(owner.clone())),
         _ => Ok(device),
@@ -66,7 +82,11 @@ fn choose_device(interface: &Interface, advertised: &[Address]) -> Result<String
 
 /// An address may have a label such as `eth0:1`, which the system lists like an interface.
 fn device_of(interface: &LocalInterface) -> String {
-    interface.name.split_once(':').map_or(interface.name.as_str(), |(device, _)| device).to_owned()
+    interface
+        .name
+        .split_once(':')
+        .map_or(interface.name.as_str(), |(device, _)| device)
+        .to_owned()
 }
 
 #[cfg(test)]
@@ -86,7 +106,11 @@ mod tests {
     /// Registers the bypassing datapath `probe`. It never attaches, and its error is the
     /// interface's name.
     fn register_probe() {
-        let attach = |interface: &str| Err(SetupError::system("attach")(io::Error::other(interface.to_owned())));
+        let attach = |interface: &str| {
+            Err(SetupError::system("attach")(io::Error::other(
+                interface.to_owned(),
+            )))
+        };
         Provider::bypassing("probe", attach).register();
     }
 
@@ -106,11 +130,19 @@ mod tests {
             ("datapath = 'xdp'", "auto", "auto"),
             ("datapath = 'probe'", "auto", "auto"),
             ("client.datapath = 'xdp'", "xdp", "auto"),
-            ("datapath = 'xdp'\nclient.datapath = 'portable'", "portable", "portable"),
+            (
+                "datapath = 'xdp'\nclient.datapath = 'portable'",
+                "portable",
+                "portable",
+            ),
         ] {
             let config = parse(text);
             assert_eq!(config.client_options().datapath, of_clients, "{text}");
-            assert_eq!(config.client_options().for_reports().datapath, of_reports, "{text}");
+            assert_eq!(
+                config.client_options().for_reports().datapath,
+                of_reports,
+                "{text}"
+            );
             assert_eq!(parse(&config.to_toml()), config, "{text}");
         }
     }
@@ -121,7 +153,10 @@ mod tests {
         config.client_options().attach_datapath().unwrap();
 
         let client = parse("client.datapath = 'xdp'").client_options();
-        for error in [config.attach_datapath(NodeId(1)).unwrap_err(), client.attach_datapath().unwrap_err()] {
+        for error in [
+            config.attach_datapath(NodeId(1)).unwrap_err(),
+            client.attach_datapath().unwrap_err(),
+        ] {
             assert!(error.to_string().contains("the `xdp` feature"), "{error}");
         }
     }
@@ -137,15 +172,27 @@ mod tests {
     #[test]
     fn kernel_bypass_needs_authenticated_packets() {
         register_probe();
-        for datapath in ["datapath = \"xdp\"", "datapath = \"probe\"", "client.datapath = \"xdp\""] {
+        for datapath in [
+            "datapath = \"xdp\"",
+            "datapath = \"probe\"",
+            "client.datapath = \"xdp\"",
+        ] {
             parse(&format!("{datapath}\nfaults.loss = 0.1"));
             for plain in ["insecure = true", "sessionless_clients = true"] {
-                let error = ClusterConfig::parse(&format!("{datapath}\n{plain}")).unwrap_err().to_string();
-                assert!(error.starts_with(datapath) && error.contains(plain), "{error}");
+                let error = ClusterConfig::parse(&format!("{datapath}\n{plain}"))
+                    .unwrap_err()
+                    .to_string();
+                assert!(
+                    error.starts_with(datapath) && error.contains(plain),
+                    "{error}"
+                );
             }
         }
 
-        let client = ClientOptions { datapath: "probe".to_owned(), ..parse("insecure = true").client_options() };
+        let client = ClientOptions {
+            datapath: "probe".to_owned(),
+            ..parse("insecure = true").client_options()
+        };
         let error = client.attach_datapath().unwrap_err().to_string();
         assert!(error.contains("remove `insecure`"), "{error}");
     }
@@ -155,30 +202,46 @@ mod tests {
         register_probe();
         let config = parse("datapath = 'probe'\nfan_out = 'unicast'\ninterface = 'absent0'");
         let error = config.attach_datapath(NodeId(1)).unwrap_err().to_string();
-        assert!(error.contains("no network interface \"absent0\""), "{error}");
+        assert!(
+            error.contains("no network interface \"absent0\""),
+            "{error}"
+        );
     }
 
     #[test]
     fn auto_is_the_interface_with_the_own_address_and_otherwise_the_route_to_the_nodes() {
         register_probe();
         let loopback = Interface::Loopback.resolve().unwrap().name;
-        let mut config = parse("datapath = 'probe'\nfan_out = 'unicast'\nclient.datapath = 'probe'");
+        let mut config =
+            parse("datapath = 'probe'\nfan_out = 'unicast'\nclient.datapath = 'probe'");
         assert_eq!(probed(config.attach_datapath(NodeId(2))), loopback);
 
-        let is_card = |card: &LocalInterface| card.up && !card.loopback && !card.addresses.is_empty();
-        let card = interfaces().unwrap().into_iter().find(is_card).ok_or("this host has only loopback");
+        let is_card =
+            |card: &LocalInterface| card.up && !card.loopback && !card.addresses.is_empty();
+        let card = interfaces()
+            .unwrap()
+            .into_iter()
+            .find(is_card)
+            .ok_or("this host has only loopback");
         let card = prerequisites::require!("interface", card);
         let own = Address::new(card.addresses[0], 7401);
         assert_eq!(probed(config.attach_datapath_at(Some(own))), card.name);
 
         config.nodes[0].peers = own;
         config.nodes[1].peers = "198.51.100.2:7401".parse().unwrap();
-        assert_eq!(probed(config.attach_datapath(NodeId(2))), card.name, "behind NAT");
+        assert_eq!(
+            probed(config.attach_datapath(NodeId(2))),
+            card.name,
+            "behind NAT"
+        );
         assert_eq!(probed(config.client_options().attach_datapath()), card.name);
 
         config.interface = "loopback".to_owned();
         assert_eq!(probed(config.attach_datapath(NodeId(2))), loopback);
         let error = config.attach_datapath(NodeId(1)).unwrap_err().to_string();
-        assert!(error.contains(&format!("address is on {}", card.name)), "{error}");
+        assert!(
+            error.contains(&format!("address is on {}", card.name)),
+            "{error}"
+        );
     }
 }

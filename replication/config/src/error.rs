@@ -76,8 +76,8 @@ impl From<UnknownDatapath> for ConfigError {
 pub(crate) enum Problem {
     /// The file cannot be read.
     #[error(
-        "cannot read the configuration file {}: {source}; check the path, or start without a configuration file to \
-         use the defaults",
+        "cannot read the configuration file {}: {source}; check the path, or start without a \
+         configuration file to use the defaults",
         path.display()
     )]
     Unreadable {
@@ -129,8 +129,9 @@ pub(crate) enum Problem {
     RemovedKeys(Vec<String>),
     /// The aggregator has a loopback address that nodes on other machines cannot reach.
     #[error(
-        "aggregator.address is {address}, which the node at {peers} cannot reach because it is a loopback address; \
-         write the aggregator's address in the nodes' network, or choose mode = \"hovercraft\" to run without one"
+        "aggregator.address is {address}, which the node at {peers} cannot reach because it is a \
+         loopback address; write the aggregator's address in the nodes' network, or choose mode = \
+         \"hovercraft\" to run without one"
     )]
     AggregatorOnLoopback {
         /// Address of the aggregator.
@@ -141,41 +142,46 @@ pub(crate) enum Problem {
     },
     /// All nodes are to join the group, so it has no initial members.
     #[error(
-        "every node in `nodes` has `join = true`, so the group has no initial members; remove `join` from the nodes \
-         with which the group starts"
+        "every node in `nodes` has `join = true`, so the group has no initial members; remove \
+         `join` from the nodes with which the group starts"
     )]
     NoInitialMembers,
     /// The durability policy requires a data directory.
     #[error(
-        "durability = \"{0}\" keeps data on disk, but `data_dir` is not set; set it to a directory on a persistent \
-         disk, or choose durability = \"memory\""
+        "durability = \"{0}\" keeps data on disk, but `data_dir` is not set; set it to a \
+         directory on a persistent disk, or choose durability = \"memory\""
     )]
     NoDataDir(&'static str),
     /// The unreplicated mode has no log to store.
     #[error(
-        "mode = \"unreplicated\" has no log that could be kept on disk; remove `data_dir`, or set durability = \"memory\""
+        "mode = \"unreplicated\" has no log that could be kept on disk; remove `data_dir`, or set \
+         durability = \"memory\""
     )]
     UnreplicatedDurable,
     /// The group has no nodes, or too many.
     #[error(
-        "`nodes` lists {0} nodes, but a group has 1 to {NODES_MAX}; with three nodes it survives one failure, with \
-         five it survives two"
+        "`nodes` lists {0} nodes, but a group has 1 to {NODES_MAX}; with three nodes it survives \
+         one failure, with five it survives two"
     )]
     NodeCount(usize),
     /// The unreplicated mode without a router supports only one node.
     #[error(
-        "mode = \"unreplicated\" runs a single node, but `nodes` lists {0}; list one node, choose mode = \
-         \"hovercraft\" to replicate the service, or add [router] to spread requests over independent nodes"
+        "mode = \"unreplicated\" runs a single node, but `nodes` lists {0}; list one node, choose \
+         mode = \"hovercraft\" to replicate the service, or add [router] to spread requests over \
+         independent nodes"
     )]
     UnreplicatedNodes(usize),
     /// A router cannot be placed in front of a replicated group.
     #[error(
-        "[router] sends each request to one node only, so it needs mode = \"unreplicated\"; to limit the load on a \
-         replicated group, write [gateway] instead"
+        "[router] sends each request to one node only, so it needs mode = \"unreplicated\"; to \
+         limit the load on a replicated group, write [gateway] instead"
     )]
     RouterReplicated,
     /// Two nodes have the same id.
-    #[error("node id {id} is used by nodes[{first}] and nodes[{second}]; give each node an id of its own")]
+    #[error(
+        "node id {id} is used by nodes[{first}] and nodes[{second}]; give each node an id of its \
+         own"
+    )]
     DuplicateId {
         /// The id that both nodes have.
         id: u16,
@@ -186,8 +192,9 @@ pub(crate) enum Problem {
     },
     /// Two sockets have the same address.
     #[error(
-        "{address} is used for {first} and for {second}; give each an address of its own, for example another port. \
-         A node's `advertise` takes two ports: its own for `requests`, and the next one for `peers`"
+        "{address} is used for {first} and for {second}; give each an address of its own, for \
+         example another port. A node's `advertise` takes two ports: its own for `requests`, and \
+         the next one for `peers`"
     )]
     DuplicateAddress {
         /// The address that is used twice.
@@ -198,7 +205,9 @@ pub(crate) enum Problem {
         second: String,
     },
     /// The address is not that of a single host and port.
-    #[error("{field} is {address}, {why}; write an IPv4 address and a port, such as 127.0.0.1:7400")]
+    #[error(
+        "{field} is {address}, {why}; write an IPv4 address and a port, such as 127.0.0.1:7400"
+    )]
     NotAHost {
         /// Configuration key of the invalid address.
         field: String,
@@ -219,8 +228,9 @@ pub(crate) enum Problem {
     /// to all nodes. Every node needs one if the cluster uses unicast instead of multicast and
     /// serves clients without sessions.
     #[error(
-        "fan_out = \"unicast\" with sessionless clients needs nodes[{index}].group_requests, the address at which the node receives requests \
-         that clients send to all nodes; add it, with a port that differs from `requests`"
+        "fan_out = \"unicast\" with sessionless clients needs nodes[{index}].group_requests, the \
+         address at which the node receives requests that clients send to all nodes; add it, with \
+         a port that differs from `requests`"
     )]
     NoGroupRequests {
         /// Index in `nodes` of the node that lacks `group_requests`.
@@ -231,13 +241,14 @@ pub(crate) enum Problem {
     LookUp(String),
     /// `nodes` is a single DNS name for all nodes, from which a node cannot derive their ids.
     #[error(
-        "`nodes` is a single name, which tells a node neither the ids nor the number of the members; list [[nodes]], or use \
-         SRV records and `initial_nodes`"
+        "`nodes` is a single name, which tells a node neither the ids nor the number of the \
+         members; list [[nodes]], or use SRV records and `initial_nodes`"
     )]
     NoIds,
     /// A node would have to use an address of another IP family (IPv4 or IPv6) than its sockets.
     #[error(
-        "nodes[{index}] cannot use {address}, which is of another IP family than its sockets; give it listen = \"::\""
+        "nodes[{index}] cannot use {address}, which is of another IP family than its sockets; \
+         give it listen = \"::\""
     )]
     OtherFamily {
         /// Index in `nodes` of the node that cannot use the address.
@@ -247,12 +258,15 @@ pub(crate) enum Problem {
     },
     /// `router.servers` works only with IPv4, but the router or one of these servers has an IPv6
     /// address.
-    #[error("router.servers works only with IPv4, but the router has to use {0}; write IPv4 addresses")]
+    #[error(
+        "router.servers works only with IPv4, but the router has to use {0}; write IPv4 addresses"
+    )]
     RouterServersIpv6(Address),
     /// Traffic leaves this machine, and no key is configured.
     #[error(
-        "{exposed}, so all processes of the group need the same key; create one with `hovercraft key new FILE`, copy the \
-         file to all machines, and write key_file = \"FILE\" (insecure = true turns off authentication for measurements)"
+        "{exposed}, so all processes of the group need the same key; create one with `hovercraft \
+         key new FILE`, copy the file to all machines, and write key_file = \"FILE\" (insecure = \
+         true turns off authentication for measurements)"
     )]
     NoKey {
         /// The setting that makes traffic leave this machine, with its value.
@@ -264,18 +278,21 @@ pub(crate) enum Problem {
     /// `router.servers` is set without `insecure = true`, but plain R2P2 servers cannot read
     /// encrypted requests.
     #[error(
-        "router.servers lists servers that understand no sealed requests; write insecure = true, and only use networks \
-         that you trust"
+        "router.servers lists servers that understand no sealed requests; write insecure = true, \
+         and only use networks that you trust"
     )]
     RouterServersSealed,
     /// `router.servers` is set together with a custom datapath. It needs a raw socket, which only
     /// the built-in datapaths support.
-    #[error("router.servers needs a raw socket, which only `linux` and `portable` serve; remove `datapath`")]
+    #[error(
+        "router.servers needs a raw socket, which only `linux` and `portable` serve; remove \
+         `datapath`"
+    )]
     RouterServersDatapath,
     /// A datapath that bypasses the kernel would accept packets without a seal.
     #[error(
-        "{key} = \"{name}\" does not verify UDP checksums, so it needs authenticated packets to detect damage, but \
-         {plain} = true permits others; remove one of the two"
+        "{key} = \"{name}\" does not verify UDP checksums, so it needs authenticated packets to \
+         detect damage, but {plain} = true permits others; remove one of the two"
     )]
     BypassUnauthenticated {
         /// The key that selects the datapath.
@@ -317,14 +334,21 @@ pub(crate) enum Problem {
 /// Returns the end of the message of [`Problem::Value`]. It quotes the line of the file if that is
 /// known.
 fn detail(error: &toml::de::Error) -> String {
-    if error.span().is_some() { format!("\n{error}") } else { format!(" {}", error.message()) }
+    if error.span().is_some() {
+        format!("\n{error}")
+    } else {
+        format!(" {}", error.message())
+    }
 }
 
 /// Returns the message of [`Problem::RemovedKeys`].
 fn removed(keys: &[String]) -> String {
     let mut text = match keys {
         [key] => format!("the key `{key}` was removed; delete its line"),
-        _ => format!("the keys `{}` were removed; delete their lines", keys.join("`, `")),
+        _ => format!(
+            "the keys `{}` were removed; delete their lines",
+            keys.join("`, `")
+        ),
     };
     let has = |name: &str| keys.iter().any(|key| key == name);
     if has("snapshots") {

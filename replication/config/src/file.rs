@@ -29,7 +29,10 @@ struct Shared<T> {
 
 impl File {
     pub(crate) fn parse(text: &str) -> Result<Self, Problem> {
-        Ok(Self { root: text.parse().map_err(syntax)?, text: Some(text.to_owned()) })
+        Ok(Self {
+            root: text.parse().map_err(syntax)?,
+            text: Some(text.to_owned()),
+        })
     }
 
     /// Checks that `schema` has every key of [`table`](Self::table).
@@ -37,8 +40,10 @@ impl File {
         // If the table's name is misspelt, the application's own keys are unknown too, and would
         // hide that.
         if self.section().is_none()
-            && let Some((name, _)) =
-                self.root.iter().find(|(name, value)| value.is_table() && unknown_fields::is_near(name, SECTION))
+            && let Some((name, _)) = self
+                .root
+                .iter()
+                .find(|(name, value)| value.is_table() && unknown_fields::is_near(name, SECTION))
         {
             return Err(Problem::MisspeltSection(name.clone()));
         }
@@ -49,21 +54,28 @@ impl File {
     /// in it. A file that is only half converted would otherwise lose its nodes or its durability
     /// unnoticed. It is not an error, because the application may have a key of the same name.
     pub(crate) fn misplaced_keys(&self, schema: &[Section]) -> Vec<String> {
-        let Some(section) = self.section() else { return Vec::new() };
+        let Some(section) = self.section() else {
+            return Vec::new();
+        };
 
         let mut warnings = Vec::new();
         for (key, value) in &self.root {
-            let is_set = section.contains_key(key) || (key == "data_dir" && section.contains_key("durability"));
+            let is_set = section.contains_key(key)
+                || (key == "data_dir" && section.contains_key("durability"));
             let alone = Table::from_iter([(key.clone(), value.clone())]);
             if is_set || unknown_fields::check(&alone, schema).is_err() {
                 continue;
             }
 
             let remedy = match key.as_str() {
-                "data_dir" => "move it into the table, or set `durability = \"memory\"` there".to_owned(),
+                "data_dir" => {
+                    "move it into the table, or set `durability = \"memory\"` there".to_owned()
+                }
                 _ => format!("if it is meant for the cluster, write it as `{SECTION}.{key}`"),
             };
-            warnings.push(format!("`{key}` is outside the [{SECTION}] table, so the cluster ignores it; {remedy}"));
+            warnings.push(format!(
+                "`{key}` is outside the [{SECTION}] table, so the cluster ignores it; {remedy}"
+            ));
         }
         warnings
     }
@@ -78,7 +90,9 @@ impl File {
         // Errors name the line only if the text is parsed again.
         let parse = |text| toml::Deserializer::parse(text).map_err(syntax);
         match (&self.text, self.section()) {
-            (Some(text), Some(_)) => deserialize(parse(text)?).map(|shared: Shared<T>| shared.hovercraft),
+            (Some(text), Some(_)) => {
+                deserialize(parse(text)?).map(|shared: Shared<T>| shared.hovercraft)
+            }
             (Some(text), None) => deserialize(parse(text)?),
             (None, _) => deserialize(Value::Table(self.table().clone())),
         }
@@ -90,9 +104,13 @@ impl File {
 }
 
 /// Deserializes a `T`, with errors that name the faulty key.
-fn deserialize<'de, T: DeserializeOwned>(from: impl Deserializer<'de, Error = toml::de::Error>) -> Result<T, Problem> {
-    serde_path_to_error::deserialize(from)
-        .map_err(|error| Problem::Value { key: error.path().to_string(), error: Box::new(error.into_inner()) })
+fn deserialize<'de, T: DeserializeOwned>(
+    from: impl Deserializer<'de, Error = toml::de::Error>,
+) -> Result<T, Problem> {
+    serde_path_to_error::deserialize(from).map_err(|error| Problem::Value {
+        key: error.path().to_string(),
+        error: Box::new(error.into_inner()),
+    })
 }
 
 fn syntax(error: toml::de::Error) -> Problem {

@@ -28,7 +28,10 @@ enum Version {
 impl FileWatch {
     /// Begins to watch the file at `path`, which need not exist.
     pub fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), version: Version::of(path) }
+        Self {
+            path: path.to_owned(),
+            version: Version::of(path),
+        }
     }
 
     /// Returns the path of the watched file.
@@ -52,9 +55,13 @@ impl FileWatch {
 impl Version {
     fn of(path: &Path) -> Self {
         match fs::metadata(path) {
-            Ok(file) if file.is_file() => {
-                Self::Regular(file.dev(), file.ino(), file.ctime(), file.ctime_nsec(), file.len())
-            }
+            Ok(file) if file.is_file() => Self::Regular(
+                file.dev(),
+                file.ino(),
+                file.ctime(),
+                file.ctime_nsec(),
+                file.len(),
+            ),
             Ok(_) => Self::Special,
             Err(_) => Self::Missing,
         }

@@ -52,8 +52,8 @@ pub use node_entry::NodeEntry;
 pub use ports::LocalPorts;
 pub use r2p2::Address;
 pub use sections::{
-    AggregatorSection, ClientSection, FaultsSection, GatewaySection, LimitsSection, RouterSection, TelemetrySection,
-    TimingSection,
+    AggregatorSection, ClientSection, FaultsSection, GatewaySection, LimitsSection, RouterSection,
+    TelemetrySection, TimingSection,
 };
 
 /// Maximum number of nodes in a group.

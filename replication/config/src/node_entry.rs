@@ -112,15 +112,33 @@ impl TryFrom<NodeSection> for NodeEntry {
             metrics,
         } = written;
         let id = id.ok_or("missing field `id`; give each node a number")?;
-        let short = advertise.or(listen.filter(Address::is_host)).filter(|_| requests.is_none());
+        let short = advertise
+            .or(listen.filter(Address::is_host))
+            .filter(|_| requests.is_none());
         if advertise.is_some() && requests.is_some() {
-            return Err(format!("node {id} has both `advertise` and `requests`, which mean the same; remove one"));
+            return Err(format!(
+                "node {id} has both `advertise` and `requests`, which mean the same; remove one"
+            ));
         }
-        let missing = |key| format!("missing field `{key}` of node {id}; write `requests` and `peers`, or `advertise`");
+        let missing = |key| {
+            format!(
+                "missing field `{key}` of node {id}; write `requests` and `peers`, or `advertise`"
+            )
+        };
         let requests = requests.or(short).ok_or_else(|| missing("requests"))?;
         let next = short.map(|at| Address::new(at.ip(), at.port().wrapping_add(1)));
         let peers = peers.or(next).ok_or_else(|| missing("peers"))?;
-        Ok(Self { id, join, learner, accept_changed_replies, listen, requests, group_requests, peers, metrics })
+        Ok(Self {
+            id,
+            join,
+            learner,
+            accept_changed_replies,
+            listen,
+            requests,
+            group_requests,
+            peers,
+            metrics,
+        })
     }
 }
 
@@ -155,15 +173,25 @@ impl NodeEntry {
     /// Addresses that the membership records for the node.
     #[doc(hidden)]
     pub fn addresses(&self) -> Addresses {
-        Addresses { peers: self.peers, requests: self.requests, group_requests: self.group_requests }
+        Addresses {
+            peers: self.peers,
+            requests: self.requests,
+            group_requests: self.group_requests,
+        }
     }
 
     /// Returns the local address to which the node binds the socket that it advertises as
     /// `address`.
     #[doc(hidden)]
     pub fn local(&self, address: Address) -> Address {
-        let Some(listen) = self.listen else { return address };
-        let shift = if listen.port() == 0 { 0 } else { listen.port().wrapping_sub(self.requests.port()) };
+        let Some(listen) = self.listen else {
+            return address;
+        };
+        let shift = if listen.port() == 0 {
+            0
+        } else {
+            listen.port().wrapping_sub(self.requests.port())
+        };
         Address::new(listen.ip(), address.port().wrapping_add(shift))
     }
 

@@ -36,10 +36,16 @@ impl LocalPorts {
     /// # Panics
     /// If fewer than [`LocalPorts::SPAN`] ports follow `base`.
     pub fn from_base(base: u16) -> Self {
-        assert!(base <= u16::MAX - Self::SPAN, "the base port must be at most {}", u16::MAX - Self::SPAN);
+        assert!(
+            base <= u16::MAX - Self::SPAN,
+            "the base port must be at most {}",
+            u16::MAX - Self::SPAN
+        );
         let [high, low] = base.to_be_bytes();
         Self {
-            nodes: (0..NODES_MAX as u16).map(|i| [0, 1, 2].map(|offset| base + 10 * i + offset)).collect(),
+            nodes: (0..NODES_MAX as u16)
+                .map(|i| [0, 1, 2].map(|offset| base + 10 * i + offset))
+                .collect(),
             groups: [
                 Address::v4(Ipv4Addr::new(239, 192, high, low), base + 3),
                 Address::v4(Ipv4Addr::new(239, 193, high, low), base + 4),
@@ -62,7 +68,8 @@ impl LocalPorts {
         let next = || loop {
             let seen = FREE_SEEN.fetch_add(1, Ordering::Relaxed);
             if seen >= usize::from(CANDIDATES) {
-                let message = "no UDP port from 12000 to 31999 is free that this process has not tried before";
+                let message = "no UDP port from 12000 to 31999 is free that this process has not \
+                               tried before";
                 return Err(io::Error::new(io::ErrorKind::AddrInUse, message));
             }
             let port = FIRST + (start + seen as u16) % CANDIDATES;
@@ -70,9 +77,16 @@ impl LocalPorts {
                 return Ok(port);
             }
         };
-        let nodes = (0..nodes).map(|_| Ok([next()?, next()?, next()?])).collect::<io::Result<_>>()?;
+        let nodes = (0..nodes)
+            .map(|_| Ok([next()?, next()?, next()?]))
+            .collect::<io::Result<_>>()?;
         let groups = random_groups(random, [next()?, next()?]);
-        Ok(Self { nodes, groups, aggregator: next()?, gateway: next()? })
+        Ok(Self {
+            nodes,
+            groups,
+            aggregator: next()?,
+            gateway: next()?,
+        })
     }
 
     /// Returns the same ports with random multicast addresses. No other cluster is likely to use
@@ -101,7 +115,8 @@ impl LocalPorts {
     }
 
     pub(super) fn node(&self, index: usize) -> NodeEntry {
-        let [requests, group_requests, peers] = self.nodes[index].map(|port| Address::v4(Ipv4Addr::LOCALHOST, port));
+        let [requests, group_requests, peers] =
+            self.nodes[index].map(|port| Address::v4(Ipv4Addr::LOCALHOST, port));
         let id = u16::try_from(index + 1).expect("a group has few nodes");
         NodeEntry {
             id,
@@ -119,7 +134,10 @@ impl LocalPorts {
 
 fn random_groups(random: u64, ports: [u16; 2]) -> [Address; 2] {
     let [_, _, _, _, _, a, b, c] = random.to_be_bytes();
-    [Address::v4(Ipv4Addr::new(239, 194, a, b), ports[0]), Address::v4(Ipv4Addr::new(239, 195, b, c), ports[1])]
+    [
+        Address::v4(Ipv4Addr::new(239, 194, a, b), ports[0]),
+        Address::v4(Ipv4Addr::new(239, 195, b, c), ports[1]),
+    ]
 }
 
 /// First port of the range that [`LocalPorts::free`] tries. The range lies below the operating

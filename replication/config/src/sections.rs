@@ -92,7 +92,10 @@ impl LimitsSection {
             reply_max: self.reply_max,
             replier_queue_max: self.replier_queue_max,
             packet_max,
-            unordered: UnorderedLimits { bytes_max: self.unordered_bytes_max, ..default.unordered },
+            unordered: UnorderedLimits {
+                bytes_max: self.unordered_bytes_max,
+                ..default.unordered
+            },
             retention: Retention {
                 entries_max: self.log_entries_max,
                 bytes_max: self.log_bytes_max,
@@ -108,13 +111,21 @@ impl LimitsSection {
             },
             ..default
         };
-        if is_durable { limits.within_memory(self.share_base()) } else { limits }
+        if is_durable {
+            limits.within_memory(self.share_base())
+        } else {
+            limits
+        }
     }
 
     /// The memory of a durable node in bytes: `memory_bytes` if that is set, or else its default on
     /// this machine.
     fn memory(&self) -> usize {
-        let granted = || machine::memory().map_or(MEMORY_DEFAULT, |bytes| bytes.min(MEMORY_DEFAULT as u64) as usize);
+        let granted = || {
+            machine::memory().map_or(MEMORY_DEFAULT, |bytes| {
+                bytes.min(MEMORY_DEFAULT as u64) as usize
+            })
+        };
         self.memory_bytes.unwrap_or_else(granted).max(MEMORY_MIN)
     }
 
@@ -122,7 +133,11 @@ impl LimitsSection {
     /// half of it. This is the node's memory, unless the replicated state needs more than the other
     /// half.
     fn share_base(&self) -> usize {
-        let replicated = replicated_bytes(self.sessions_max, self.reply_cache_bytes_max, self.reply_max);
+        let replicated = replicated_bytes(
+            self.sessions_max,
+            self.reply_cache_bytes_max,
+            self.reply_max,
+        );
         let memory = self.memory();
         let left = memory.saturating_sub(MEMORY_FIXED + 2 * replicated);
         (2 * left).clamp(MEMORY_MIN, memory)
@@ -136,7 +151,11 @@ impl LimitsSection {
 
     /// Memory in bytes for the large replies that clients have yet to pull.
     pub(super) fn response_bytes_max(&self, is_durable: bool) -> usize {
-        let share = if is_durable { self.share_base() / 16 } else { usize::MAX };
+        let share = if is_durable {
+            self.share_base() / 16
+        } else {
+            usize::MAX
+        };
         share.max(2 * self.reply_max).min(RESPONSE_BYTES_MAX)
     }
 
@@ -144,9 +163,21 @@ impl LimitsSection {
     /// docs/guide/tables.md, "Memory", has the same sum.
     #[doc(hidden)]
     pub fn memory_warning(&self, settings: &Settings, has_tables: bool) -> Option<String> {
-        let Limits { retention, unordered, held, reassembly_bytes_max, snapshots, .. } = self.limits(0, true);
-        let queues = retention.bytes_max + unordered.bytes_max + held.bytes_max + 2 * reassembly_bytes_max;
-        let SessionLimits { sessions_max, cache_bytes_max, .. } = settings.sessions;
+        let Limits {
+            retention,
+            unordered,
+            held,
+            reassembly_bytes_max,
+            snapshots,
+            ..
+        } = self.limits(0, true);
+        let queues =
+            retention.bytes_max + unordered.bytes_max + held.bytes_max + 2 * reassembly_bytes_max;
+        let SessionLimits {
+            sessions_max,
+            cache_bytes_max,
+            ..
+        } = settings.sessions;
         let replicated = replicated_bytes(sessions_max, cache_bytes_max, settings.reply_max);
 
         let mut needed = MEMORY_FIXED + queues + self.response_bytes_max(true) + replicated;
@@ -158,9 +189,10 @@ impl LimitsSection {
         let memory = self.memory();
         (needed > memory).then(|| {
             format!(
-                "this node has {} MiB of memory, but may need {} MiB if sessions, cached replies, events and idempotency \
-                 keys reach their limits. Raise `limits.memory_bytes`, or lower `limits.reply_cache_bytes_max`, \
-                 `limits.sessions_max`, `limits.request_max` or `limits.reply_max` for the whole cluster",
+                "this node has {} MiB of memory, but may need {} MiB if sessions, cached replies, \
+                 events and idempotency keys reach their limits. Raise `limits.memory_bytes`, or \
+                 lower `limits.reply_cache_bytes_max`, `limits.sessions_max`, \
+                 `limits.request_max` or `limits.reply_max` for the whole cluster",
                 memory >> 20,
                 needed.div_ceil(1 << 20),
             )

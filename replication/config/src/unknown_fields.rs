@@ -21,23 +21,42 @@ const REMOVED: &str = "
 pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
     let has = |path: &str| match path.split_once('.') {
         None => file.contains_key(path),
-        Some((section, name)) => tables(file, section).iter().any(|(_, table)| table.contains_key(name)),
+        Some((section, name)) => tables(file, section)
+            .iter()
+            .any(|(_, table)| table.contains_key(name)),
     };
-    let removed: Vec<String> = REMOVED.split_whitespace().filter(|path| has(path)).map(str::to_owned).collect();
+    let removed: Vec<String> = REMOVED
+        .split_whitespace()
+        .filter(|path| has(path))
+        .map(str::to_owned)
+        .collect();
     if !removed.is_empty() {
         return Err(Problem::RemovedKeys(removed));
     }
     for section in schema {
         let mut known: Vec<&str> = section.field_names().collect();
         if section.name().is_empty() {
-            known.extend(schema.iter().map(Section::name).filter(|name| !name.is_empty()));
+            known.extend(
+                schema
+                    .iter()
+                    .map(Section::name)
+                    .filter(|name| !name.is_empty()),
+            );
         }
         known.sort_unstable();
         for (prefix, table) in tables(file, section.name()) {
             if let Some(name) = table.keys().find(|name| !known.contains(&name.as_str())) {
-                let nearest = known.iter().min_by_key(|candidate| distance(name, candidate));
-                let nearest = nearest.filter(|candidate| is_near(name, candidate)).map(ToString::to_string);
-                return Err(Problem::UnknownKey { key: format!("{prefix}{name}"), nearest, known: known.join(", ") });
+                let nearest = known
+                    .iter()
+                    .min_by_key(|candidate| distance(name, candidate));
+                let nearest = nearest
+                    .filter(|candidate| is_near(name, candidate))
+                    .map(ToString::to_string);
+                return Err(Problem::UnknownKey {
+                    key: format!("{prefix}{name}"),
+                    nearest,
+                    known: known.join(", "),
+                });
             }
         }
     }
@@ -47,7 +66,9 @@ pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
 /// Returns the tables that `file` has for a section, each with the prefix of its fields in
 /// messages. A value of another type yields none: parsing reports it later, with its line.
 fn tables<'a>(file: &'a Table, section: &str) -> Vec<(String, &'a Table)> {
-    let element = |(index, value): (usize, &'a Value)| Some((format!("{section}[{index}]."), value.as_table()?));
+    let element = |(index, value): (usize, &'a Value)| {
+        Some((format!("{section}[{index}]."), value.as_table()?))
+    };
     match file.get(section) {
         _ if section.is_empty() => vec![(String::new(), file)],
         Some(Value::Table(table)) => vec![(format!("{section}."), table)],

@@ -85,7 +85,10 @@ pub fn write(mut line: Vec<u8>) {
         line.truncate(LINE_LEN_MAX - 1);
         line.push(b'\n');
     }
-    if QUEUE.get().is_none_or(|queue| queue.try_send(Item::Line(line)).is_err()) {
+    if QUEUE
+        .get()
+        .is_none_or(|queue| queue.try_send(Item::Line(line)).is_err())
+    {
         DROPPED.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -114,7 +117,10 @@ r2p2::counters! {
 
 /// Number of lines written and dropped by this process.
 pub fn counters() -> LogCounters {
-    LogCounters { lines_written: WRITTEN.load(Ordering::Relaxed), lines_dropped: DROPPED.load(Ordering::Relaxed) }
+    LogCounters {
+        lines_written: WRITTEN.load(Ordering::Relaxed),
+        lines_dropped: DROPPED.load(Ordering::Relaxed),
+    }
 }
 
 /// Returns the [`counters`] with the names that they have in status reports.
@@ -146,7 +152,11 @@ struct Output<W> {
 
 impl<W: Write + AsRawFd> Output<W> {
     fn new(to: W) -> Self {
-        Self { to, mentioned: 0, is_torn: false }
+        Self {
+            to,
+            mentioned: 0,
+            is_torn: false,
+        }
     }
 
     /// Writes a line. `dropped` is the number of lines that were dropped so far. Returns whether
@@ -155,7 +165,9 @@ impl<W: Write + AsRawFd> Output<W> {
         let missing = dropped - self.mentioned;
         if missing > 0 {
             let newline = if self.is_torn { "\n" } else { "" };
-            let note = format!("{newline}[{missing} log lines are missing here: they could not be written]\n");
+            let note = format!(
+                "{newline}[{missing} log lines are missing here: they could not be written]\n"
+            );
             if !self.put_bytes(note.as_bytes()) {
                 return false;
             }
@@ -183,7 +195,11 @@ impl<W: Write + AsRawFd> Output<W> {
 }
 
 fn wait_writable(to: &impl AsRawFd) {
-    let mut interest = libc::pollfd { fd: to.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
+    let mut interest = libc::pollfd {
+        fd: to.as_raw_fd(),
+        events: libc::POLLOUT,
+        revents: 0,
+    };
     // SAFETY: `interest` is one valid element, which the kernel only updates.
     unsafe { libc::poll(&raw mut interest, 1, 1000) };
 }
@@ -203,7 +219,12 @@ mod tests {
 
     impl Write for Script {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            let len = self.calls.pop_front().unwrap_or(Ok(bytes.len())).map_err(io::Error::from)?.min(bytes.len());
+            let len = self
+                .calls
+                .pop_front()
+                .unwrap_or(Ok(bytes.len()))
+                .map_err(io::Error::from)?
+                .min(bytes.len());
             self.written.extend_from_slice(&bytes[..len]);
             Ok(len)
         }
@@ -221,8 +242,16 @@ mod tests {
 
     #[test]
     fn lost_lines_are_mentioned_when_the_output_works_again() {
-        let calls = [Ok(2), Err(ErrorKind::StorageFull), Err(ErrorKind::BrokenPipe), Err(ErrorKind::Interrupted)];
-        let mut output = Output::new(Script { calls: calls.into(), ..Script::default() });
+        let calls = [
+            Ok(2),
+            Err(ErrorKind::StorageFull),
+            Err(ErrorKind::BrokenPipe),
+            Err(ErrorKind::Interrupted),
+        ];
+        let mut output = Output::new(Script {
+            calls: calls.into(),
+            ..Script::default()
+        });
         assert!(!output.put(b"first\n", 0), "only a part of the line fits");
         assert!(!output.put(b"second\n", 1));
         assert!(output.put(b"third\n", 2));
@@ -235,8 +264,14 @@ mod tests {
     #[test]
     fn a_blocked_output_never_blocks_the_threads_that_log() {
         let (queue, lines) = bounded(2);
-        assert!(queue.try_send(Item::Line(vec![])).is_ok() && queue.try_send(Item::Line(vec![])).is_ok());
-        assert!(queue.try_send(Item::Line(vec![])).is_err(), "one past the limit");
+        assert!(
+            queue.try_send(Item::Line(vec![])).is_ok()
+                && queue.try_send(Item::Line(vec![])).is_ok()
+        );
+        assert!(
+            queue.try_send(Item::Line(vec![])).is_err(),
+            "one past the limit"
+        );
         drop(lines);
         let before = counters().lines_dropped;
         write(b"not started\n".to_vec());

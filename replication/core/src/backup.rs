@@ -33,10 +33,15 @@ impl BackupPlace {
     /// without changing its id, for example from snapshots of its machines. An outdated backup can
     /// then have the higher index.
     fn supersedes(&self, old: &Self) -> bool {
-        let is_earlier = self.written_us.zip(old.written_us).is_some_and(|(new, old)| new < old);
+        let is_earlier = self
+            .written_us
+            .zip(old.written_us)
+            .is_some_and(|(new, old)| new < old);
         self.index > old.index
-            && (!guard!("backup-of-other-timeline", self.cluster != old.cluster || is_earlier)
-                || mutated!(BackupsOrderedByIndex))
+            && (!guard!(
+                "backup-of-other-timeline",
+                self.cluster != old.cluster || is_earlier
+            ) || mutated!(BackupsOrderedByIndex))
     }
 }
 
@@ -48,10 +53,17 @@ pub fn latest<T>(all: &[T], place: impl Fn(&T) -> BackupPlace) -> Vec<&T> {
         // Two nodes write different files for the same entry.
         let entry = |backup: &BackupPlace| (backup.cluster, backup.index, backup.term);
         let mut others = places.iter().enumerate();
-        others.any(|(other, new)| entry(new) == entry(old) && (new.written_us, other) > (old.written_us, at))
+        others.any(|(other, new)| {
+            entry(new) == entry(old) && (new.written_us, other) > (old.written_us, at)
+        })
     };
-    let is_latest = |at: &usize| !is_copy(*at, &places[*at]) && !places.iter().any(|new| new.supersedes(&places[*at]));
-    let mut latest: Vec<&T> = (0..all.len()).filter(is_latest).map(|at| &all[at]).collect();
+    let is_latest = |at: &usize| {
+        !is_copy(*at, &places[*at]) && !places.iter().any(|new| new.supersedes(&places[*at]))
+    };
+    let mut latest: Vec<&T> = (0..all.len())
+        .filter(is_latest)
+        .map(|at| &all[at])
+        .collect();
     latest.sort_by_key(|backup| place(backup).written_us);
     latest
 }
@@ -63,9 +75,15 @@ pub fn latest<T>(all: &[T], place: impl Fn(&T) -> BackupPlace) -> Vec<&T> {
 /// # Errors
 /// The latest backup of each timeline, among which the operator has to choose. The list is empty if
 /// there is no backup.
-pub fn choose<T>(all: &[T], takes_last: bool, place: impl Fn(&T) -> BackupPlace) -> Result<&T, Vec<&T>> {
+pub fn choose<T>(
+    all: &[T],
+    takes_last: bool,
+    place: impl Fn(&T) -> BackupPlace,
+) -> Result<&T, Vec<&T>> {
     let candidates = latest(all, &place);
-    let has_times = candidates.iter().all(|backup| place(backup).written_us.is_some());
+    let has_times = candidates
+        .iter()
+        .all(|backup| place(backup).written_us.is_some());
     match candidates[..] {
         [only] => Ok(only),
         [.., last] if takes_last && has_times => Ok(last),
@@ -105,15 +123,30 @@ impl Restored {
     ///
     /// # Errors
     /// See [`RestoreRefusal`].
-    pub fn new(node: NodeId, first: &Membership, info: &SnapshotInfo, meta: &[u8]) -> Result<Self, RestoreRefusal> {
+    pub fn new(
+        node: NodeId,
+        first: &Membership,
+        info: &SnapshotInfo,
+        meta: &[u8],
+    ) -> Result<Self, RestoreRefusal> {
         if info.index.max(info.term) >= NUMBER_MAX {
             return Err(RestoreRefusal::Damaged);
         }
-        let nodes = || first.members.iter().map(|(id, member)| (id.node(), member.addresses));
-        let (meta, membership, known_in) =
-            for_new_group(meta, &|old| old.for_new_group(nodes())).ok_or(RestoreRefusal::Version)?;
+        let nodes = || {
+            first
+                .members
+                .iter()
+                .map(|(id, member)| (id.node(), member.addresses))
+        };
+        let (meta, membership, known_in) = for_new_group(meta, &|old| old.for_new_group(nodes()))
+            .ok_or(RestoreRefusal::Version)?;
         let (member, _) = membership.of_node(node).ok_or(RestoreRefusal::NoMember)?;
         guard!("restore-below-known-term", known_in > info.term);
-        Ok(Self { member, membership, meta, term: known_in.max(info.term) })
+        Ok(Self {
+            member,
+            membership,
+            meta,
+            term: known_in.max(info.term),
+        })
     }
 }

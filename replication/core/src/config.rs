@@ -48,7 +48,7 @@ impl StaleStore {
     }
 }
 
-/// How requests are replicated (protocol.md §2).
+/// How requests are replicated (docs/internals/protocol.md).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
@@ -339,7 +339,10 @@ impl SnapshotLimits {
     pub fn within_disk(self, disk: DiskSpace) -> Self {
         Self {
             after_bytes: at_most(self.after_bytes, disk.snapshot_bytes_max()),
-            checkpoint_bytes_max: at_most(self.checkpoint_bytes_max, disk.checkpoint_bytes_max().max(1)),
+            checkpoint_bytes_max: at_most(
+                self.checkpoint_bytes_max,
+                disk.checkpoint_bytes_max().max(1),
+            ),
             unsaved_wal_max: self.unsaved_wal_max.min(2 * disk.snapshot_bytes_max()),
             journal_kept_min: at_most(self.journal_kept_min, disk.retained_max()),
             ..self
@@ -351,7 +354,11 @@ impl SnapshotLimits {
     #[must_use]
     pub fn with_checkpoints_after(self, bytes: usize, entries: u64) -> Self {
         let ratios = Self::CHECKPOINT_RATIOS;
-        Self { after_bytes: bytes * ratios.0, after_entries: entries * ratios.1, ..self }
+        Self {
+            after_bytes: bytes * ratios.0,
+            after_entries: entries * ratios.1,
+            ..self
+        }
     }
 }
 
@@ -503,7 +510,10 @@ impl NodeConfig {
     /// Returns how long a follower can be expected to keep a request's body after the leader has
     /// appended that request to the log.
     pub(crate) fn bodies_kept_for(&self) -> Duration {
-        self.limits.unordered.age_max.saturating_sub(self.timing.order_age_max)
+        self.limits
+            .unordered
+            .age_max
+            .saturating_sub(self.timing.order_age_max)
     }
 
     /// Whether the nodes share a secret key. Only then do they treat clients and the aggregator as
@@ -554,6 +564,9 @@ impl NodeConfig {
 
     /// The program that this node runs.
     pub(crate) fn program(&self) -> Program {
-        Program { version: self.service.version(), build: self.build }
+        Program {
+            version: self.service.version(),
+            build: self.build,
+        }
     }
 }

@@ -55,7 +55,14 @@ impl Queueing {
     /// Records a round trip on `path`, and returns the queueing that it indicates.
     pub(crate) fn observe(path: &mut PathDelay, now: Instant, round_trip: Duration) -> Self {
         let excess = path.observe(now, round_trip);
-        excess.map_or(if path.has_waited() { Self::Begun } else { Self::None }, Self::Standing)
+        excess.map_or(
+            if path.has_waited() {
+                Self::Begun
+            } else {
+                Self::None
+            },
+            Self::Standing,
+        )
     }
 
     /// Adapts a congestion window to the delivery of `message`, according to the queueing (`self`)
@@ -81,8 +88,16 @@ impl Flow {
     /// Creates the state of a bulk transfer between nodes, with nothing in flight. Its congestion
     /// window grows to at most `bytes_max`.
     pub(crate) fn new(bytes_max: usize) -> Self {
-        let limits = WindowLimits { unit: UNIT, initial: INITIAL, min: MIN.min(bytes_max), max: bytes_max };
-        Self { window: Window::new(limits), in_flight: 0 }
+        let limits = WindowLimits {
+            unit: UNIT,
+            initial: INITIAL,
+            min: MIN.min(bytes_max),
+            max: bytes_max,
+        };
+        Self {
+            window: Window::new(limits),
+            in_flight: 0,
+        }
     }
 
     /// Size of the transfer's congestion window in bytes.
@@ -106,14 +121,29 @@ impl Flow {
     /// Removes a delivered message of `len` bytes, sent at `sent`, from the bytes in flight. Adapts
     /// the congestion window to `queue`, the queueing delay that the message has met.
     pub(crate) fn arrived(&mut self, now: Instant, sent: Instant, len: usize, queue: Queueing) {
-        queue.adapt(&mut self.window, now, InFlight { sent, cost: len, total: self.in_flight });
+        queue.adapt(
+            &mut self.window,
+            now,
+            InFlight {
+                sent,
+                cost: len,
+                total: self.in_flight,
+            },
+        );
         self.forget(len);
     }
 
     /// Shrinks the congestion window because a message was lost. The message still counts as in
     /// flight afterwards.
     pub(crate) fn lost(&mut self, now: Instant, sent: Instant, len: usize) {
-        self.window.lost(now, InFlight { sent, cost: len.min(LOSS_MAX), total: self.in_flight });
+        self.window.lost(
+            now,
+            InFlight {
+                sent,
+                cost: len.min(LOSS_MAX),
+                total: self.in_flight,
+            },
+        );
     }
 
     /// Removes `len` bytes from the count of bytes in flight, without changing the congestion
@@ -140,7 +170,11 @@ impl RoundTrip {
     /// `near_wait_max` or two round trips, whichever is longer.
     pub(crate) fn new(initial: Duration, min: Duration, near_wait_max: Duration) -> Self {
         let estimator = RttEstimator::new(initial, min, WAIT_MAX.max(near_wait_max));
-        Self { estimator, near_wait_max, bound: Duration::ZERO }
+        Self {
+            estimator,
+            near_wait_max,
+            bound: Duration::ZERO,
+        }
     }
 
     /// Time to wait for the reply to a message that is sent now.
@@ -189,7 +223,8 @@ mod tests {
     /// Sends a message until its reply comes after `round_trip`. Returns the number of repetitions.
     fn exchange(estimate: &mut RoundTrip, round_trip: Duration) -> usize {
         let mut wait = estimate.timeout();
-        let (mut waited, mut repeats) = (wait, 0);
+        let mut waited = wait;
+        let mut repeats = 0;
         while waited < round_trip {
             wait = estimate.timed_out(wait);
             (waited, repeats) = (waited + wait, repeats + 1);
@@ -203,14 +238,20 @@ mod tests {
         let mut estimate = RoundTrip::new(4 * MS, MS, 50 * MS);
         assert_eq!(exchange(&mut estimate, MS / 10), 0);
         let repeats: Vec<usize> = (0..30).map(|_| exchange(&mut estimate, 200 * MS)).collect();
-        assert!(repeats[0] > 0 && repeats[6..].iter().all(|count| *count == 0), "{repeats:?}");
+        assert!(
+            repeats[0] > 0 && repeats[6..].iter().all(|count| *count == 0),
+            "{repeats:?}"
+        );
     }
 
     #[test]
     fn the_wait_for_a_silent_near_node_stops_doubling() {
         let mut estimate = RoundTrip::new(4 * MS, MS, 50 * MS);
         estimate.answered(MS / 10, false);
-        assert_eq!((0..20).fold(MS, |wait, _| estimate.timed_out(wait)), 50 * MS);
+        assert_eq!(
+            (0..20).fold(MS, |wait, _| estimate.timed_out(wait)),
+            50 * MS
+        );
     }
 
     #[test]

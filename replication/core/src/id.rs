@@ -5,7 +5,9 @@
 
 use std::fmt;
 
-pub use hovercraft_multicast::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
+pub use hovercraft_multicast::id::{
+    ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term,
+};
 
 /// The program that a node runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

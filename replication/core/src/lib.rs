@@ -88,9 +88,12 @@ pub use node::{Destination, Node, Output};
 pub use position::{ParsePositionError, Position};
 pub use r2p2::Instant;
 pub use service::{
-    Class, ClientId, Context, IntoStateMachine, QueryContext, Reply, Service, SessionEnd, SnapshotView, StateMachine,
-    TooManyTimers, UnixTime,
+    Class, ClientId, Context, IntoStateMachine, QueryContext, Reply, Service, SessionEnd,
+    SnapshotView, StateMachine, TooManyTimers, UnixTime,
 };
 
 /// Names and version numbers of the layouts of messages and state that this program writes.
-pub const LAYOUTS: [(&str, u16); 2] = [("messages", message::VERSION as u16), ("state", applier::frozen::VERSION)];
+pub const LAYOUTS: [(&str, u16); 2] = [
+    ("messages", message::VERSION as u16),
+    ("state", applier::frozen::VERSION),
+];

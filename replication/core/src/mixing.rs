@@ -7,13 +7,19 @@
 const ROUND: u64 = 0x9e37_79b9_7f4a_7c15;
 /// Constants of the hash's four independent lanes, which let the multiplications for a long input
 /// run in parallel.
-const LANES: [u64; 4] = [0xa076_1d64_78bd_642f, 0xe703_7ed1_a0b4_28db, 0x8ebc_6af0_9c88_c6e3, 0x5899_65cc_7537_4cc3];
+const LANES: [u64; 4] = [
+    0xa076_1d64_78bd_642f,
+    0xe703_7ed1_a0b4_28db,
+    0x8ebc_6af0_9c88_c6e3,
+    0x5899_65cc_7537_4cc3,
+];
 const BLOCK_LEN: usize = 16 * LANES.len();
 
 /// Hashes a short list of 64-bit integers.
 #[inline]
 pub(crate) const fn mix(words: &[u64]) -> u64 {
-    let (mut state, mut rest) = (ROUND, words);
+    let mut state = ROUND;
+    let mut rest = words;
     while let [word, behind @ ..] = rest {
         (state, rest) = (fold(state ^ *word, ROUND) ^ word.rotate_left(32), behind);
     }
@@ -28,7 +34,12 @@ pub(crate) fn mix_bytes(bytes: &[u8]) -> u64 {
     }
     // Most replies are this short. The block is then one word and zeros, which the compiler knows.
     let mut block = [0; BLOCK_LEN];
-    block[..8].copy_from_slice(&bytes.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)).to_le_bytes());
+    block[..8].copy_from_slice(
+        &bytes
+            .iter()
+            .rfold(0, |word, byte| word << 8 | u64::from(*byte))
+            .to_le_bytes(),
+    );
     finish_bytes([ROUND; LANES.len()], &block, bytes.len())
 }
 
@@ -53,7 +64,10 @@ fn finish_bytes(mut lanes: [u64; LANES.len()], last: &[u8; BLOCK_LEN], len: usiz
 fn mix_block(lanes: &mut [u64; LANES.len()], block: &[u8; BLOCK_LEN]) {
     let word = |at: usize| u64::from_le_bytes(block[at..at + 8].try_into().expect("eight bytes"));
     for (number, lane) in lanes.iter_mut().enumerate() {
-        *lane = fold(word(16 * number) ^ LANES[number], word(16 * number + 8) ^ *lane);
+        *lane = fold(
+            word(16 * number) ^ LANES[number],
+            word(16 * number + 8) ^ *lane,
+        );
     }
 }
 
@@ -92,7 +106,8 @@ mod tests {
     #[test]
     fn short_bytes_hash_like_long_ones() {
         let bytes = b"HovercRaft";
-        (0..bytes.len()).for_each(|len| assert_eq!(mix_bytes(&bytes[..len]), mix_long(&bytes[..len])));
+        (0..bytes.len())
+            .for_each(|len| assert_eq!(mix_bytes(&bytes[..len]), mix_long(&bytes[..len])));
     }
 
     #[test]

@@ -68,7 +68,8 @@ mutations! {
     ReplacedNotAwaited "replaced-not-awaited" "docs/internals/protocol/membership.md#membership"
         "The membership does not say that a removed node is about to join again";
     WaitForgetsAwaited "wait-forgets-awaited" "docs/internals/protocol/membership.md#membership"
-        "`cluster wait` returns between the removal of an old incarnation and the addition of the new one";
+        "`cluster wait` returns between the removal of an old incarnation and the addition of the \
+         new one";
     StoppingNodeCounted "stopping-node-counted" "docs/internals/protocol/membership.md#membership"
         "`cluster can-stop` counts the vote of the node that is to stop";
     PreconditionIgnored "precondition-ignored" "docs/internals/protocol/membership.md#clients-and-a-group-that-changes"
@@ -76,9 +77,11 @@ mutations! {
     BackupOfAnySnapshot "backup-of-any-snapshot" "docs/internals/protocol/membership.md#clients-and-a-group-that-changes"
         "A backup copies the newest snapshot of the leader, however old it is";
     ArchiveOfUnexecuted "archive-of-unexecuted" "docs/internals/protocol/archive.md#archive-and-replay"
-        "A node gives an archiver entries that it has not executed, and that may be replaced or skipped";
+        "A node gives an archiver entries that it has not executed, and that may be replaced or \
+         skipped";
     EarlierIncarnationAnswered "earlier-incarnation-answered" "docs/internals/protocol/restart.md"
-        "A node that has rejoined answers the requests that were assigned to its earlier incarnation";
+        "A node that has rejoined answers the requests that were assigned to its earlier \
+         incarnation";
     StaleStoreAccepted "stale-store-accepted" "docs/internals/protocol/restart.md"
         "The members accept a process that continues from a stale store";
     PeerHelloAckBeforeDisk "peer-hello-ack-before-disk" "docs/internals/protocol/restart.md"
@@ -153,7 +156,8 @@ mutations! {
     PlainCopyOrdered "plain-copy-ordered" "docs/internals/protocol/sessions.md"
         "The leader orders a second copy of a sessionless request";
     ReplacedBodyLost "replaced-body-lost" "docs/internals/protocol/elections.md#leader-dies"
-        "A node drops the bodies of replaced entries instead of returning them to the unordered set";
+        "A node drops the bodies of replaced entries instead of returning them to the unordered \
+         set";
     FetchedBodyUnchecked "fetched-body-unchecked" "docs/internals/protocol/loss.md#missing-body"
         "A node does not check that a fetched body matches the requested identity";
     // Direct reads.
@@ -271,10 +275,17 @@ impl FromStr for Mutation {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        Self::ALL.iter().copied().find(|mutation| mutation.name() == name).ok_or_else(|| {
-            let names: Vec<&str> = Self::ALL.iter().map(|mutation| mutation.name()).collect();
-            format!("unknown mutation `{name}`; choose one of {}", names.join(", "))
-        })
+        Self::ALL
+            .iter()
+            .copied()
+            .find(|mutation| mutation.name() == name)
+            .ok_or_else(|| {
+                let names: Vec<&str> = Self::ALL.iter().map(|mutation| mutation.name()).collect();
+                format!(
+                    "unknown mutation `{name}`; choose one of {}",
+                    names.join(", ")
+                )
+            })
     }
 }
 
@@ -286,7 +297,12 @@ mod tests {
     fn names_are_unique_and_can_be_parsed() {
         for (at, mutation) in Mutation::ALL.iter().enumerate() {
             assert_eq!(mutation.name().parse(), Ok(*mutation));
-            assert_eq!(Mutation::ALL.iter().position(|other| other.name() == mutation.name()), Some(at));
+            assert_eq!(
+                Mutation::ALL
+                    .iter()
+                    .position(|other| other.name() == mutation.name()),
+                Some(at)
+            );
         }
         assert!("none".parse::<Mutation>().is_err());
     }
@@ -298,7 +314,10 @@ mod tests {
     }
 
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "another thread must have no mutation")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "another thread must have no mutation"
+    )]
     fn a_mutation_is_active_in_one_thread_only() {
         set(Some(Mutation::QueueUnbounded));
         assert!(mutated!(QueueUnbounded) && !mutated!(WindowUnbounded));

@@ -114,7 +114,11 @@ impl Serialize for Position {
         if serializer.is_human_readable() {
             serializer.collect_str(self)
         } else {
-            Binary { cluster: self.cluster.0, index: self.index }.serialize(serializer)
+            Binary {
+                cluster: self.cluster.0,
+                index: self.index,
+            }
+            .serialize(serializer)
         }
     }
 }
@@ -122,9 +126,12 @@ impl Serialize for Position {
 impl<'de> Deserialize<'de> for Position {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if deserializer.is_human_readable() {
-            String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+            String::deserialize(deserializer)?
+                .parse()
+                .map_err(de::Error::custom)
         } else {
-            Binary::deserialize(deserializer).map(|binary| Self::new(ClusterId(binary.cluster), binary.index))
+            Binary::deserialize(deserializer)
+                .map(|binary| Self::new(ClusterId(binary.cluster), binary.index))
         }
     }
 }
@@ -149,16 +156,35 @@ mod tests {
 
     #[test]
     fn a_position_survives_its_text_and_its_encoding() {
-        for position in [Position::default(), Position::new(ClusterId(u64::MAX), u64::MAX)] {
+        for position in [
+            Position::default(),
+            Position::new(ClusterId(u64::MAX), u64::MAX),
+        ] {
             let text = position.to_string();
             assert!(text.len() <= 37, "{text}");
             assert_eq!(text.parse(), Ok(position));
-            assert_eq!(Position::deserialize(StrDeserializer::<value::Error>::new(&text)), Ok(position));
+            assert_eq!(
+                Position::deserialize(StrDeserializer::<value::Error>::new(&text)),
+                Ok(position)
+            );
             assert_eq!(decode(&encode(&position)), Ok(position));
         }
 
-        for invalid in ["", "-", "7", "7-", "x-1", "7-a", "7-1-2", "10000000000000000-1"] {
-            assert_eq!(invalid.parse::<Position>(), Err(ParsePositionError), "{invalid}");
+        for invalid in [
+            "",
+            "-",
+            "7",
+            "7-",
+            "x-1",
+            "7-a",
+            "7-1-2",
+            "10000000000000000-1",
+        ] {
+            assert_eq!(
+                invalid.parse::<Position>(),
+                Err(ParsePositionError),
+                "{invalid}"
+            );
         }
     }
 }

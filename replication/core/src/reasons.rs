@@ -36,8 +36,9 @@ pub(crate) const QUERY_PANICKED: &str = "the service panicked in a query: ";
 
 /// Error for a request that the leader has ordered as a read, and that the replier takes for a
 /// write.
-pub(crate) const MISCLASSIFIED: &str = "the leader classifies this request as a read, but the answering node \
-    classifies it as a write; all versions of a service must classify a request alike";
+pub(crate) const MISCLASSIFIED: &str = "the leader classifies this request as a read, but the \
+                                        answering node classifies it as a write; all versions of \
+                                        a service must classify a request alike";
 
 /// Whether the service has executed a request that ended with an error.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -130,12 +131,18 @@ impl CallErrorKind {
 /// session, so the status REFUSED could not rule out that a retransmission is executed.
 pub(crate) fn classify_failure(text: &str) -> (CallErrorKind, Executed, &str) {
     match text {
-        LOST_IN_UPGRADE => (CallErrorKind::ReplyLost, Executed::Yes, "an upgrade of the service has dropped its reply"),
+        LOST_IN_UPGRADE => (
+            CallErrorKind::ReplyLost,
+            Executed::Yes,
+            "an upgrade of the service has dropped its reply",
+        ),
         MISCLASSIFIED => (CallErrorKind::Misclassified, Executed::Maybe, text),
         _ if text.starts_with(QUERY_PANICKED) => (CallErrorKind::QueryPanicked, Executed::No, text),
-        _ if text.starts_with(REPLY_TOO_LARGE) => {
-            (CallErrorKind::ReplyTooLarge, Executed::Yes, text.trim_start_matches("executed, but "))
-        }
+        _ if text.starts_with(REPLY_TOO_LARGE) => (
+            CallErrorKind::ReplyTooLarge,
+            Executed::Yes,
+            text.trim_start_matches("executed, but "),
+        ),
         _ => (CallErrorKind::Service, Executed::Yes, text),
     }
 }

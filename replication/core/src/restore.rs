@@ -40,8 +40,8 @@ pub enum RestoreError {
     Service(String),
     /// The state that the service restored differs from the state that was saved.
     #[error(
-        "the service restored another state than it had saved: its state hash is {found:016x} instead of \
-         {expected:016x}"
+        "the service restored another state than it had saved: its state hash is {found:016x} \
+         instead of {expected:016x}"
     )]
     StateHash {
         /// Hash of the restored state.
@@ -66,7 +66,9 @@ impl RestoreError {
     pub fn is_damage(&self) -> bool {
         matches!(
             self,
-            Self::Read(_) | Self::Snapshot(SnapshotError::Truncated) | Self::Tables(StorageError::Damaged(_))
+            Self::Read(_)
+                | Self::Snapshot(SnapshotError::Truncated)
+                | Self::Tables(StorageError::Damaged(_))
         )
     }
 }
@@ -75,13 +77,20 @@ impl RestoreError {
 /// damaged data.
 pub(crate) fn read_exactly(from: &mut dyn Read, len: u64) -> Result<Vec<u8>, RestoreError> {
     let mut bytes = Vec::with_capacity(len.min(64 << 10) as usize);
-    from.take(len).read_to_end(&mut bytes).map_err(|error| read_error(&error))?;
-    if bytes.len() as u64 == len { Ok(bytes) } else { Err(SnapshotError::Truncated.into()) }
+    from.take(len)
+        .read_to_end(&mut bytes)
+        .map_err(|error| read_error(&error))?;
+    if bytes.len() as u64 == len {
+        Ok(bytes)
+    } else {
+        Err(SnapshotError::Truncated.into())
+    }
 }
 
 pub(crate) fn array<const LEN: usize>(from: &mut dyn Read) -> Result<[u8; LEN], RestoreError> {
     let mut bytes = [0; LEN];
-    from.read_exact(&mut bytes).map_err(|error| read_error(&error))?;
+    from.read_exact(&mut bytes)
+        .map_err(|error| read_error(&error))?;
     Ok(bytes)
 }
 

@@ -28,7 +28,10 @@ impl SmallBytes {
         }
         let mut bytes = [0; SHORT_MAX];
         bytes[..from.len()].copy_from_slice(from);
-        Self::Short { len: from.len() as u8, bytes }
+        Self::Short {
+            len: from.len() as u8,
+            bytes,
+        }
     }
 
     /// Replaces the contents by `from`. Reuses the existing memory if it has a suitable size and is
@@ -90,11 +93,17 @@ mod tests {
     #[test]
     fn any_length_replaces_any_other_and_leaves_a_copy_alone() {
         let lengths = [0, 1, SHORT_MAX, SHORT_MAX + 1, 2 * SHORT_MAX];
-        for (old, new) in lengths.into_iter().flat_map(|old| lengths.map(|new| (vec![1; old], vec![2; new]))) {
+        for (old, new) in lengths
+            .into_iter()
+            .flat_map(|old| lengths.map(|new| (vec![1; old], vec![2; new])))
+        {
             let mut bytes = SmallBytes::new(&old);
             let kept = (bytes.clone(), bytes.to_bytes());
             bytes.overwrite(&new);
-            assert_eq!((&*bytes, &*kept.0, &*kept.1), (&new[..], &old[..], &old[..]));
+            assert_eq!(
+                (&*bytes, &*kept.0, &*kept.1),
+                (&new[..], &old[..], &old[..])
+            );
         }
     }
 

@@ -43,20 +43,31 @@ impl Sled {
         remove_unfinished(path).map_err(io_error)?;
         let db = open_database(path)?;
         let log = File::open(path.join(LOG_FILE)).map_err(io_error)?;
-        Ok(Self { db, log, _scratch: None })
+        Ok(Self {
+            db,
+            log,
+            _scratch: None,
+        })
     }
 
     /// Opens a temporary copy of the database in `path`.
     pub(super) fn copy(path: &Path) -> Result<Self, StorageError> {
         let scratch = copy_to_scratch(path)?;
         let copy = Self::open(scratch.path())?;
-        Ok(Self { _scratch: Some(scratch), ..copy })
+        Ok(Self {
+            _scratch: Some(scratch),
+            ..copy
+        })
     }
 }
 
 impl Database for Sled {
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, StorageError> {
-        Ok(self.db.get(key).map_err(sled_error)?.map(|value| value.to_vec()))
+        Ok(self
+            .db
+            .get(key)
+            .map_err(sled_error)?
+            .map(|value| value.to_vec()))
     }
 
     fn put(&self, values: &[(&str, Vec<u8>)]) -> Result<(), StorageError> {
@@ -64,7 +75,9 @@ impl Database for Sled {
             self.db.insert(key, &value[..]).map_err(sled_error)?;
         } else {
             let mut together = sled::Batch::default();
-            values.iter().for_each(|(key, value)| together.insert(*key, &value[..]));
+            values
+                .iter()
+                .for_each(|(key, value)| together.insert(*key, &value[..]));
             self.db.apply_batch(together).map_err(sled_error)?;
         }
         self.db.flush().map(drop).map_err(sled_error)
@@ -83,8 +96,12 @@ fn copy_to_scratch(path: &Path) -> Result<TemporaryDirectory, StorageError> {
         Ok(scratch)
     };
     let temporary = std::env::temp_dir();
-    copy()
-        .map_err(|error| io_error_in(format_args!("cannot copy {} to {}", path.display(), temporary.display()), error))
+    copy().map_err(|error| {
+        io_error_in(
+            format_args!("cannot copy {} to {}", path.display(), temporary.display()),
+            error,
+        )
+    })
 }
 
 fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
@@ -118,7 +135,10 @@ fn remove_unfinished(path: &Path) -> io::Result<()> {
 /// Opens a sled database. The threads of an instance that was just dropped may still hold its lock
 /// for a moment.
 fn open_database(path: &Path) -> Result<Db, StorageError> {
-    let config = Config::new().path(path).flush_every_ms(None).cache_capacity(1 << 20);
+    let config = Config::new()
+        .path(path)
+        .flush_every_ms(None)
+        .cache_capacity(1 << 20);
     let mut attempts = OPEN_ATTEMPTS_MAX;
     loop {
         // sled panics on some files that it cannot parse.
@@ -141,7 +161,10 @@ fn open_database(path: &Path) -> Result<Db, StorageError> {
 fn sled_error(error: sled::Error) -> StorageError {
     match error {
         sled::Error::Io(error)
-            if !matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData) =>
+            if !matches!(
+                error.kind(),
+                io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData
+            ) =>
         {
             io_error(error)
         }
@@ -163,7 +186,10 @@ mod tests {
     #[test]
     fn an_opening_that_has_failed_on_a_full_disk_is_no_damage() {
         let first = std::env::temp_dir().join(format!("sled-{}", std::process::id()));
-        Sled::open(&first).unwrap().put(&[("key", vec![7])]).unwrap();
+        Sled::open(&first)
+            .unwrap()
+            .put(&[("key", vec![7])])
+            .unwrap();
         let scratch = copy_to_scratch(&first).unwrap();
         let path = scratch.path();
         fs::remove_dir_all(&first).unwrap();

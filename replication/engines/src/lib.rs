@@ -41,6 +41,11 @@ impl Engines for SledAndLsm {
         activity: &Arc<Activity>,
         is_read_only: bool,
     ) -> Result<Arc<dyn Engine>, StorageError> {
-        Ok(Arc::new(Lsm::open(path, activity, is_read_only, FILE_BYTES)?))
+        Ok(Arc::new(Lsm::open(
+            path,
+            activity,
+            is_read_only,
+            FILE_BYTES,
+        )?))
     }
 }

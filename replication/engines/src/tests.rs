@@ -30,16 +30,32 @@ impl TempStore {
         Self(std::env::temp_dir().join(format!("hovercraft-store-{:016x}", entropy::draw())))
     }
 
-    fn load(&self, safety: Safety, segment_bytes: u64) -> Result<(DiskStorage, Stored), StorageError> {
+    fn load(
+        &self,
+        safety: Safety,
+        segment_bytes: u64,
+    ) -> Result<(DiskStorage, Stored), StorageError> {
         let config = store_config(safety).with_segment_bytes(segment_bytes);
         let address = "127.0.0.1:1".parse().unwrap();
-        let first =
-            Membership::of_voters([(N1, Addresses { peers: address, requests: address, group_requests: None })]);
+        let first = Membership::of_voters([(
+            N1,
+            Addresses {
+                peers: address,
+                requests: address,
+                group_requests: None,
+            },
+        )]);
         let mut store = match DiskStorage::open(&self.0, GroupId(1), N1.node(), &config)? {
             Some(store) => store,
             None => DiskStorage::create(
                 &self.0,
-                Identity { group: GroupId(1), member: N1, boot_id: 1, cluster: ClusterId::UNKNOWN, membership: first },
+                Identity {
+                    group: GroupId(1),
+                    member: N1,
+                    boot_id: 1,
+                    cluster: ClusterId::UNKNOWN,
+                    membership: first,
+                },
                 &config,
             )?,
         };
@@ -47,7 +63,11 @@ impl TempStore {
     }
 
     fn inspect(&self) -> Result<Stored, StorageError> {
-        Ok(DiskStorage::inspect(&files(), &self.0, GroupId(1), N1.node())?.expect("the store exists").1)
+        Ok(
+            DiskStorage::inspect(&files(), &self.0, GroupId(1), N1.node())?
+                .expect("the store exists")
+                .1,
+        )
     }
 }
 
@@ -59,15 +79,27 @@ impl Drop for TempStore {
 
 /// Returns a batch with the entry `index`, whose term is `index` too.
 fn batch(index: u64, len: usize) -> Persist {
-    let record = StoredRecord { term: index, entry: [0; ENTRY_LEN], body: Bytes::from(vec![7; len]) };
-    Persist { number: index, first: index, records: vec![record], ..Persist::default() }
+    let record = StoredRecord {
+        term: index,
+        entry: [0; ENTRY_LEN],
+        body: Bytes::from(vec![7; len]),
+    };
+    Persist {
+        number: index,
+        first: index,
+        records: vec![record],
+        ..Persist::default()
+    }
 }
 
 #[test]
 fn a_store_in_use_is_refused() {
     let directory = TempStore::new();
     let first = directory.load(Safety::Synced, 4096).unwrap();
-    assert!(matches!(directory.load(Safety::Synced, 4096), Err(StorageError::InUse(_))));
+    assert!(matches!(
+        directory.load(Safety::Synced, 4096),
+        Err(StorageError::InUse(_))
+    ));
     drop(first);
     assert!(directory.load(Safety::Synced, 4096).is_ok());
 }
@@ -87,12 +119,19 @@ fn missing_directories_are_created_once() {
 #[test]
 fn an_open_snapshot_can_be_read_after_its_removal() {
     let directory = TempStore::new();
-    let mut snapshot_store = FileSnapshotStore::open(&files(), &directory.0, Safety::Synced).unwrap();
-    let info = snapshot_store.put(7, 3, b"meta", Box::new(vec![5; 100_000])).unwrap();
-    let (mut opened, mut state) = (snapshot_store.open(info.id).unwrap().unwrap(), Vec::new());
+    let mut snapshot_store =
+        FileSnapshotStore::open(&files(), &directory.0, Safety::Synced).unwrap();
+    let info = snapshot_store
+        .put(7, 3, b"meta", Box::new(vec![5; 100_000]))
+        .unwrap();
+    let mut opened = snapshot_store.open(info.id).unwrap().unwrap();
+    let mut state = Vec::new();
     snapshot_store.remove(info.id).unwrap();
     opened.state.read_to_end(&mut state).unwrap();
-    assert_eq!((state, names_in(&files(), &directory.0)), (vec![5; 100_000], Ok(Vec::new())));
+    assert_eq!(
+        (state, names_in(&files(), &directory.0)),
+        (vec![5; 100_000], Ok(Vec::new()))
+    );
 }
 
 /// After damage to sled's log, the store is either complete or reported as damaged.
@@ -102,16 +141,24 @@ fn registers_with_missing_values_are_damage() {
     let (mut store, _) = directory.load(Safety::Synced, 4096).unwrap();
     (1..=5).for_each(|index| store.write(&batch(index, 2000)).unwrap());
     drop(store);
-    let (expected, log) = (directory.inspect().unwrap(), directory.0.join("registers").join(LOG_FILE));
+    let expected = directory.inspect().unwrap();
+    let log = directory.0.join("registers").join(LOG_FILE);
     let good = fs::read(&log).unwrap();
     let len = good.iter().rposition(|byte| *byte != 0).unwrap();
     let mut refused = 0;
     for at in (0..len).step_by(len / 60) {
-        fs::write(&log, [&good[..at], &[good[at] ^ 1], &good[at + 1..]].concat()).unwrap();
+        fs::write(
+            &log,
+            [&good[..at], &[good[at] ^ 1], &good[at + 1..]].concat(),
+        )
+        .unwrap();
         match directory.inspect() {
             Ok(stored) => assert_eq!(stored, expected, "byte {at}"),
             Err(error) => {
-                assert!(matches!(error, StorageError::Damaged(_)), "byte {at}: {error}");
+                assert!(
+                    matches!(error, StorageError::Damaged(_)),
+                    "byte {at}: {error}"
+                );
                 refused += 1;
             }
         }
@@ -125,11 +172,17 @@ fn segments_that_are_removed_and_reused_beside_a_reader_are_no_damage() {
 
     let directory = TempStore::new();
     let (mut store, _) = directory.load(Safety::Written, 4096).unwrap();
-    let (mut journal, written) = (store.journal(), AtomicU64::new(1));
+    let mut journal = store.journal();
+    let written = AtomicU64::new(1);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             for n in 2..150 {
-                store.write(&Persist { compacted: Some((n - 1, n - 1)), ..batch(n, 3000) }).unwrap();
+                store
+                    .write(&Persist {
+                        compacted: Some((n - 1, n - 1)),
+                        ..batch(n, 3000)
+                    })
+                    .unwrap();
                 store.sync().unwrap();
                 written.store(n, Ordering::Relaxed);
             }
@@ -137,7 +190,13 @@ fn segments_that_are_removed_and_reused_beside_a_reader_are_no_damage() {
         while !writer.is_finished() {
             journal.scrub().unwrap();
             let n = written.load(Ordering::Relaxed);
-            assert!(journal.read(n, usize::MAX).unwrap().iter().all(|record| record.term == n));
+            assert!(
+                journal
+                    .read(n, usize::MAX)
+                    .unwrap()
+                    .iter()
+                    .all(|record| record.term == n)
+            );
         }
     });
     drop(store);

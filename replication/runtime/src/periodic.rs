@@ -27,7 +27,10 @@ impl Periodic {
                 look();
             }
         })?;
-        Ok(Self { stop: Some(stop), thread: Some(thread) })
+        Ok(Self {
+            stop: Some(stop),
+            thread: Some(thread),
+        })
     }
 
     /// Makes dropping this handle return without waiting for the thread, which a name server can

@@ -18,7 +18,13 @@ pub fn run_gateway(
     socket: UdpSocket,
     options: RoleOptions,
 ) -> Result<RunningRole, RoleStartError> {
-    shell::start(Gateway::new(config, entropy::draw()), Clock::new(), socket, Vec::new(), options)
+    shell::start(
+        Gateway::new(config, entropy::draw()),
+        Clock::new(),
+        socket,
+        Vec::new(),
+        options,
+    )
 }
 
 /// Runs a router on `socket`.
@@ -27,7 +33,13 @@ pub fn run_router(
     socket: UdpSocket,
     options: RoleOptions,
 ) -> Result<RunningRole, RoleStartError> {
-    shell::start(Router::new(config, entropy::draw()), Clock::new(), socket, Vec::new(), options)
+    shell::start(
+        Router::new(config, entropy::draw()),
+        Clock::new(),
+        socket,
+        Vec::new(),
+        options,
+    )
 }
 
 /// Runs the aggregator of `groups` on `socket`. It also reads the sockets that have `joined` their

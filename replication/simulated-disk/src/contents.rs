@@ -39,7 +39,9 @@ impl Contents {
     }
 
     pub(super) fn is_readable(&self, offsets: Range<usize>) -> bool {
-        self.bad.iter().all(|page| offsets.end <= page * PAGE || (page + 1) * PAGE <= offsets.start)
+        self.bad
+            .iter()
+            .all(|page| offsets.end <= page * PAGE || (page + 1) * PAGE <= offsets.start)
     }
 
     pub(super) fn write(&mut self, bytes: &[u8], at: usize, rng: &mut SmallRng) {
@@ -75,7 +77,9 @@ impl Contents {
     /// Drops the clean pages that end within `offsets` from the page cache, so that readers see
     /// what is on the disk.
     pub(super) fn drop_cache(&mut self, offsets: Range<usize>) {
-        for page in offsets.start / PAGE..(offsets.end / PAGE).min(self.durable.len().div_ceil(PAGE)) {
+        for page in
+            offsets.start / PAGE..(offsets.end / PAGE).min(self.durable.len().div_ceil(PAGE))
+        {
             if !self.dirty.contains(&page) {
                 let bytes = page * PAGE..self.durable.len().min((page + 1) * PAGE);
                 self.cached[bytes.clone()].copy_from_slice(&self.durable[bytes]);
@@ -91,7 +95,10 @@ impl Contents {
                 self.durable.resize(self.cached.len(), 0);
             }
             let share = [0.0, 0.5, 0.5, 0.9, 1.0][rng.random_range(0..5)];
-            for at in dirty.into_iter().flat_map(|page| (page * PAGE..(page + 1) * PAGE).step_by(SECTOR)) {
+            for at in dirty
+                .into_iter()
+                .flat_map(|page| (page * PAGE..(page + 1) * PAGE).step_by(SECTOR))
+            {
                 if rng.random_bool(share) {
                     self.write_back(at..at + SECTOR);
                 }
@@ -147,11 +154,21 @@ pub(super) struct Values {
 
 impl Values {
     pub(super) fn get(&self, key: &str) -> Option<Vec<u8>> {
-        self.unsynced.iter().rev().chain([&self.durable]).find_map(|values| values.get(key)).cloned()
+        self.unsynced
+            .iter()
+            .rev()
+            .chain([&self.durable])
+            .find_map(|values| values.get(key))
+            .cloned()
     }
 
     pub(super) fn put(&mut self, values: &[(&str, Vec<u8>)]) {
-        self.unsynced.push(values.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect());
+        self.unsynced.push(
+            values
+                .iter()
+                .map(|(key, value)| ((*key).to_owned(), value.clone()))
+                .collect(),
+        );
     }
 
     pub(super) fn sync(&mut self) {
@@ -161,7 +178,11 @@ impl Values {
     /// Simulates a power loss. A database writes a log, so at most a prefix of the unsynced changes
     /// survives.
     pub(super) fn lose_power(&mut self, loss: Loss, rng: &mut SmallRng) {
-        self.unsynced.truncate(if loss == Loss::Random { rng.random_range(0..=self.unsynced.len()) } else { 0 });
+        self.unsynced.truncate(if loss == Loss::Random {
+            rng.random_range(0..=self.unsynced.len())
+        } else {
+            0
+        });
         self.sync();
     }
 }

@@ -61,7 +61,12 @@ impl SimulatedDisk {
 
     /// Runs `work`. If it makes more than `changes` changes, also returns a [copy](Self::copy) of
     /// the disk from just before the next change.
-    pub fn copy_during<T>(&self, changes: u32, seed: u64, work: impl FnOnce() -> T) -> (T, Option<Self>) {
+    pub fn copy_during<T>(
+        &self,
+        changes: u32,
+        seed: u64,
+        work: impl FnOnce() -> T,
+    ) -> (T, Option<Self>) {
         self.0.lock().watch(changes);
         let result = work();
         (result, self.0.lock().take_watched(seed).map(Self))
@@ -105,12 +110,23 @@ impl SimulatedDisk {
 
     /// Total length of all files in bytes.
     pub fn used_bytes(&self) -> u64 {
-        self.0.lock().tree().all_contents().map(|file| file.bytes().len() as u64).sum()
+        self.0
+            .lock()
+            .tree()
+            .all_contents()
+            .map(|file| file.bytes().len() as u64)
+            .sum()
     }
 
     /// Returns the length in bytes of each file for whose name `wanted` returns true.
     pub fn sizes(&self, wanted: impl Fn(&str) -> bool) -> Vec<u64> {
-        self.0.lock().tree().sizes().filter(|(name, _)| wanted(name)).map(|(_, len)| len).collect()
+        self.0
+            .lock()
+            .tree()
+            .sizes()
+            .filter(|(name, _)| wanted(name))
+            .map(|(_, len)| len)
+            .collect()
     }
 
     /// Makes the file system report this `size`, of which its files may use `usable` bytes. Writes
@@ -129,21 +145,28 @@ impl SimulatedDisk {
     pub fn flip(&self, path: &Path, at: u64, mask: u8) -> bool {
         let mut machine = self.0.lock();
         let tree = machine.tree();
-        tree.find(path).and_then(|inode| tree.contents(inode)).is_ok_and(|contents| contents.flip(at as usize, mask))
+        tree.find(path)
+            .and_then(|inode| tree.contents(inode))
+            .is_ok_and(|contents| contents.flip(at as usize, mask))
     }
 
     /// Whether a file has flipped bits that no write has replaced.
     pub fn has_flips(&self, path: &Path) -> bool {
         let mut machine = self.0.lock();
         let tree = machine.tree();
-        tree.find(path).and_then(|inode| tree.contents(inode)).is_ok_and(|contents| contents.has_flips())
+        tree.find(path)
+            .and_then(|inode| tree.contents(inode))
+            .is_ok_and(|contents| contents.has_flips())
     }
 
     /// Makes the page with the offset `at` of a file unreadable for ever.
     pub fn spoil(&self, path: &Path, at: u64) {
         let mut machine = self.0.lock();
         let tree = machine.tree();
-        _ = tree.find(path).and_then(|inode| tree.contents(inode)).map(|file| file.spoil(at as usize));
+        _ = tree
+            .find(path)
+            .and_then(|inode| tree.contents(inode))
+            .map(|file| file.spoil(at as usize));
     }
 
     /// Makes the flipped bits of a file permanent, so that [`Self::undo_flips`] does not restore
@@ -151,7 +174,10 @@ impl SimulatedDisk {
     pub fn keep_flips(&self, path: &Path) {
         let mut machine = self.0.lock();
         let tree = machine.tree();
-        _ = tree.find(path).and_then(|inode| tree.contents(inode)).map(|file| file.keep_flips());
+        _ = tree
+            .find(path)
+            .and_then(|inode| tree.contents(inode))
+            .map(|file| file.keep_flips());
     }
 
     /// Flips the bits back in the file `path`, or without a path in all files.
@@ -159,7 +185,12 @@ impl SimulatedDisk {
         let mut machine = self.0.lock();
         let tree = machine.tree();
         match path {
-            Some(path) => _ = tree.find(path).and_then(|inode| tree.contents(inode)).map(|file| file.undo_flips()),
+            Some(path) => {
+                _ = tree
+                    .find(path)
+                    .and_then(|inode| tree.contents(inode))
+                    .map(|file| file.undo_flips())
+            }
             None => tree.all_contents().for_each(|file| file.undo_flips()),
         }
     }

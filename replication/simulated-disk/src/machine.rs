@@ -40,19 +40,26 @@ impl Shared {
     pub(super) fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> Box<dyn Background> {
         let job = Arc::new(Mutex::new(Some(job)));
         self.lock().jobs.push_back(Arc::downgrade(&job));
-        Box::new(Spawned { shared: self.clone(), job })
+        Box::new(Spawned {
+            shared: self.clone(),
+            job,
+        })
     }
 
     /// Runs the oldest queued background job, unless it has already run. Returns false if the queue
     /// was empty.
     pub(super) fn run_next_job(&self) -> bool {
-        let Some(job) = self.lock().jobs.pop_front() else { return false };
+        let Some(job) = self.lock().jobs.pop_front() else {
+            return false;
+        };
         job.upgrade().inspect(|job| self.run(job));
         true
     }
 
     fn run(&self, job: &Job) {
-        let Some(job) = job.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        let Some(job) = job.lock().unwrap_or_else(PoisonError::into_inner).take() else {
+            return;
+        };
         let was_in_job = std::mem::replace(&mut self.lock().is_in_job, true);
         job();
         self.lock().is_in_job = was_in_job;
@@ -75,7 +82,10 @@ impl std::fmt::Debug for Spawned {
 
 impl Background for Spawned {
     fn is_finished(&self) -> bool {
-        self.job.lock().unwrap_or_else(PoisonError::into_inner).is_none()
+        self.job
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_none()
     }
 
     fn wait(self: Box<Self>) {
@@ -228,28 +238,55 @@ impl Machine {
             Some((trap, _)) => {
                 let trap = *trap;
                 (self.trap, self.has_crashed) = (None, trap == Trap::Crash);
-                return if trap == Trap::NoSpace { no_space() } else { broken() };
+                return if trap == Trap::NoSpace {
+                    no_space()
+                } else {
+                    broken()
+                };
             }
             None => {}
         }
         match (self.fault, change) {
             (Some(Fault::Broken), _) => broken(),
-            (Some(_), Change::Allocate) | (Some(Fault::FullForAllWrites), Change::Overwrite) => no_space(),
+            (Some(_), Change::Allocate) | (Some(Fault::FullForAllWrites), Change::Overwrite) => {
+                no_space()
+            }
             _ => Ok(()),
         }
     }
 
     /// Writes to a file. A write that fails leaves a prefix, which ends at a page boundary.
-    pub(super) fn write(&mut self, process: u64, inode: Inode, bytes: &[u8], at: u64) -> io::Result<()> {
+    pub(super) fn write(
+        &mut self,
+        process: u64,
+        inode: Inode,
+        bytes: &[u8],
+        at: u64,
+    ) -> io::Result<()> {
         self.check_alive(process)?;
-        let (end, len) = (at + bytes.len() as u64, self.tree.contents(inode)?.bytes().len() as u64);
-        let change = if end > len.next_multiple_of(PAGE) { Change::Allocate } else { Change::Overwrite };
+        let end = at + bytes.len() as u64;
+        let len = self.tree.contents(inode)?.bytes().len() as u64;
+        let change = if end > len.next_multiple_of(PAGE) {
+            Change::Allocate
+        } else {
+            Change::Overwrite
+        };
         let mut admitted = self.admit(process, change);
-        if change == Change::Allocate && self.room().is_some_and(|space| space.available < end - len) {
+        if change == Change::Allocate
+            && self.room().is_some_and(|space| space.available < end - len)
+        {
             admitted = admitted.and(no_space());
         }
-        let until = if admitted.is_ok() { end } else { (self.rng.random_range(at..=end) / PAGE * PAGE).max(at) };
-        self.tree.contents(inode)?.write(&bytes[..(until - at) as usize], at as usize, &mut self.rng);
+        let until = if admitted.is_ok() {
+            end
+        } else {
+            (self.rng.random_range(at..=end) / PAGE * PAGE).max(at)
+        };
+        self.tree.contents(inode)?.write(
+            &bytes[..(until - at) as usize],
+            at as usize,
+            &mut self.rng,
+        );
         admitted
     }
 
@@ -268,7 +305,9 @@ impl Machine {
     /// Locks a directory until the result is dropped. Returns `None` if it is locked.
     pub(super) fn lock_directory(&mut self, inode: Inode) -> Option<Arc<()>> {
         let held = self.locks.entry(inode).or_default();
-        (held.strong_count() == 0).then(|| Arc::new(())).inspect(|lock| *held = Arc::downgrade(lock))
+        (held.strong_count() == 0)
+            .then(|| Arc::new(()))
+            .inspect(|lock| *held = Arc::downgrade(lock))
     }
 
     pub(super) fn open(&mut self, inode: Inode) {
@@ -289,5 +328,8 @@ impl Machine {
 }
 
 fn no_space() -> io::Result<()> {
-    Err(io::Error::new(ErrorKind::StorageFull, "no space left on the simulated device"))
+    Err(io::Error::new(
+        ErrorKind::StorageFull,
+        "no space left on the simulated device",
+    ))
 }

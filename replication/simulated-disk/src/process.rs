@@ -25,7 +25,10 @@ pub(super) struct Process {
 
 impl Process {
     pub(super) fn current(shared: &Shared) -> Self {
-        Self { shared: shared.clone(), number: shared.lock().process() }
+        Self {
+            shared: shared.clone(),
+            number: shared.lock().process(),
+        }
     }
 
     fn read<T>(&self, read: impl FnOnce(&mut Machine) -> io::Result<T>) -> io::Result<T> {
@@ -34,7 +37,11 @@ impl Process {
         read(&mut machine)
     }
 
-    fn change<T>(&self, change: Change, make: impl FnOnce(&mut Machine) -> io::Result<T>) -> io::Result<T> {
+    fn change<T>(
+        &self,
+        change: Change,
+        make: impl FnOnce(&mut Machine) -> io::Result<T>,
+    ) -> io::Result<T> {
         let mut machine = self.shared.lock_for_change();
         machine.admit(self.number, change)?;
         make(&mut machine)
@@ -45,7 +52,9 @@ impl Process {
     }
 
     fn create(&self, path: &Path, item: Item) -> io::Result<Inode> {
-        self.change(Change::Allocate, |machine| machine.tree().create(path, item))
+        self.change(Change::Allocate, |machine| {
+            machine.tree().create(path, item)
+        })
     }
 
     fn find_or_create(&self, path: &Path, item: Item) -> io::Result<Inode> {
@@ -54,7 +63,10 @@ impl Process {
 
     fn handle(&self, inode: Inode) -> Handle {
         self.shared.lock().open(inode);
-        Handle { process: self.clone(), inode }
+        Handle {
+            process: self.clone(),
+            inode,
+        }
     }
 }
 
@@ -68,7 +80,13 @@ impl FileSystem for Process {
             let inode = machine.tree().find(path)?;
             Ok(matches!(machine.tree().item(inode), Item::Directory))
         });
-        is_directory.ok().map(|is_directory| if is_directory { Kind::Directory } else { Kind::File })
+        is_directory.ok().map(|is_directory| {
+            if is_directory {
+                Kind::Directory
+            } else {
+                Kind::File
+            }
+        })
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
@@ -86,7 +104,9 @@ impl FileSystem for Process {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.change(Change::Other, |machine| machine.tree().rename(from, Some(to)))
+        self.change(Change::Other, |machine| {
+            machine.tree().rename(from, Some(to))
+        })
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -98,11 +118,17 @@ impl FileSystem for Process {
     }
 
     fn create_directory(&self, path: &Path) -> Result<(), StorageError> {
-        converted(self.find_or_create(path, Item::Directory).and_then(|_| self.list(path))).map(drop)
+        converted(
+            self.find_or_create(path, Item::Directory)
+                .and_then(|_| self.list(path)),
+        )
+        .map(drop)
     }
 
     fn sync_directory(&self, path: &Path) -> Result<(), StorageError> {
-        converted(self.change(Change::Other, |machine| machine.tree().sync_directory(path).map(|()| machine.free())))
+        converted(self.change(Change::Other, |machine| {
+            machine.tree().sync_directory(path).map(|()| machine.free())
+        }))
     }
 
     /// Always succeeds, because a simulated machine has no other users.
@@ -113,22 +139,32 @@ impl FileSystem for Process {
     fn lock(&self, directory: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
         let inode = converted(self.find(directory))?;
         let lock = self.shared.lock().lock_directory(inode);
-        Ok(Box::new(lock.ok_or_else(|| StorageError::InUse(directory.to_owned()))?))
+        Ok(Box::new(lock.ok_or_else(|| {
+            StorageError::InUse(directory.to_owned())
+        })?))
     }
 
     fn open_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
         self.create_directory(directory)?;
-        let inode = self.find_or_create(&directory.join(DATABASE_FILE), Item::Database(Values::default()));
+        let inode = self.find_or_create(
+            &directory.join(DATABASE_FILE),
+            Item::Database(Values::default()),
+        );
         Ok(Arc::new(self.handle(converted(inode)?)))
     }
 
     fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
         let values = match self.find(&directory.join(DATABASE_FILE)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Values::default()),
-            found => found.and_then(|inode| self.read(|machine| machine.tree().values(inode).cloned())),
+            found => {
+                found.and_then(|inode| self.read(|machine| machine.tree().values(inode).cloned()))
+            }
         };
         let scratch = Self::current(&Shared::new(0));
-        let inode = scratch.create(&Path::new("/").join(DATABASE_FILE), Item::Database(converted(values)?));
+        let inode = scratch.create(
+            &Path::new("/").join(DATABASE_FILE),
+            Item::Database(converted(values)?),
+        );
         Ok(Arc::new(scratch.handle(converted(inode)?)))
     }
 
@@ -146,13 +182,17 @@ struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.process.shared.lock().close(self.process.number, self.inode);
+        self.process
+            .shared
+            .lock()
+            .close(self.process.number, self.inode);
     }
 }
 
 impl File for Handle {
     fn size(&self) -> io::Result<u64> {
-        self.process.read(|machine| Ok(machine.tree().contents(self.inode)?.bytes().len() as u64))
+        self.process
+            .read(|machine| Ok(machine.tree().contents(self.inode)?.bytes().len() as u64))
     }
 
     fn read_exact_at(&self, to: &mut [u8], at: u64) -> io::Result<()> {
@@ -168,30 +208,51 @@ impl File for Handle {
     }
 
     fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.process.shared.lock_for_change().write(self.process.number, self.inode, bytes, at)
+        self.process
+            .shared
+            .lock_for_change()
+            .write(self.process.number, self.inode, bytes, at)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.process.shared.lock_for_change().sync_file(self.process.number, self.inode)
+        self.process
+            .shared
+            .lock_for_change()
+            .sync_file(self.process.number, self.inode)
     }
 
     fn bypass_cache(&self, offsets: Range<u64>) {
         let offsets = offsets.start as usize..offsets.end as usize;
-        _ = self.process.read(|machine| machine.tree().contents(self.inode).map(|file| file.drop_cache(offsets)));
+        _ = self.process.read(|machine| {
+            machine
+                .tree()
+                .contents(self.inode)
+                .map(|file| file.drop_cache(offsets))
+        });
     }
 }
 
 impl Database for Handle {
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, StorageError> {
-        converted(self.process.read(|machine| Ok(machine.tree().values(self.inode)?.get(key))))
+        converted(
+            self.process
+                .read(|machine| Ok(machine.tree().values(self.inode)?.get(key))),
+        )
     }
 
     fn put(&self, values: &[(&str, Vec<u8>)]) -> Result<(), StorageError> {
-        let put = |machine: &mut Machine| machine.tree().values(self.inode).map(|database| database.put(values));
+        let put = |machine: &mut Machine| {
+            machine
+                .tree()
+                .values(self.inode)
+                .map(|database| database.put(values))
+        };
         converted(self.process.change(Change::Overwrite, put))
     }
 
     fn sync(&self) -> Result<(), StorageError> {
-        converted(self.process.change(Change::Other, |machine| machine.tree().values(self.inode).map(Values::sync)))
+        converted(self.process.change(Change::Other, |machine| {
+            machine.tree().values(self.inode).map(Values::sync)
+        }))
     }
 }

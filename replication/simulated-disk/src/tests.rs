@@ -25,8 +25,14 @@ fn sectors(disk: &SimulatedDisk, name: &str) -> Vec<u8> {
 
 /// Returns all that `look` finds after many different power losses.
 fn outcomes<T: Ord>(disk: &SimulatedDisk, look: impl Fn(&SimulatedDisk) -> T) -> Vec<T> {
-    let copies = (0..200).map(|seed| disk.copy(seed)).inspect(|copy| copy.lose_power(Loss::Random));
-    copies.map(|copy| look(&copy)).collect::<BTreeSet<_>>().into_iter().collect()
+    let copies = (0..200)
+        .map(|seed| disk.copy(seed))
+        .inspect(|copy| copy.lose_power(Loss::Random));
+    copies
+        .map(|copy| look(&copy))
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }
 
 #[test]
@@ -34,7 +40,14 @@ fn a_power_loss_tears_and_reorders_only_unsynced_writes() {
     let disk = SimulatedDisk::new(1);
     let file = create(&disk, "/a", &[1; 1024]);
     file.write_all_at(&[2; 1024], 512).unwrap();
-    let expected: [&[u8]; 6] = [&[1, 1], &[1, 1, 0], &[1, 1, 2], &[1, 2], &[1, 2, 0], &[1, 2, 2]];
+    let expected: [&[u8]; 6] = [
+        &[1, 1],
+        &[1, 1, 0],
+        &[1, 1, 2],
+        &[1, 2],
+        &[1, 2, 0],
+        &[1, 2, 2],
+    ];
     assert_eq!(outcomes(&disk, |disk| sectors(disk, "/a")), expected);
     file.sync_data().unwrap();
     assert_eq!(outcomes(&disk, |disk| sectors(disk, "/a")), [[1, 2, 2]]);
@@ -42,14 +55,22 @@ fn a_power_loss_tears_and_reorders_only_unsynced_writes() {
 
 #[test]
 fn a_power_loss_forgets_each_unsynced_change_of_a_name_on_its_own() {
-    let (disk, root) = (SimulatedDisk::new(1), Path::new("/"));
+    let disk = SimulatedDisk::new(1);
+    let root = Path::new("/");
     let _open = [create(&disk, "/a", &[1]), create(&disk, "/c", &[1])];
     let files = disk.files();
     files.rename(Path::new("/a"), Path::new("/b")).unwrap();
     files.remove(Path::new("/c")).unwrap();
-    files.open(Path::new("/d"), Access::Write).unwrap().sync_all().unwrap();
+    files
+        .open(Path::new("/d"), Access::Write)
+        .unwrap()
+        .sync_all()
+        .unwrap();
     let names = |disk: &SimulatedDisk| disk.files().list(root).unwrap().concat();
-    assert_eq!(outcomes(&disk, names), ["a", "ac", "acd", "ad", "b", "bc", "bcd", "bd"]);
+    assert_eq!(
+        outcomes(&disk, names),
+        ["a", "ac", "acd", "ad", "b", "bc", "bcd", "bd"]
+    );
     files.sync_directory(root).unwrap();
     assert_eq!(outcomes(&disk, names), ["bd"]);
 }
@@ -68,8 +89,10 @@ fn a_later_sync_does_not_write_what_a_failed_one_gave_up() {
 
 #[test]
 fn a_dead_process_changes_nothing_and_holds_no_lock() {
-    let (disk, root) = (SimulatedDisk::new(1), Path::new("/"));
-    let (files, file) = (disk.files(), create(&disk, "/a", &[1]));
+    let disk = SimulatedDisk::new(1);
+    let root = Path::new("/");
+    let files = disk.files();
+    let file = create(&disk, "/a", &[1]);
     let _lock = files.lock(root).unwrap();
     assert!(files.lock(root).is_err());
     disk.set_trap(Some((Trap::Crash, 1)));
@@ -88,7 +111,13 @@ fn a_full_disk_refuses_new_pages() {
     let file = create(&disk, "/a", &[1; 4096]);
     disk.set_fault(Some(Fault::Full));
     assert!(file.write_all_at(&[2], 0).is_ok());
-    assert_eq!(file.write_all_at(&[2], 4096).unwrap_err().kind(), ErrorKind::StorageFull);
+    assert_eq!(
+        file.write_all_at(&[2], 4096).unwrap_err().kind(),
+        ErrorKind::StorageFull
+    );
     disk.set_fault(Some(Fault::FullForAllWrites));
-    assert_eq!(file.write_all_at(&[2], 0).unwrap_err().kind(), ErrorKind::StorageFull);
+    assert_eq!(
+        file.write_all_at(&[2], 0).unwrap_err().kind(),
+        ErrorKind::StorageFull
+    );
 }

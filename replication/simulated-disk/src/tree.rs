@@ -65,76 +65,123 @@ pub(super) struct Tree {
 
 impl Tree {
     pub(super) fn new() -> Self {
-        let (items, names) = (BTreeMap::from([(ROOT, Item::Directory)]), BTreeMap::new());
-        Self { items, next: ROOT + 1, durable: names.clone(), names, unsynced: Vec::new() }
+        let items = BTreeMap::from([(ROOT, Item::Directory)]);
+        let names = BTreeMap::new();
+        Self {
+            items,
+            next: ROOT + 1,
+            durable: names.clone(),
+            names,
+            unsynced: Vec::new(),
+        }
     }
 
     /// Returns the inode of a path. A relative path begins at the root.
     pub(super) fn find(&self, path: &Path) -> io::Result<Inode> {
-        path.components().try_fold(ROOT, |directory, component| match component {
-            Component::Normal(name) => {
-                let name = (directory, name.to_string_lossy().into_owned());
-                self.names.get(&name).copied().ok_or_else(|| ErrorKind::NotFound.into())
-            }
-            _ => Ok(directory),
-        })
+        path.components()
+            .try_fold(ROOT, |directory, component| match component {
+                Component::Normal(name) => {
+                    let name = (directory, name.to_string_lossy().into_owned());
+                    self.names
+                        .get(&name)
+                        .copied()
+                        .ok_or_else(|| ErrorKind::NotFound.into())
+                }
+                _ => Ok(directory),
+            })
     }
 
     pub(super) fn item(&mut self, inode: Inode) -> &mut Item {
-        self.items.get_mut(&inode).expect("an inode exists while it has a name or is open")
+        self.items
+            .get_mut(&inode)
+            .expect("an inode exists while it has a name or is open")
     }
 
     pub(super) fn contents(&mut self, inode: Inode) -> io::Result<&mut Contents> {
-        if let Item::File(contents) = self.item(inode) { Ok(contents) } else { Err(ErrorKind::IsADirectory.into()) }
+        if let Item::File(contents) = self.item(inode) {
+            Ok(contents)
+        } else {
+            Err(ErrorKind::IsADirectory.into())
+        }
     }
 
     pub(super) fn values(&mut self, inode: Inode) -> io::Result<&mut Values> {
-        if let Item::Database(values) = self.item(inode) { Ok(values) } else { Err(ErrorKind::InvalidData.into()) }
+        if let Item::Database(values) = self.item(inode) {
+            Ok(values)
+        } else {
+            Err(ErrorKind::InvalidData.into())
+        }
     }
 
     /// Returns the contents of all files, also of those without a name.
     pub(super) fn all_contents(&mut self) -> impl Iterator<Item = &mut Contents> {
-        self.items.values_mut().filter_map(|item| if let Item::File(contents) = item { Some(contents) } else { None })
+        self.items.values_mut().filter_map(|item| {
+            if let Item::File(contents) = item {
+                Some(contents)
+            } else {
+                None
+            }
+        })
     }
 
     /// Returns the name and the length of each file that has a name.
     pub(super) fn sizes(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.names.iter().filter_map(|((_, name), inode)| match &self.items[inode] {
-            Item::File(contents) => Some((&name[..], contents.bytes().len() as u64)),
-            Item::Directory | Item::Database(_) => None,
-        })
+        self.names
+            .iter()
+            .filter_map(|((_, name), inode)| match &self.items[inode] {
+                Item::File(contents) => Some((&name[..], contents.bytes().len() as u64)),
+                Item::Directory | Item::Database(_) => None,
+            })
     }
 
     pub(super) fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let directory = self.directory(path)?;
-        Ok(self.names.keys().filter(|(of, _)| *of == directory).map(|(_, name)| name.clone()).collect())
+        Ok(self
+            .names
+            .keys()
+            .filter(|(of, _)| *of == directory)
+            .map(|(_, name)| name.clone())
+            .collect())
     }
 
     /// Adds an item, which replaces one of the same name.
     pub(super) fn create(&mut self, path: &Path, item: Item) -> io::Result<Inode> {
-        let (inode, to) = (self.next, self.name(path)?);
+        let inode = self.next;
+        let to = self.name(path)?;
         self.next += 1;
         self.items.insert(inode, item);
-        self.change(Change { inode, from: None, to: Some(to) });
+        self.change(Change {
+            inode,
+            from: None,
+            to: Some(to),
+        });
         Ok(inode)
     }
 
     /// Renames an item, or without `to` removes its name.
     pub(super) fn rename(&mut self, from: &Path, to: Option<&Path>) -> io::Result<()> {
         let to = to.map(|to| self.name(to)).transpose()?;
-        self.change(Change { inode: self.find(from)?, from: Some(self.name(from)?), to });
+        self.change(Change {
+            inode: self.find(from)?,
+            from: Some(self.name(from)?),
+            to,
+        });
         Ok(())
     }
 
     /// Makes the changes in a directory durable, together with the earlier changes on which they
     /// depend.
     pub(super) fn sync_directory(&mut self, path: &Path) -> io::Result<()> {
-        let (directory, mut needed) = (self.directory(path)?, BTreeSet::new());
-        let (mut safe, rest): (Vec<Change>, Vec<Change>) = self.unsynced.drain(..).rev().partition(|change| {
-            let is_safe = change.names().any(|name| name.0 == directory || needed.contains(name));
-            needed.extend(change.names().filter(|_| is_safe).cloned());
-            is_safe
-        });
+        let directory = self.directory(path)?;
+        let mut needed = BTreeSet::new();
+        let (mut safe, rest): (Vec<Change>, Vec<Change>) =
+            self.unsynced.drain(..).rev().partition(|change| {
+                let is_safe = change
+                    .names()
+                    .any(|name| name.0 == directory || needed.contains(name));
+                needed.extend(change.names().filter(|_| is_safe).cloned());
+                is_safe
+            });
         while let Some(change) = safe.pop() {
             change.apply(&mut self.durable);
         }
@@ -161,7 +208,9 @@ impl Tree {
 
     /// Makes all changes to names and contents durable.
     pub(super) fn write_back(&mut self) {
-        self.unsynced.drain(..).for_each(|change| change.apply(&mut self.durable));
+        self.unsynced
+            .drain(..)
+            .for_each(|change| change.apply(&mut self.durable));
         for item in self.items.values_mut() {
             match item {
                 Item::Directory => {}
@@ -174,17 +223,30 @@ impl Tree {
     /// Frees the items that are not `open`, have no name, and cannot get one back by a power loss.
     pub(super) fn free(&mut self, open: &BTreeMap<Inode, usize>) {
         let changed = self.unsynced.iter().map(|change| &change.inode);
-        let used: BTreeSet<&Inode> = self.durable.values().chain(changed).chain(open.keys()).chain([&ROOT]).collect();
+        let used: BTreeSet<&Inode> = self
+            .durable
+            .values()
+            .chain(changed)
+            .chain(open.keys())
+            .chain([&ROOT])
+            .collect();
         self.items.retain(|inode, _| used.contains(inode));
     }
 
     fn directory(&self, path: &Path) -> io::Result<Inode> {
         let inode = self.find(path)?;
-        if matches!(self.items[&inode], Item::Directory) { Ok(inode) } else { Err(ErrorKind::NotADirectory.into()) }
+        if matches!(self.items[&inode], Item::Directory) {
+            Ok(inode)
+        } else {
+            Err(ErrorKind::NotADirectory.into())
+        }
     }
 
     fn name(&self, path: &Path) -> io::Result<Name> {
-        let (parent, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
+        let (parent, name) = path
+            .parent()
+            .zip(path.file_name())
+            .ok_or(ErrorKind::InvalidInput)?;
         Ok((self.directory(parent)?, name.to_string_lossy().into_owned()))
     }
 

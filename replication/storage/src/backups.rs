@@ -55,7 +55,9 @@ impl Backup {
         let mut snapshot_store = FileSnapshotStore::inspect(files, path)?;
         let mut all = Vec::new();
         for info in snapshot_store.list() {
-            let cluster = snapshot_store.open(info.id)?.and_then(|opened| cluster_of_snapshot(&opened.meta));
+            let cluster = snapshot_store
+                .open(info.id)?
+                .and_then(|opened| cluster_of_snapshot(&opened.meta));
             let path = snapshot_store.path_of(&info);
             all.push(Self {
                 info,
@@ -72,7 +74,9 @@ impl Backup {
     /// # Errors
     /// As for [`list`](Self::list), and if the file is missing.
     pub fn open(files: &Files, path: &Path) -> Result<Self, StorageError> {
-        Self::list(files, path)?.pop().ok_or_else(|| StorageError::Damaged(format!("{} is missing", path.display())))
+        Self::list(files, path)?
+            .pop()
+            .ok_or_else(|| StorageError::Damaged(format!("{} is missing", path.display())))
     }
 
     /// Deletes the snapshot, and then its label and signatures.
@@ -85,7 +89,9 @@ impl Backup {
         files.sync_directory(parent(&self.path))?;
 
         let label = label_path(&self.path);
-        [signature_path(&self.path), signature_path(&label), label].iter().try_for_each(|path| remove_file(files, path))
+        [signature_path(&self.path), signature_path(&label), label]
+            .iter()
+            .try_for_each(|path| remove_file(files, path))
     }
 
     /// Writes the label file that describes a new backup of `service`. `written_us` is the time of
@@ -93,12 +99,27 @@ impl Backup {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn write_label(&mut self, files: &Files, service: &str, written_us: u64) -> Result<(), StorageError> {
-        let label = Label { cluster: self.cluster.to_string(), service: service.to_owned(), written_us };
-        let (path, part) = (label_path(&self.path), self.path.with_extension("label.part"));
+    pub fn write_label(
+        &mut self,
+        files: &Files,
+        service: &str,
+        written_us: u64,
+    ) -> Result<(), StorageError> {
+        let label = Label {
+            cluster: self.cluster.to_string(),
+            service: service.to_owned(),
+            written_us,
+        };
+        let path = label_path(&self.path);
+        let part = self.path.with_extension("label.part");
         let write = || {
             let file = files.open(&part, Access::Replace)?;
-            file.write_all_at(toml::to_string(&label).map_err(io::Error::other)?.as_bytes(), 0)?;
+            file.write_all_at(
+                toml::to_string(&label)
+                    .map_err(io::Error::other)?
+                    .as_bytes(),
+                0,
+            )?;
             file.sync_all()?;
             files.rename(&part, &path)
         };
@@ -116,7 +137,12 @@ impl Backup {
 
     fn place(&self) -> BackupPlace {
         let SnapshotInfo { index, term, .. } = self.info;
-        BackupPlace { cluster: self.cluster, index, term, written_us: self.written_us() }
+        BackupPlace {
+            cluster: self.cluster,
+            index,
+            term,
+            written_us: self.written_us(),
+        }
     }
 }
 
@@ -133,7 +159,8 @@ pub fn signature_path(signed: &Path) -> PathBuf {
 }
 
 fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageError> {
-    let (path, mut bytes) = (label_path(snapshot), Vec::new());
+    let path = label_path(snapshot);
+    let mut bytes = Vec::new();
     files.check_trusted(&path)?;
     let read = files.open(&path, Access::Read).and_then(|file| {
         bytes.resize(file.size()?.min(LABEL_LEN_MAX) as usize, 0);
@@ -143,8 +170,12 @@ fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageEr
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(io_error)?,
     };
-    let label = std::str::from_utf8(&bytes).ok().and_then(|text| toml::from_str(text).ok());
-    label.map(Some).ok_or_else(|| StorageError::Damaged(format!("the label {} cannot be parsed", path.display())))
+    let label = std::str::from_utf8(&bytes)
+        .ok()
+        .and_then(|text| toml::from_str(text).ok());
+    label.map(Some).ok_or_else(|| {
+        StorageError::Damaged(format!("the label {} cannot be parsed", path.display()))
+    })
 }
 
 /// Returns the latest backup of each timeline (the part of a log that one cluster has written).
@@ -169,9 +200,18 @@ mod tests {
     fn latest_of(all: &[(u64, u64, u64)]) -> Vec<u64> {
         let backup = |(id, &(cluster, index, written_us))| Backup {
             path: PathBuf::new(),
-            info: SnapshotInfo { id, index, term: 1, len: 1 },
+            info: SnapshotInfo {
+                id,
+                index,
+                term: 1,
+                len: 1,
+            },
             cluster: ClusterId(cluster),
-            label: (written_us > 0).then(|| Label { cluster: String::new(), service: String::new(), written_us }),
+            label: (written_us > 0).then(|| Label {
+                cluster: String::new(),
+                service: String::new(),
+                written_us,
+            }),
         };
         let all: Vec<Backup> = (0..).zip(all).map(backup).collect();
         latest(&all).iter().map(|backup| backup.info.id).collect()
@@ -181,9 +221,25 @@ mod tests {
     fn an_index_orders_backups_only_within_one_timeline() {
         assert_eq!(latest_of(&[(7, 5, 0), (7, 9, 1), (7, 30, 2)]), [2]);
         assert_eq!(latest_of(&[(7, 5, 0), (7, 9, 0)]), [1], "without labels");
-        assert_eq!(latest_of(&[(7, 5, 2), (7, 5, 1)]), [0], "the same entry from two nodes");
-        assert_eq!(latest_of(&[(7, 5, 1), (8, 9, 3), (7, 30, 2)]), [2, 1], "after a restore");
-        assert_eq!(latest_of(&[(7, 5, 1), (8, 9, 2)]), [0, 1], "another cluster with a longer log");
-        assert_eq!(latest_of(&[(7, 9, 2), (7, 30, 1)]), [1, 0], "all machines went back");
+        assert_eq!(
+            latest_of(&[(7, 5, 2), (7, 5, 1)]),
+            [0],
+            "the same entry from two nodes"
+        );
+        assert_eq!(
+            latest_of(&[(7, 5, 1), (8, 9, 3), (7, 30, 2)]),
+            [2, 1],
+            "after a restore"
+        );
+        assert_eq!(
+            latest_of(&[(7, 5, 1), (8, 9, 2)]),
+            [0, 1],
+            "another cluster with a longer log"
+        );
+        assert_eq!(
+            latest_of(&[(7, 9, 2), (7, 30, 1)]),
+            [1, 0],
+            "all machines went back"
+        );
     }
 }

@@ -56,12 +56,20 @@ impl Bookmark {
     pub(crate) fn write(&self, files: &Files, path: &Path, boot_id: u64) -> io::Result<()> {
         let mut to = Vec::new();
         let mut put = |words: &[u64]| words.iter().for_each(|word| to.put_u64(*word));
-        put(&[VERSION.into(), boot_id, self.next, self.last_at, self.segments.len() as u64]);
+        put(&[
+            VERSION.into(),
+            boot_id,
+            self.next,
+            self.last_at,
+            self.segments.len() as u64,
+        ]);
         for &(Extent { header, end }, highest) in &self.segments {
             put(&[header.number, header.first, header.salt, end, highest]);
         }
         put(&[self.points.len() as u64]);
-        self.points.iter().for_each(|point| put(&[point.first, point.segment, point.at]));
+        self.points
+            .iter()
+            .for_each(|point| put(&[point.first, point.segment, point.at]));
         codec::put(&self.summary, &mut to);
         to.put_u64(codec::checksum(&to));
         let part = bookmark_path(path).with_extension("part");
@@ -76,19 +84,45 @@ impl Bookmark {
         let file = files.open(&bookmark_path(path), Access::Read).ok()?;
         let mut bytes = vec![0; file.size().ok().filter(|len| *len <= LEN_MAX)? as usize];
         file.read_exact_at(&mut bytes, 0).ok()?;
-        let (from, _) = bytes
-            .split_last_chunk()
-            .filter(|(rest, sum)| !guard!("bookmark-damaged", codec::checksum(rest).to_be_bytes() != **sum))?;
+        let (from, _) = bytes.split_last_chunk().filter(|(rest, sum)| {
+            !guard!(
+                "bookmark-damaged",
+                codec::checksum(rest).to_be_bytes() != **sum
+            )
+        })?;
         let from = &mut &*from;
-        let [_, _, next, last_at, count] = words(from).filter(|head| head[..2] == [VERSION.into(), boot_id])?;
+        let [_, _, next, last_at, count] =
+            words(from).filter(|head| head[..2] == [VERSION.into(), boot_id])?;
         let segment = |[number, first, salt, end, highest]: [u64; 5]| {
-            (Extent { header: SegmentHeader { number, first, boot_id, salt }, end }, highest)
+            (
+                Extent {
+                    header: SegmentHeader {
+                        number,
+                        first,
+                        boot_id,
+                        salt,
+                    },
+                    end,
+                },
+                highest,
+            )
         };
-        let segments = (0..count).map(|_| words(from).map(segment)).collect::<Option<_>>()?;
-        let ([count], point) = (words(from)?, |[first, segment, at]: [u64; 3]| Point { first, segment, at });
-        let points = (0..count).map(|_| words(from).map(point)).collect::<Option<_>>()?;
+        let segments = (0..count)
+            .map(|_| words(from).map(segment))
+            .collect::<Option<_>>()?;
+        let [count] = words(from)?;
+        let point = |[first, segment, at]: [u64; 3]| Point { first, segment, at };
+        let points = (0..count)
+            .map(|_| words(from).map(point))
+            .collect::<Option<_>>()?;
         let (summary, _) = codec::parse(next, Bytes::copy_from_slice(from)).ok()?;
-        Some(Self { next, last_at, segments, points, summary })
+        Some(Self {
+            next,
+            last_at,
+            segments,
+            points,
+            summary,
+        })
     }
 }
 

@@ -25,7 +25,9 @@ use hovercraft_core::id::{LogIndex, MemberId};
 use hovercraft_core::message::{NUMBER_MAX, StateHash};
 use hovercraft_core::storage::hashes::{ConfirmedHashes, Outcome};
 use hovercraft_core::storage::starts::{Start, Starts};
-use hovercraft_core::storage::{HardState, PeerStorage, Persist, StorageError, StoredRecord, Terms};
+use hovercraft_core::storage::{
+    HardState, PeerStorage, Persist, StorageError, StoredRecord, Terms,
+};
 use siphasher::sip::SipHasher13;
 
 const FLAG_HARD_STATE: u16 = 1;
@@ -69,7 +71,11 @@ pub(crate) fn checksum(bytes: &[u8]) -> u64 {
 /// Encodes a batch of writes as the contents of a record in the write-ahead log, and appends the
 /// bytes to `to`.
 pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>) {
-    let records: usize = batch.records.iter().map(|record| StoredRecord::HEAD_LEN + record.body.len()).sum();
+    let records: usize = batch
+        .records
+        .iter()
+        .map(|record| StoredRecord::HEAD_LEN + record.body.len())
+        .sum();
     to.reserve(HEAD_LEN + 16 * batch.boot_ids.len() + 20 * batch.peers.len() + records);
     let flag = |is_set, flag| if is_set { flag } else { 0 };
     to.put_u16(
@@ -104,27 +110,49 @@ pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>
     }
     if !batch.hashes.is_empty() {
         to.put_u16(batch.hashes.iter().len() as u16);
-        for (StateHash { index, replies, state, is_of_tables, program }, outcome) in batch.hashes.iter() {
+        for (
+            StateHash {
+                index,
+                replies,
+                state,
+                is_of_tables,
+                program,
+            },
+            outcome,
+        ) in batch.hashes.iter()
+        {
             to.put_u64(index);
             to.put_u64(replies);
             to.put_u32(program.version);
             to.put_u64(program.build);
             to.put_u8(
-                u8::from(state.is_some()) | u8::from(outcome == Outcome::Held) << 1 | u8::from(is_of_tables) << 2,
+                u8::from(state.is_some())
+                    | u8::from(outcome == Outcome::Held) << 1
+                    | u8::from(is_of_tables) << 2,
             );
             to.put_u64(state.unwrap_or(0));
         }
     }
     if let Some(log) = log {
-        [log.base().0, log.base().1, log.last()].into_iter().for_each(|number| to.put_u64(number));
+        [log.base().0, log.base().1, log.last()]
+            .into_iter()
+            .for_each(|number| to.put_u64(number));
         to.put_u32(log.runs().len() as u32);
-        log.runs().iter().flat_map(|(first, term)| [first, term]).for_each(|number| to.put_u64(*number));
+        log.runs()
+            .iter()
+            .flat_map(|(first, term)| [first, term])
+            .for_each(|number| to.put_u64(*number));
     }
     for (member, boot_id) in &batch.boot_ids {
         to.put_u64(member.raft());
         to.put_u64(*boot_id);
     }
-    for PeerStorage { member, process, stored } in &batch.peers {
+    for PeerStorage {
+        member,
+        process,
+        stored,
+    } in &batch.peers
+    {
         to.put_u64(member.raft());
         to.put_u32(*process);
         to.put_u64(*stored);
@@ -141,11 +169,17 @@ pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>
 ///
 /// # Errors
 /// [`StorageError::Damaged`] if the format is invalid.
-pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Payload<'static>, Bytes), StorageError> {
+pub(super) fn parse(
+    number: u64,
+    mut from: Bytes,
+) -> Result<(Payload<'static>, Bytes), StorageError> {
     let damaged = || StorageError::Damaged(format!("record {number} has an invalid format"));
     let read = |_| damaged();
     let flags = from.try_get_u16().map_err(read)?;
-    let before = Position { revision: from.try_get_u32().map_err(read)?, last: from.try_get_u64().map_err(read)? };
+    let before = Position {
+        revision: from.try_get_u32().map_err(read)?,
+        last: from.try_get_u64().map_err(read)?,
+    };
     let number = from.try_get_u64().map_err(read)?;
     let boot_ids_len = from.try_get_u32().map_err(read)?;
     let peers_len = from.try_get_u32().map_err(read)?;
@@ -154,53 +188,93 @@ pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Payload<'static>, B
     let hard_state = if flags & FLAG_HARD_STATE != 0 {
         let term = from.try_get_u64().map_err(read)?;
         let vote = from.try_get_u64().map_err(read)?;
-        Some(HardState { term, vote: (vote != 0).then(|| MemberId::from_raft(vote)) })
+        Some(HardState {
+            term,
+            vote: (vote != 0).then(|| MemberId::from_raft(vote)),
+        })
     } else {
         None
     };
     let compacted = if flags & FLAG_COMPACTED != 0 {
-        Some((from.try_get_u64().map_err(read)?, from.try_get_u64().map_err(read)?))
+        Some((
+            from.try_get_u64().map_err(read)?,
+            from.try_get_u64().map_err(read)?,
+        ))
     } else {
         None
     };
     let mut starts = Starts::default();
     if flags & FLAG_STARTS != 0 {
         for _ in 0..from.try_get_u8().map_err(read)? {
-            starts
-                .push(Start { process: from.try_get_u32().map_err(read)?, loaded: from.try_get_u64().map_err(read)? });
+            starts.push(Start {
+                process: from.try_get_u32().map_err(read)?,
+                loaded: from.try_get_u64().map_err(read)?,
+            });
         }
     }
     let mut hashes = ConfirmedHashes::default();
     if flags & FLAG_HASHES != 0 {
         for _ in 0..from.try_get_u16().map_err(read)? {
-            let (index, replies) = (from.try_get_u64().map_err(read)?, from.try_get_u64().map_err(read)?);
-            let program =
-                Program { version: from.try_get_u32().map_err(read)?, build: from.try_get_u64().map_err(read)? };
-            let (bits, state) = (from.try_get_u8().map_err(read)?, from.try_get_u64().map_err(read)?);
-            let outcome = if bits & 2 == 0 { Outcome::Confirmed } else { Outcome::Held };
-            let (state, is_of_tables) = ((bits & 1 != 0).then_some(state), bits & 4 != 0);
-            hashes.push(StateHash { index, replies, state, is_of_tables, program }, outcome);
+            let index = from.try_get_u64().map_err(read)?;
+            let replies = from.try_get_u64().map_err(read)?;
+            let program = Program {
+                version: from.try_get_u32().map_err(read)?,
+                build: from.try_get_u64().map_err(read)?,
+            };
+            let bits = from.try_get_u8().map_err(read)?;
+            let state = from.try_get_u64().map_err(read)?;
+            let outcome = if bits & 2 == 0 {
+                Outcome::Confirmed
+            } else {
+                Outcome::Held
+            };
+            let state = (bits & 1 != 0).then_some(state);
+            let is_of_tables = bits & 4 != 0;
+            hashes.push(
+                StateHash {
+                    index,
+                    replies,
+                    state,
+                    is_of_tables,
+                    program,
+                },
+                outcome,
+            );
         }
     }
-    let log = if flags & FLAG_SUMMARY != 0 { Some(parse_terms(&mut from).ok_or_else(damaged)?) } else { None };
-    let (mut boot_ids, mut peers, mut records) = (Vec::new(), Vec::new(), Vec::new());
+    let log = if flags & FLAG_SUMMARY != 0 {
+        Some(parse_terms(&mut from).ok_or_else(damaged)?)
+    } else {
+        None
+    };
+    let mut boot_ids = Vec::new();
+    let mut peers = Vec::new();
+    let mut records = Vec::new();
     for _ in 0..boot_ids_len {
         let member = MemberId::from_raft(from.try_get_u64().map_err(read)?);
         boot_ids.push((member, from.try_get_u64().map_err(read)?));
     }
     for _ in 0..peers_len {
         let member = MemberId::from_raft(from.try_get_u64().map_err(read)?);
-        let (process, stored) = (from.try_get_u32().map_err(read)?, from.try_get_u64().map_err(read)?);
-        peers.push(PeerStorage { member, process, stored });
+        let process = from.try_get_u32().map_err(read)?;
+        let stored = from.try_get_u64().map_err(read)?;
+        peers.push(PeerStorage {
+            member,
+            process,
+            stored,
+        });
     }
     for _ in 0..records_len {
         records.push(StoredRecord::parse(&mut from).ok_or_else(damaged)?);
     }
-    let highest = first.max(before.last).max(compacted.map_or(0, |(index, _)| index));
+    let highest = first
+        .max(before.last)
+        .max(compacted.map_or(0, |(index, _)| index));
     if flags >= 2 * FLAG_SUMMARY || first == 0 || highest > NUMBER_MAX {
         return Err(damaged());
     }
-    let (starts_afresh, is_repair) = (false, flags & FLAG_REPAIR != 0);
+    let starts_afresh = false;
+    let is_repair = flags & FLAG_REPAIR != 0;
     let batch = Persist {
         number,
         hard_state,
@@ -215,15 +289,27 @@ pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Payload<'static>, B
         first,
         records,
     };
-    Ok((Payload { before, batch: Cow::Owned(batch), log }, from))
+    Ok((
+        Payload {
+            before,
+            batch: Cow::Owned(batch),
+            log,
+        },
+        from,
+    ))
 }
 
 fn parse_terms(from: &mut Bytes) -> Option<Terms> {
-    let number = |from: &mut Bytes| from.try_get_u64().ok().filter(|number| *number <= NUMBER_MAX);
+    let number = |from: &mut Bytes| {
+        from.try_get_u64()
+            .ok()
+            .filter(|number| *number <= NUMBER_MAX)
+    };
     let mut log = Terms::after((number(from)?, number(from)?));
     let last = number(from)?;
     for _ in 0..from.try_get_u32().ok()? {
-        let (first, term) = (number(from).filter(|first| *first > log.last())?, number(from)?);
+        let first = number(from).filter(|first| *first > log.last())?;
+        let term = number(from)?;
         log.extend_to(first - 1, log.last_term());
         log.extend_to(first, term);
     }
@@ -239,58 +325,109 @@ pub(super) mod tests {
     use super::*;
 
     pub(in super::super) fn batches() -> impl Strategy<Value = Payload<'static>> {
-        let log = proptest::option::of((0..9u64, proptest::collection::vec(1..4u64, 0..9))).prop_map(|log| {
-            let (base, terms) = log?;
-            let mut log = Terms::after((base, 1));
-            log.put(base + 1, terms);
-            Some(log)
-        });
-        (persists(), (any::<u32>(), 0..=NUMBER_MAX, any::<bool>()), log).prop_map(
-            |(batch, (revision, last, is_repair), log)| Payload {
+        let log = proptest::option::of((0..9u64, proptest::collection::vec(1..4u64, 0..9)))
+            .prop_map(|log| {
+                let (base, terms) = log?;
+                let mut log = Terms::after((base, 1));
+                log.put(base + 1, terms);
+                Some(log)
+            });
+        (
+            persists(),
+            (any::<u32>(), 0..=NUMBER_MAX, any::<bool>()),
+            log,
+        )
+            .prop_map(|(batch, (revision, last, is_repair), log)| Payload {
                 before: Position { revision, last },
                 batch: Cow::Owned(Persist { is_repair, ..batch }),
                 log,
-            },
-        )
+            })
     }
 
     fn persists() -> impl Strategy<Value = Persist> {
         let hard_state = proptest::option::of((0..9u64, 0..3u64)).prop_map(|hard_state| {
-            hard_state.map(|(term, vote)| HardState { term, vote: (vote > 0).then(|| MemberId::from_raft(vote)) })
+            hard_state.map(|(term, vote)| HardState {
+                term,
+                vote: (vote > 0).then(|| MemberId::from_raft(vote)),
+            })
         });
-        let boot_ids = proptest::collection::vec((1..9u64, any::<u64>()), 0..3).prop_map(|boot_ids| {
-            boot_ids.into_iter().map(|(member, boot_id)| (MemberId::from_raft(member), boot_id)).collect()
-        });
-        let peers = proptest::collection::vec((1..9u64, any::<u32>(), any::<u64>()), 0..3).prop_map(|peers| {
-            let peer = |(member, process, stored)| PeerStorage { member: MemberId::from_raft(member), process, stored };
-            peers.into_iter().map(peer).collect()
-        });
-        let record = (0..9u64, any::<[u8; ENTRY_LEN]>(), proptest::collection::vec(any::<u8>(), 0..99))
-            .prop_map(|(term, entry, body)| StoredRecord { term, entry, body: body.into() });
+        let boot_ids =
+            proptest::collection::vec((1..9u64, any::<u64>()), 0..3).prop_map(|boot_ids| {
+                boot_ids
+                    .into_iter()
+                    .map(|(member, boot_id)| (MemberId::from_raft(member), boot_id))
+                    .collect()
+            });
+        let peers = proptest::collection::vec((1..9u64, any::<u32>(), any::<u64>()), 0..3)
+            .prop_map(|peers| {
+                let peer = |(member, process, stored)| PeerStorage {
+                    member: MemberId::from_raft(member),
+                    process,
+                    stored,
+                };
+                peers.into_iter().map(peer).collect()
+            });
+        let record = (
+            0..9u64,
+            any::<[u8; ENTRY_LEN]>(),
+            proptest::collection::vec(any::<u8>(), 0..99),
+        )
+            .prop_map(|(term, entry, body)| StoredRecord {
+                term,
+                entry,
+                body: body.into(),
+            });
         let records = proptest::collection::vec(record, 0..9);
         let compacted = proptest::option::of((1..99u64, 1..9u64));
         let start = any::<(u32, u64)>().prop_map(|(process, loaded)| Start { process, loaded });
         let starts = proptest::collection::vec(start, 0..3).prop_map(Starts::from_iter);
-        let hash = any::<(u64, u64, Option<u64>, u32, u64)>().prop_map(|(index, replies, state, version, build)| {
-            StateHash { index, replies, state, is_of_tables: build % 2 == 1, program: Program { version, build } }
-        });
-        let hashes = proptest::collection::vec(hash, 0..3).prop_map(ConfirmedHashes::from_iter);
-        (1..99u64, hard_state, boot_ids, peers, starts, hashes, compacted, 1..99u64, records).prop_map(
-            |(number, hard_state, boot_ids, peers, starts, hashes, compacted, first, records)| Persist {
-                number,
-                hard_state,
-                boot_ids,
-                peers,
-                starts,
-                hashes,
-                compacted,
-                starts_afresh: false,
-                follows_checkpoint: false,
-                is_repair: false,
-                first,
-                records,
+        let hash = any::<(u64, u64, Option<u64>, u32, u64)>().prop_map(
+            |(index, replies, state, version, build)| StateHash {
+                index,
+                replies,
+                state,
+                is_of_tables: build % 2 == 1,
+                program: Program { version, build },
             },
+        );
+        let hashes = proptest::collection::vec(hash, 0..3).prop_map(ConfirmedHashes::from_iter);
+        (
+            1..99u64,
+            hard_state,
+            boot_ids,
+            peers,
+            starts,
+            hashes,
+            compacted,
+            1..99u64,
+            records,
         )
+            .prop_map(
+                |(
+                    number,
+                    hard_state,
+                    boot_ids,
+                    peers,
+                    starts,
+                    hashes,
+                    compacted,
+                    first,
+                    records,
+                )| Persist {
+                    number,
+                    hard_state,
+                    boot_ids,
+                    peers,
+                    starts,
+                    hashes,
+                    compacted,
+                    starts_afresh: false,
+                    follows_checkpoint: false,
+                    is_repair: false,
+                    first,
+                    records,
+                },
+            )
     }
 
     proptest! {

@@ -27,20 +27,32 @@ impl StoreConfig {
     /// `seed` determines the random identifier (boot id) of a restored store, and the salts for the
     /// checksums of segments. So each process needs a new seed, which clients cannot guess.
     pub fn new(files: Files, safety: Safety, seed: u64) -> Self {
-        Self { files, safety, seed, segment_bytes: SEGMENT_BYTES }
+        Self {
+            files,
+            safety,
+            seed,
+            segment_bytes: SEGMENT_BYTES,
+        }
     }
 
     /// Sets the size at which a segment is full. With small segments, a short test fills many.
     #[must_use]
     pub fn with_segment_bytes(self, segment_bytes: u64) -> Self {
-        Self { segment_bytes, ..self }
+        Self {
+            segment_bytes,
+            ..self
+        }
     }
 
     /// Returns this configuration with the segment size reduced, if necessary, to suit the size of
     /// the disk that holds `path`.
     pub(crate) fn for_disk(&self, path: &Path) -> Self {
-        let fitting = self.files.space(path).map_or(u64::MAX, DiskSpace::segment_max);
-        self.clone().with_segment_bytes(self.segment_bytes.min(fitting))
+        let fitting = self
+            .files
+            .space(path)
+            .map_or(u64::MAX, DiskSpace::segment_max);
+        self.clone()
+            .with_segment_bytes(self.segment_bytes.min(fitting))
     }
 
     /// The file system of the store.

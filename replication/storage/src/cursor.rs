@@ -35,11 +35,20 @@ pub(super) struct Cursor {
 impl Cursor {
     /// Opens segment `number` of the store in `path`, to read the byte range `offsets`. The range
     /// is cut at the end of the file.
-    pub(super) fn open(files: &Files, path: &Path, number: u64, offsets: Range<u64>) -> Result<Self, StorageError> {
-        let file = files.open(&segment_path(path, number), Access::Read).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => StorageError::Damaged(format!("segment {number} is missing")),
-            _ => io_error(error),
-        })?;
+    pub(super) fn open(
+        files: &Files,
+        path: &Path,
+        number: u64,
+        offsets: Range<u64>,
+    ) -> Result<Self, StorageError> {
+        let file = files
+            .open(&segment_path(path, number), Access::Read)
+            .map_err(|error| match error.kind() {
+                io::ErrorKind::NotFound => {
+                    StorageError::Damaged(format!("segment {number} is missing"))
+                }
+                _ => io_error(error),
+            })?;
         let len = file.size().map_err(io_error)?;
         Ok(Self {
             file,
@@ -68,7 +77,12 @@ impl Cursor {
     /// Returns the bytes of the segment's header, or fewer if the file is too short. The cursor
     /// must be at the start of the file.
     pub(super) fn header(&mut self) -> Result<Vec<u8>, StorageError> {
-        let header: Vec<u8> = self.peek(SEGMENT_HEADER_LEN)?.iter().take(SEGMENT_HEADER_LEN).copied().collect();
+        let header: Vec<u8> = self
+            .peek(SEGMENT_HEADER_LEN)?
+            .iter()
+            .take(SEGMENT_HEADER_LEN)
+            .copied()
+            .collect();
         self.rest.start += header.len() as u64;
         Ok(header)
     }
@@ -84,7 +98,11 @@ impl Cursor {
     /// Whether the place of the next record's header has only zeros, or is past the end of the
     /// file.
     pub(super) fn is_header_blank(&mut self) -> Result<bool, StorageError> {
-        Ok(self.peek(RECORD_HEADER_LEN)?.iter().take(RECORD_HEADER_LEN).all(|byte| *byte == 0))
+        Ok(self
+            .peek(RECORD_HEADER_LEN)?
+            .iter()
+            .take(RECORD_HEADER_LEN)
+            .all(|byte| *byte == 0))
     }
 
     /// Reads the next record of the journal segment if it is valid and `wanted` accepts its number.
@@ -94,16 +112,22 @@ impl Cursor {
         salt: u64,
         wanted: impl FnOnce(u64) -> bool,
     ) -> Result<Option<Record<'_>>, StorageError> {
-        let Some(len) = self.load_record(salt)? else { return Ok(None) };
+        let Some(len) = self.load_record(salt)? else {
+            return Ok(None);
+        };
         let record = Record::at(self.loaded(), salt).map(|record| (record.number, record.safe));
-        Ok(record.filter(|(number, _)| wanted(*number)).map(|(number, safe)| self.pass(number, safe, len)))
+        Ok(record
+            .filter(|(number, _)| wanted(*number))
+            .map(|(number, safe)| self.pass(number, safe, len)))
     }
 
     /// Takes the next valid record, and skips any invalid bytes before it.
     pub(super) fn find(&mut self, salt: u64) -> Result<Option<Record<'_>>, StorageError> {
         while self.left() >= ALIGNMENT as u64 {
             let words = self.peek(ALIGNMENT)?.chunks_exact(ALIGNMENT);
-            let others = words.take_while(|word| **word != salt.to_be_bytes()).count();
+            let others = words
+                .take_while(|word| **word != salt.to_be_bytes())
+                .count();
             if others == 0 {
                 self.last_header = Some(self.at());
                 if let Some(len) = self.load_record(salt)?
@@ -135,7 +159,10 @@ impl Cursor {
     /// records, or if the record exceeds the remaining bytes.
     fn load_record(&mut self, salt: u64) -> Result<Option<usize>, StorageError> {
         let stated = Record::stated_len(self.peek(RECORD_HEADER_LEN)?, salt);
-        stated.filter(|len| *len as u64 <= self.left()).map(|len| self.peek(len).map(|_| len)).transpose()
+        stated
+            .filter(|len| *len as u64 <= self.left())
+            .map(|len| self.peek(len).map(|_| len))
+            .transpose()
     }
 
     /// Advances past the next record, which is already validated and `len` bytes long, and returns
@@ -143,7 +170,11 @@ impl Cursor {
     fn pass(&mut self, number: u64, safe: u64, len: usize) -> Record<'_> {
         let at = (self.rest.start - self.buffered) as usize;
         self.rest.start += len as u64;
-        Record { number, safe, batch: &self.buffer[at + RECORD_HEADER_LEN..at + len] }
+        Record {
+            number,
+            safe,
+            batch: &self.buffer[at + RECORD_HEADER_LEN..at + len],
+        }
     }
 
     fn loaded(&self) -> &[u8] {
@@ -165,8 +196,13 @@ impl Cursor {
         self.buffer.drain(..passed);
         self.buffered = self.rest.start;
         self.buffer.resize(len.max(READ_AHEAD).min(left), 0);
-        if self.file.read_exact_at(&mut self.buffer[kept..], self.buffered + kept as u64).is_err() {
-            self.read_pages(kept).inspect_err(|_| self.buffer.truncate(kept))?;
+        if self
+            .file
+            .read_exact_at(&mut self.buffer[kept..], self.buffered + kept as u64)
+            .is_err()
+        {
+            self.read_pages(kept)
+                .inspect_err(|_| self.buffer.truncate(kept))?;
         }
         Ok(&self.buffer)
     }

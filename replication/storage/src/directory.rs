@@ -35,7 +35,9 @@ pub(crate) fn manifest_path(path: &Path) -> PathBuf {
 /// Returns the numbers of all segment files, in ascending order.
 pub(crate) fn segments_in(files: &Files, path: &Path) -> Result<Vec<u64>, StorageError> {
     let named = names_in(files, path)?.into_iter();
-    let mut numbers: Vec<u64> = named.filter_map(|name| name.strip_prefix(SEGMENT_NAME)?.parse().ok()).collect();
+    let mut numbers: Vec<u64> = named
+        .filter_map(|name| name.strip_prefix(SEGMENT_NAME)?.parse().ok())
+        .collect();
     numbers.sort_unstable();
     Ok(numbers)
 }
@@ -48,7 +50,13 @@ pub(crate) fn remove_segment(files: &Files, path: &Path, number: u64) -> Result<
 /// Removes a file, or a directory with its files, unless it is missing already.
 pub fn remove_file(files: &Files, path: &Path) -> Result<(), StorageError> {
     let removed = files.remove(path);
-    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(io_error(error)) })
+    removed.or_else(|error| {
+        if error.kind() == io::ErrorKind::NotFound {
+            Ok(())
+        } else {
+            Err(io_error(error))
+        }
+    })
 }
 
 /// Names, such as `lost+found`, that file systems, storage appliances and tools create in the root
@@ -90,12 +98,17 @@ pub fn names_in(files: &Files, path: &Path) -> Result<Vec<String>, StorageError>
 /// With [`Safety::Synced`] they survive a power loss: each new directory is synced into the one
 /// that contains it. Otherwise a node could forget everything that it has promised.
 pub fn create_directory(files: &Files, path: &Path, safety: Safety) -> Result<(), StorageError> {
-    let (parent, exists) = (parent(path), files.kind(path) == Some(Kind::Directory));
+    let parent = parent(path);
+    let exists = files.kind(path) == Some(Kind::Directory);
     if !exists && parent != path {
         create_directory(files, parent, safety)?;
     }
     files.create_directory(path)?;
-    let synced = if safety == Safety::Synced { files.sync_directory(parent) } else { Ok(()) };
+    let synced = if safety == Safety::Synced {
+        files.sync_directory(parent)
+    } else {
+        Ok(())
+    };
     // An operator or a killed process may have created the directory just now. But this process may
     // lack the permission to open the one above it.
     if exists { Ok(()) } else { synced }

@@ -19,8 +19,20 @@ impl TestFile {
     /// Replaces the contents on the disk. The file stays the same one unless it becomes shorter.
     pub(crate) fn write(&self, bytes: impl AsRef<[u8]>) {
         let is_shorter = self.exists() && self.read().len() > bytes.as_ref().len();
-        let file = self.0.open(&self.1, if is_shorter { Access::Replace } else { Access::Write }).unwrap();
-        file.write_all_at(bytes.as_ref(), 0).and_then(|()| file.sync_data()).unwrap();
+        let file = self
+            .0
+            .open(
+                &self.1,
+                if is_shorter {
+                    Access::Replace
+                } else {
+                    Access::Write
+                },
+            )
+            .unwrap();
+        file.write_all_at(bytes.as_ref(), 0)
+            .and_then(|()| file.sync_data())
+            .unwrap();
     }
 
     pub(crate) fn remove(&self) {

@@ -37,7 +37,8 @@ fn place(len: u64) -> Option<u64> {
 /// written. Returns `None` unless its checksum matches `salt`, the segment's unique value.
 pub(super) fn read(file: &dyn File, salt: u64) -> Option<u64> {
     let mut words = [[0; 8]; 2];
-    file.read_exact_at(words.as_flattened_mut(), place(file.size().ok()?)?).ok()?;
+    file.read_exact_at(words.as_flattened_mut(), place(file.size().ok()?)?)
+        .ok()?;
     let [mark, sum] = words.map(u64::from_be_bytes);
     (derive(salt, mark) == sum).then_some(mark)
 }
@@ -47,7 +48,13 @@ impl HighWater {
     /// the records already reach into the last page, where the mark would be stored.
     pub(super) fn new(salt: u64, len: u64, end: u64, ahead: u64) -> Option<Self> {
         let at = place(len).filter(|at| *at >= end)?;
-        Some(Self { salt, at, ahead, written: 0, safe: 0 })
+        Some(Self {
+            salt,
+            at,
+            ahead,
+            written: 0,
+            safe: 0,
+        })
     }
 
     /// Makes sure that the segment's high-water mark, the offset beyond which no record was ever
@@ -56,7 +63,9 @@ impl HighWater {
     pub(super) fn raise_for(&mut self, file: &dyn File, end: u64) -> io::Result<()> {
         if end.saturating_add(self.ahead / 2) > self.written {
             // Records may overwrite the last value.
-            self.written = Some(end.saturating_add(self.ahead)).filter(|mark| *mark <= self.at).unwrap_or(u64::MAX);
+            self.written = Some(end.saturating_add(self.ahead))
+                .filter(|mark| *mark <= self.at)
+                .unwrap_or(u64::MAX);
             let words = [self.written, derive(self.salt, self.written)].map(u64::to_be_bytes);
             file.write_all_at(words.as_flattened(), self.at)?;
         }

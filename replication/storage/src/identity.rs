@@ -33,17 +33,31 @@ pub(super) fn emit(identity: &Identity) -> Vec<u8> {
 
 /// Decodes a node's stored identity, and verifies its checksum and version.
 pub(super) fn parse(bytes: &[u8]) -> Result<Identity, StorageError> {
-    let damaged = || StorageError::Damaged("the store's identity does not match its checksum".to_owned());
-    let checked = bytes.split_last_chunk().filter(|(rest, sum)| codec::checksum(rest) == u64::from_be_bytes(**sum));
+    let damaged =
+        || StorageError::Damaged("the store's identity does not match its checksum".to_owned());
+    let checked = bytes
+        .split_last_chunk()
+        .filter(|(rest, sum)| codec::checksum(rest) == u64::from_be_bytes(**sum));
     let (mut from, _) = checked.ok_or_else(damaged)?;
     let found = from.try_get_u16().map_err(|_| damaged())?;
     if found != VERSION {
-        return Err(StorageError::Version { found, known: VERSION });
+        return Err(StorageError::Version {
+            found,
+            known: VERSION,
+        });
     }
     let mut fields = || {
-        let (group, member) = (GroupId(from.try_get_u32().ok()?), MemberId::from_raft(from.try_get_u64().ok()?));
-        let (boot_id, cluster) = (from.try_get_u64().ok()?, ClusterId(from.try_get_u64().ok()?));
-        Some(Identity { group, member, boot_id, cluster, membership: Membership::parse(from)? })
+        let group = GroupId(from.try_get_u32().ok()?);
+        let member = MemberId::from_raft(from.try_get_u64().ok()?);
+        let boot_id = from.try_get_u64().ok()?;
+        let cluster = ClusterId(from.try_get_u64().ok()?);
+        Some(Identity {
+            group,
+            member,
+            boot_id,
+            cluster,
+            membership: Membership::parse(from)?,
+        })
     };
     fields().ok_or_else(damaged)
 }
@@ -57,9 +71,19 @@ mod tests {
     fn identity() -> Identity {
         let member = MemberId::new(NodeId(3), Incarnation(2));
         let address = "10.0.0.3:7420".parse().unwrap();
-        let addresses = Addresses { peers: address, requests: address, group_requests: None };
+        let addresses = Addresses {
+            peers: address,
+            requests: address,
+            group_requests: None,
+        };
         let membership = Membership::of_voters([(member, addresses)]);
-        Identity { group: GroupId(7), member, boot_id: 0x0102_0304_0506_0708, cluster: ClusterId(9), membership }
+        Identity {
+            group: GroupId(7),
+            member,
+            boot_id: 0x0102_0304_0506_0708,
+            cluster: ClusterId(9),
+            membership,
+        }
     }
 
     #[test]
@@ -86,7 +110,10 @@ mod tests {
             bytes
         };
         for found in [2, 4] {
-            assert_eq!(parse(&stored(found)), Err(StorageError::Version { found, known: 3 }));
+            assert_eq!(
+                parse(&stored(found)),
+                Err(StorageError::Version { found, known: 3 })
+            );
         }
     }
 }

@@ -72,13 +72,26 @@ impl Index {
     pub(super) fn spans(&self, first: LogIndex, count: usize) -> Vec<Span> {
         let mut spans = Vec::with_capacity(count);
         let contents = self.lock();
-        let Contents { points, base, last, .. } = &*contents;
-        let start = points.partition_point(|point| point.first <= first).checked_sub(1);
-        let Some(start) = start.filter(|_| first > *base) else { return spans };
+        let Contents {
+            points, base, last, ..
+        } = &*contents;
+        let start = points
+            .partition_point(|point| point.first <= first)
+            .checked_sub(1);
+        let Some(start) = start.filter(|_| first > *base) else {
+            return spans;
+        };
         spans.extend((start..points.len()).take(count).map_while(|n| {
-            let until = points.get(n + 1).map_or(*last, |next| (next.first - 1).min(*last));
-            let (entries, segment) = (points[n].first.max(first)..=until, contents.segment(points[n].segment)?);
-            (!entries.is_empty()).then_some(Span { entries, segment, at: points[n].at })
+            let until = points
+                .get(n + 1)
+                .map_or(*last, |next| (next.first - 1).min(*last));
+            let entries = points[n].first.max(first)..=until;
+            let segment = contents.segment(points[n].segment)?;
+            (!entries.is_empty()).then_some(Span {
+                entries,
+                segment,
+                at: points[n].at,
+            })
         }));
         spans
     }
@@ -91,15 +104,27 @@ impl Index {
     /// Returns the first and the last segment.
     pub(super) fn ends(&self) -> Option<(Extent, Extent)> {
         let contents = self.lock();
-        contents.segments.front().copied().zip(contents.segments.back().copied())
+        contents
+            .segments
+            .front()
+            .copied()
+            .zip(contents.segments.back().copied())
     }
 
     /// Number of persisted bytes from the first point after the entry `index` on.
     pub(super) fn size_after(&self, index: LogIndex) -> u64 {
         let contents = self.lock();
-        let Some(point) = contents.points.iter().find(|point| point.first > index) else { return 0 };
-        let segments = contents.segments.iter().filter(|segment| segment.header.number >= point.segment);
-        segments.map(|segment| segment.end).sum::<u64>().saturating_sub(point.at)
+        let Some(point) = contents.points.iter().find(|point| point.first > index) else {
+            return 0;
+        };
+        let segments = contents
+            .segments
+            .iter()
+            .filter(|segment| segment.header.number >= point.segment);
+        segments
+            .map(|segment| segment.end)
+            .sum::<u64>()
+            .saturating_sub(point.at)
     }
 
     fn lock(&self) -> MutexGuard<'_, Contents> {
@@ -139,7 +164,10 @@ impl IndexWriter {
     /// and the points that map log indexes to file offsets.
     pub(super) fn to_parts(&self) -> (Vec<Extent>, Vec<Point>) {
         let contents = self.index.lock();
-        (contents.segments.iter().copied().collect(), contents.points.iter().copied().collect())
+        (
+            contents.segments.iter().copied().collect(),
+            contents.points.iter().copied().collect(),
+        )
     }
 
     /// Replaces the points of the sparse index, which map log indexes to file positions, with those
@@ -162,15 +190,18 @@ impl IndexWriter {
         if batch.records.is_empty() {
             return;
         }
-        let (point, end) = (
-            Point { first: batch.first, segment: self.segment, at: offsets.start },
-            batch.first + batch.records.len() as u64,
-        );
+        let point = Point {
+            first: batch.first,
+            segment: self.segment,
+            at: offsets.start,
+        };
+        let end = batch.first + batch.records.len() as u64;
         if batch.is_repair {
             self.pending.push((point, Some(end)));
             return self.interrupt();
         }
-        if batch.first != self.next || self.pointed.is_none_or(|at| offsets.end - at > POINT_EVERY) {
+        if batch.first != self.next || self.pointed.is_none_or(|at| offsets.end - at > POINT_EVERY)
+        {
             self.pending.push((point, None));
             self.pointed = Some(offsets.start);
         }
@@ -187,23 +218,37 @@ impl IndexWriter {
     /// offset at which they end, and `log` is the resulting log.
     pub(super) fn publish(&mut self, end: u64, log: &Terms) {
         let mut contents = self.index.lock();
-        let Contents { segments, points, base, last } = &mut *contents;
+        let Contents {
+            segments,
+            points,
+            base,
+            last,
+        } = &mut *contents;
         for (point, repair_end) in self.pending.drain(..) {
             if let Some(end) = repair_end {
                 insert(points, point, end);
                 continue;
             }
-            while points.back().is_some_and(|replaced| replaced.first >= point.first) {
+            while points
+                .back()
+                .is_some_and(|replaced| replaced.first >= point.first)
+            {
                 guard!("wal-index-of-replaced-entries");
                 points.pop_back();
             }
             points.push_back(point);
         }
         (*base, *last) = (log.base().0, log.last());
-        while points.get(1).is_some_and(|second| second.first <= *base + 1) {
+        while points
+            .get(1)
+            .is_some_and(|second| second.first <= *base + 1)
+        {
             points.pop_front();
         }
-        verify!(points.iter().is_sorted_by(|a, b| a.first < b.first), "the points are in the order of the log");
+        verify!(
+            points.iter().is_sorted_by(|a, b| a.first < b.first),
+            "the points are in the order of the log"
+        );
         if let Some(segment) = segments.back_mut() {
             segment.end = end;
         }
@@ -220,7 +265,13 @@ impl IndexWriter {
 fn insert(points: &mut VecDeque<Point>, point: Point, end: LogIndex) {
     let from = points.partition_point(|other| other.first < point.first);
     let to = points.partition_point(|other| other.first <= end);
-    let behind = to.checked_sub(1).map(|at| Point { first: end, ..points[at] });
+    let behind = to.checked_sub(1).map(|at| Point {
+        first: end,
+        ..points[at]
+    });
     points.drain(from..to);
-    behind.into_iter().chain([point]).for_each(|point| points.insert(from, point));
+    behind
+        .into_iter()
+        .chain([point])
+        .for_each(|point| points.insert(from, point));
 }

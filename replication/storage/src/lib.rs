@@ -57,5 +57,8 @@ pub use safety::Safety;
 pub use store::DiskStorage;
 
 /// The name and version number of each file format that this program writes.
-pub const LAYOUTS: [(&str, u16); 3] =
-    [("identity", identity::VERSION), ("journal", record::VERSION), ("snapshot file", snapshot_store::format::VERSION)];
+pub const LAYOUTS: [(&str, u16); 3] = [
+    ("identity", identity::VERSION),
+    ("journal", record::VERSION),
+    ("snapshot file", snapshot_store::format::VERSION),
+];

@@ -53,17 +53,26 @@ pub(super) struct Manifest {
 impl Manifest {
     /// Opens the manifest, or creates an empty one.
     pub(super) fn open(files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
-        Ok(Self { db: files.open_database(path)?, safety })
+        Ok(Self {
+            db: files.open_database(path)?,
+            safety,
+        })
     }
 
     /// Opens a temporary copy of the manifest.
     pub(super) fn copy(files: &Files, path: &Path) -> Result<Self, StorageError> {
-        Ok(Self { db: files.copy_database(path)?, safety: Safety::Written })
+        Ok(Self {
+            db: files.copy_database(path)?,
+            safety: Safety::Written,
+        })
     }
 
     /// Returns the identity of the store, if it has one.
     pub(super) fn identity(&self) -> Result<Option<Identity>, StorageError> {
-        self.db.get(IDENTITY)?.map(|bytes| identity::parse(&bytes)).transpose()
+        self.db
+            .get(IDENTITY)?
+            .map(|bytes| identity::parse(&bytes))
+            .transpose()
     }
 
     /// Writes the whole manifest of a new store. From then on, the store counts as existing.
@@ -77,10 +86,16 @@ impl Manifest {
         (segment, secret): (u64, u64),
         (safe, summary): (u64, &Payload<'_>),
     ) -> Result<(), StorageError> {
-        let [first, last] =
-            [ManifestKey::First, ManifestKey::Last].map(|register| (register.key(), emit(segment, None)));
+        let [first, last] = [ManifestKey::First, ManifestKey::Last]
+            .map(|register| (register.key(), emit(segment, None)));
         let secret = (ManifestKey::Secret.key(), emit(secret, None));
-        self.db.put(&[(IDENTITY, identity::emit(identity)), first, last, secret, (SAFE, emit(safe, Some(summary)))])?;
+        self.db.put(&[
+            (IDENTITY, identity::emit(identity)),
+            first,
+            last,
+            secret,
+            (SAFE, emit(safe, Some(summary))),
+        ])?;
         self.make_safe()
     }
 
@@ -99,18 +114,25 @@ impl Manifest {
 
     fn get(&self, key: &str) -> Result<(u64, Bytes), StorageError> {
         let Some(bytes) = self.db.get(key)? else {
-            return Err(StorageError::Damaged(format!("the register `{key}` is missing")));
+            return Err(StorageError::Damaged(format!(
+                "the register `{key}` is missing"
+            )));
         };
-        let intact = bytes
-            .split_last_chunk()
-            .filter(|(value, sum)| value.len() >= NUMBER_END && codec::checksum(value) == u64::from_be_bytes(**sum));
+        let intact = bytes.split_last_chunk().filter(|(value, sum)| {
+            value.len() >= NUMBER_END && codec::checksum(value) == u64::from_be_bytes(**sum)
+        });
         let Some((mut value, _)) = intact else {
             guard!("store-register-damaged");
-            return Err(StorageError::Damaged(format!("the register `{key}` does not match its checksum")));
+            return Err(StorageError::Damaged(format!(
+                "the register `{key}` does not match its checksum"
+            )));
         };
         match value.get_u16() {
             record::VERSION => Ok((value.get_u64(), Bytes::copy_from_slice(value))),
-            found => Err(StorageError::Version { found, known: record::VERSION }),
+            found => Err(StorageError::Version {
+                found,
+                known: record::VERSION,
+            }),
         }
     }
 
@@ -154,7 +176,9 @@ fn emit(number: u64, summary: Option<&Payload<'_>>) -> Vec<u8> {
     let mut to = Vec::new();
     to.put_u16(record::VERSION);
     to.put_u64(number);
-    summary.into_iter().for_each(|summary| codec::put(summary, &mut to));
+    summary
+        .into_iter()
+        .for_each(|summary| codec::put(summary, &mut to));
     let sum = codec::checksum(&to);
     to.put_u64(sum);
     to

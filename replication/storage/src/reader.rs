@@ -62,7 +62,10 @@ impl Gathered {
     /// Adds those records of `batch` that belong to `span`, until the limit on bytes is reached.
     /// Returns whether the batch has further records of the span.
     fn add(&mut self, batch: &Persist, span: &Span) -> bool {
-        let passed = self.next.checked_sub(batch.first).and_then(|passed| usize::try_from(passed).ok());
+        let passed = self
+            .next
+            .checked_sub(batch.first)
+            .and_then(|passed| usize::try_from(passed).ok());
         for record in batch.records.iter().skip(passed.unwrap_or(usize::MAX)) {
             if !self.wants_more_of(span) {
                 return span.entries.contains(&self.next);
@@ -77,17 +80,31 @@ impl Gathered {
 
 impl DiskJournal {
     pub(super) fn new(files: Files, path: PathBuf, index: Index) -> Self {
-        Self { files, path, index, unfinished: None, pass: None }
+        Self {
+            files,
+            path,
+            index,
+            unfinished: None,
+            pass: None,
+        }
     }
 
     /// Returns the file and the offsets of the batch that has the entry `index`, if the journal can
     /// be read up to there. Tests damage a batch with it.
     pub fn locate(&self, index: LogIndex) -> Option<(PathBuf, Range<u64>)> {
-        let Span { segment: Extent { header, end }, at, .. } = self.index.spans(index, 1).pop()?;
+        let Span {
+            segment: Extent { header, end },
+            at,
+            ..
+        } = self.index.spans(index, 1).pop()?;
         let mut cursor = Cursor::open(&self.files, &self.path, header.number, at..end).ok()?;
         loop {
             let at = cursor.at();
-            let batch = next_record(&mut cursor, &header).ok()?.payload().ok()?.batch;
+            let batch = next_record(&mut cursor, &header)
+                .ok()?
+                .payload()
+                .ok()?
+                .batch;
             if (batch.first..batch.first + batch.records.len() as u64).contains(&index) {
                 return Some((segment_path(&self.path, header.number), at..cursor.at()));
             }
@@ -98,19 +115,32 @@ impl DiskJournal {
     /// oldest first. The last item is the position of the safety marker that may follow the last
     /// batch. Tests use the result to damage these batches.
     pub fn locate_vote(&self, hard_state: HardState) -> Vec<(PathBuf, Range<u64>)> {
-        let Some((first, last)) = self.index.ends() else { return Vec::new() };
+        let Some((first, last)) = self.index.ends() else {
+            return Vec::new();
+        };
         let path = |number| segment_path(&self.path, number);
-        let mut places = vec![(path(last.header.number), last.end..last.end + RECORD_HEADER_LEN as u64)];
-        for Extent { header, end } in
-            (first.header.number..=last.header.number).rev().filter_map(|n| self.index.segment(n))
+        let mut places = vec![(
+            path(last.header.number),
+            last.end..last.end + RECORD_HEADER_LEN as u64,
+        )];
+        for Extent { header, end } in (first.header.number..=last.header.number)
+            .rev()
+            .filter_map(|n| self.index.segment(n))
         {
             let offsets = SEGMENT_HEADER_LEN as u64..end;
-            let Ok(mut cursor) = Cursor::open(&self.files, &self.path, header.number, offsets) else { break };
-            let (mut found, mut has_earlier, mut at) = (Vec::new(), false, cursor.at());
-            while let Ok(stated) =
-                next_record(&mut cursor, &header).and_then(|record| Ok(record.payload()?.batch.hard_state))
+            let Ok(mut cursor) = Cursor::open(&self.files, &self.path, header.number, offsets)
+            else {
+                break;
+            };
+            let mut found = Vec::new();
+            let mut has_earlier = false;
+            let mut at = cursor.at();
+            while let Ok(stated) = next_record(&mut cursor, &header)
+                .and_then(|record| Ok(record.payload()?.batch.hard_state))
             {
-                found.extend((stated == Some(hard_state)).then(|| (path(header.number), at..cursor.at())));
+                found.extend(
+                    (stated == Some(hard_state)).then(|| (path(header.number), at..cursor.at())),
+                );
                 has_earlier |= stated.is_some_and(|stated| stated != hard_state);
                 at = cursor.at();
             }
@@ -125,7 +155,11 @@ impl DiskJournal {
     fn read_span(&mut self, span: &Span, gathered: &mut Gathered) -> Result<(), StorageError> {
         let Extent { header, end } = span.segment;
         // A long batch is alone in its span.
-        if let Some((place, batch)) = self.unfinished.take().filter(|(place, _)| *place == (header.number, span.at)) {
+        if let Some((place, batch)) = self
+            .unfinished
+            .take()
+            .filter(|(place, _)| *place == (header.number, span.at))
+        {
             self.unfinished = gathered.add(&batch, span).then_some((place, batch));
             return Ok(());
         }
@@ -133,7 +167,8 @@ impl DiskJournal {
         let mut skipped = None;
         while gathered.wants_more_of(span) {
             let at = cursor.at();
-            let batch = match next_record(&mut cursor, &header).and_then(|record| record.payload()) {
+            let batch = match next_record(&mut cursor, &header).and_then(|record| record.payload())
+            {
                 // A start has not read the batches before its bookmark, so no point lies behind
                 // their damage.
                 Err(error @ StorageError::Damaged(_)) => {
@@ -145,7 +180,12 @@ impl DiskJournal {
             let batch = batch.batch.into_owned();
             if batch.first > gathered.next && !batch.records.is_empty() {
                 guard!("wal-read-skips-entry");
-                let missing = || StorageError::Damaged(format!("entry {} is missing from the journal", gathered.next));
+                let missing = || {
+                    StorageError::Damaged(format!(
+                        "entry {} is missing from the journal",
+                        gathered.next
+                    ))
+                };
                 return Err(skipped.unwrap_or_else(missing));
             }
             if gathered.add(&batch, span) && cursor.at() - at > POINT_EVERY && skipped.is_none() {
@@ -158,13 +198,23 @@ impl DiskJournal {
     /// Verifies the next part of a segment, from the offset `at` on, and returns the offset for the
     /// next step. Bytes before the offset `cached` are read from the disk, bypassing the system's
     /// cache.
-    fn check(&self, Extent { header, end }: Extent, at: u64, cached: u64) -> Result<u64, StorageError> {
+    fn check(
+        &self,
+        Extent { header, end }: Extent,
+        at: u64,
+        cached: u64,
+    ) -> Result<u64, StorageError> {
         let mut cursor = Cursor::open(&self.files, &self.path, header.number, at..end)?;
         let until = end.min(at + SCRUB_STEP_BYTES as u64);
         let mut bypassed = until.min(cached);
         cursor.file().bypass_cache(at..bypassed);
-        if at == 0 && SegmentHeader::parse(&cursor.header()?, header.number, header.boot_id)? != header {
-            return Err(StorageError::Damaged(format!("the header of segment {} has changed", header.number)));
+        if at == 0
+            && SegmentHeader::parse(&cursor.header()?, header.number, header.boot_id)? != header
+        {
+            return Err(StorageError::Damaged(format!(
+                "the header of segment {} has changed",
+                header.number
+            )));
         }
         while cursor.at() < until {
             // The last record of a step may reach far beyond it.
@@ -180,9 +230,20 @@ impl DiskJournal {
 }
 
 impl Journal for DiskJournal {
-    fn read(&mut self, first: LogIndex, bytes_max: usize) -> Result<Vec<StoredRecord>, StorageError> {
-        let mut gathered = Gathered { records: Vec::new(), next: first, room: bytes_max.max(1) };
-        for span in self.index.spans(first, (bytes_max / POINT_EVERY as usize + 2).min(SPANS_MAX)) {
+    fn read(
+        &mut self,
+        first: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredRecord>, StorageError> {
+        let mut gathered = Gathered {
+            records: Vec::new(),
+            next: first,
+            room: bytes_max.max(1),
+        };
+        for span in self
+            .index
+            .spans(first, (bytes_max / POINT_EVERY as usize + 2).min(SPANS_MAX))
+        {
             if !gathered.wants_more_of(&span) {
                 break;
             }
@@ -203,16 +264,30 @@ impl Journal for DiskJournal {
     }
 
     fn scrub(&mut self) -> Result<bool, StorageError> {
-        let Some((first, newest)) = self.index.ends() else { return Ok(true) };
-        let mut pass = self.pass.take().unwrap_or(Pass { segment: 0, at: 0, last: newest });
+        let Some((first, newest)) = self.index.ends() else {
+            return Ok(true);
+        };
+        let mut pass = self.pass.take().unwrap_or(Pass {
+            segment: 0,
+            at: 0,
+            last: newest,
+        });
         if pass.segment < first.header.number {
             (pass.segment, pass.at) = (first.header.number, 0);
         }
         let last = pass.last.header.number;
-        if let Some(segment) = self.index.segment(pass.segment).filter(|_| pass.segment <= last) {
+        if let Some(segment) = self
+            .index
+            .segment(pass.segment)
+            .filter(|_| pass.segment <= last)
+        {
             // The page at the end may still be written, so it stays in the cache.
             let cached = segment.end;
-            let segment = if pass.segment == last { pass.last } else { segment };
+            let segment = if pass.segment == last {
+                pass.last
+            } else {
+                segment
+            };
             match self.check(segment, pass.at, cached) {
                 Ok(at) if at < segment.end => pass.at = at,
                 Err(error) if self.index.segment(pass.segment).is_some() => return Err(error),
@@ -230,9 +305,17 @@ impl Journal for DiskJournal {
 
 /// Reads the next record, which is known to have been persisted. An invalid record is therefore
 /// reported as damage.
-fn next_record<'a>(cursor: &'a mut Cursor, header: &SegmentHeader) -> Result<Record<'a>, StorageError> {
-    let (number, at) = (header.number, cursor.at());
-    cursor.take(header.salt, |number| number != super::record::SAFETY_MARKER)?.ok_or_else(|| {
-        StorageError::Damaged(format!("the batch at byte {at} of segment {number} does not match its checksum"))
-    })
+fn next_record<'a>(
+    cursor: &'a mut Cursor,
+    header: &SegmentHeader,
+) -> Result<Record<'a>, StorageError> {
+    let number = header.number;
+    let at = cursor.at();
+    cursor
+        .take(header.salt, |number| number != super::record::SAFETY_MARKER)?
+        .ok_or_else(|| {
+            StorageError::Damaged(format!(
+                "the batch at byte {at} of segment {number} does not match its checksum"
+            ))
+        })
 }

@@ -90,7 +90,10 @@ impl SegmentHeader {
 
     /// Whether `bytes` begin with a header that matches its checksum.
     pub(super) fn is_intact(bytes: &[u8]) -> bool {
-        let Some((fields, mut sum)) = bytes.get(..SEGMENT_HEADER_LEN).map(|all| all.split_at(all.len() - 4)) else {
+        let Some((fields, mut sum)) = bytes
+            .get(..SEGMENT_HEADER_LEN)
+            .map(|all| all.split_at(all.len() - 4))
+        else {
             return false;
         };
         crc32fast::hash(fields) == sum.get_u32() && fields.starts_with(&MAGIC)
@@ -99,21 +102,38 @@ impl SegmentHeader {
     /// Parses the header of the journal segment `number`. Fails if the header is damaged, has
     /// another format version or number, or does not carry `boot_id`, the random id of this store.
     pub(super) fn parse(bytes: &[u8], number: u64, boot_id: u64) -> Result<Self, StorageError> {
-        let damaged = || StorageError::Damaged(format!("the header of segment {number} does not match its checksum"));
+        let damaged = || {
+            StorageError::Damaged(format!(
+                "the header of segment {number} does not match its checksum"
+            ))
+        };
         if !Self::is_intact(bytes) {
             return Err(damaged());
         }
         let mut from = &bytes[MAGIC.len()..];
         let (version, _) = (from.get_u16(), from.get_u16());
         if version != VERSION {
-            return Err(StorageError::Version { found: version, known: VERSION });
+            return Err(StorageError::Version {
+                found: version,
+                known: VERSION,
+            });
         }
-        let header =
-            Self { number: from.get_u64(), first: from.get_u64(), boot_id: from.get_u64(), salt: from.get_u64() };
+        let header = Self {
+            number: from.get_u64(),
+            first: from.get_u64(),
+            boot_id: from.get_u64(),
+            salt: from.get_u64(),
+        };
         if guard!("wal-segment-of-another-store", header.boot_id != boot_id) {
-            return Err(StorageError::Damaged(format!("segment {number} belongs to another store")));
+            return Err(StorageError::Damaged(format!(
+                "segment {number} belongs to another store"
+            )));
         }
-        if header.number == number { Ok(header) } else { Err(damaged()) }
+        if header.number == number {
+            Ok(header)
+        } else {
+            Err(damaged())
+        }
     }
 }
 
@@ -139,7 +159,9 @@ pub(super) fn put(
     let record = &mut to[at..];
     let len = record.len() - RECORD_HEADER_LEN;
     let len = u32::try_from(len).map_err(|_| {
-        StorageError::Io(format!("a batch of {len} bytes exceeds the maximum length of a journal record").into())
+        StorageError::Io(
+            format!("a batch of {len} bytes exceeds the maximum length of a journal record").into(),
+        )
     })?;
     record[CHECKED_OFFSET..CHECKED_OFFSET + 4].copy_from_slice(&len.to_be_bytes());
     let sum = checksum(record);
@@ -164,8 +186,12 @@ impl<'a> Record<'a> {
     /// records of one journal segment.
     pub(super) fn stated_len(bytes: &[u8], salt: u64) -> Option<usize> {
         let mut head = bytes.get(..RECORD_HEADER_LEN)?;
-        let (found, _sum, len) = (head.get_u64(), head.get_u32(), head.get_u32());
-        RECORD_HEADER_LEN.checked_add(len as usize).filter(|_| found == salt)
+        let found = head.get_u64();
+        let _sum = head.get_u32();
+        let len = head.get_u32();
+        RECORD_HEADER_LEN
+            .checked_add(len as usize)
+            .filter(|_| found == salt)
     }
 
     /// Parses the journal record at the start of `bytes`. Returns `None` unless it is complete, has
@@ -175,18 +201,28 @@ impl<'a> Record<'a> {
         if head.get_u64() != salt {
             return None;
         }
-        let (sum, len) = (head.get_u32(), head.get_u32() as usize);
+        let sum = head.get_u32();
+        let len = head.get_u32() as usize;
         let record = bytes.get(..RECORD_HEADER_LEN.checked_add(len)?)?;
         let is_whole = len.is_multiple_of(ALIGNMENT)
-            && (!guard!("wal-checksum-mismatch", checksum(record) != sum) || mutated!(RecordUnchecked));
-        is_whole.then(|| Self { number: head.get_u64(), safe: head.get_u64(), batch: &record[RECORD_HEADER_LEN..] })
+            && (!guard!("wal-checksum-mismatch", checksum(record) != sum)
+                || mutated!(RecordUnchecked));
+        is_whole.then(|| Self {
+            number: head.get_u64(),
+            safe: head.get_u64(),
+            batch: &record[RECORD_HEADER_LEN..],
+        })
     }
 
     /// Returns the record's position in the journal's sequence of batches, which is normally its
     /// own batch number. For a safety marker (a record that only states which batches are
     /// persisted), it is `safe`, the number of the first batch not known to be persisted.
     pub(super) fn place(&self) -> u64 {
-        if self.number == SAFETY_MARKER { self.safe } else { self.number }
+        if self.number == SAFETY_MARKER {
+            self.safe
+        } else {
+            self.number
+        }
     }
 
     /// Length of the whole record.
@@ -198,10 +234,16 @@ impl<'a> Record<'a> {
     /// it may be kept for a long time.
     pub(super) fn payload(&self) -> Result<Payload<'static>, StorageError> {
         let (batch, rest) = codec::parse(self.number, Bytes::copy_from_slice(self.batch))?;
-        if self.place() <= NUMBER_MAX && rest.len() < ALIGNMENT && rest.iter().all(|byte| *byte == 0) {
+        if self.place() <= NUMBER_MAX
+            && rest.len() < ALIGNMENT
+            && rest.iter().all(|byte| *byte == 0)
+        {
             Ok(batch)
         } else {
-            Err(StorageError::Damaged(format!("batch {} has an invalid format", self.number)))
+            Err(StorageError::Damaged(format!(
+                "batch {} has an invalid format",
+                self.number
+            )))
         }
     }
 }
@@ -225,21 +267,35 @@ mod tests {
     use hovercraft_simulated_disk::SimulatedDisk;
 
     fn header() -> SegmentHeader {
-        SegmentHeader { number: 3, first: 40, boot_id: 0x0102_0304_0506_0708, salt: 99 }
+        SegmentHeader {
+            number: 3,
+            first: 40,
+            boot_id: 0x0102_0304_0506_0708,
+            salt: 99,
+        }
     }
 
     #[test]
     fn any_flipped_bit_in_a_segment_header_is_detected() {
         let bytes = header().emit();
-        assert_eq!(SegmentHeader::parse(&bytes, 3, header().boot_id), Ok(header()));
+        assert_eq!(
+            SegmentHeader::parse(&bytes, 3, header().boot_id),
+            Ok(header())
+        );
         for bit in 0..8 * bytes.len() {
             let mut bytes = bytes;
             bytes[bit / 8] ^= 1 << (bit % 8);
             let found = SegmentHeader::parse(&bytes, 3, header().boot_id);
-            assert!(matches!(found, Err(StorageError::Damaged(_))), "bit {bit}: {found:?}");
+            assert!(
+                matches!(found, Err(StorageError::Damaged(_))),
+                "bit {bit}: {found:?}"
+            );
         }
         for (number, boot_id) in [(2, header().boot_id), (3, 1)] {
-            assert!(matches!(SegmentHeader::parse(&bytes, number, boot_id), Err(StorageError::Damaged(_))));
+            assert!(matches!(
+                SegmentHeader::parse(&bytes, number, boot_id),
+                Err(StorageError::Damaged(_))
+            ));
         }
     }
 
@@ -250,7 +306,13 @@ mod tests {
         let sum = crc32fast::hash(&bytes[..SEGMENT_HEADER_LEN - 4]);
         bytes[SEGMENT_HEADER_LEN - 4..].copy_from_slice(&sum.to_be_bytes());
         let found = SegmentHeader::parse(&bytes, 3, header().boot_id);
-        assert_eq!(found, Err(StorageError::Version { found: VERSION + 1, known: VERSION }));
+        assert_eq!(
+            found,
+            Err(StorageError::Version {
+                found: VERSION + 1,
+                known: VERSION
+            })
+        );
     }
 
     proptest! {
@@ -264,10 +326,12 @@ mod tests {
                 bytes.resize(bytes.len() + gap * ALIGNMENT, 0xa5);
                 put(&mut bytes, 99, number, number - 1, batch).unwrap();
             }
-            let (files, path) = (SimulatedDisk::new(0).files(), std::path::Path::new("/"));
+            let files = SimulatedDisk::new(0).files();
+            let path = std::path::Path::new("/");
             files.open(&segment_path(path, 1), Access::Write).unwrap().write_all_at(&bytes, 0).unwrap();
             let find = |salt| {
-                let (mut cursor, mut found) = (Cursor::open(&files, path, 1, 0..u64::MAX).unwrap(), Vec::new());
+                let mut cursor = Cursor::open(&files, path, 1, 0..u64::MAX).unwrap();
+                let mut found = Vec::new();
                 while let Some(record) = cursor.find(salt).unwrap() {
                     found.push((record.number, record.safe, record.payload()));
                 }

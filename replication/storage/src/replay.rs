@@ -29,7 +29,12 @@ impl Replay {
     /// Creates a replay that starts before the first segment. `registered` comes from the manifest:
     /// a batch number, and a summary of the state before that batch.
     pub(super) fn new(registered: (u64, Payload<'static>)) -> Self {
-        Self { contents: Contents::default(), next: 0, unknown_since: Some(0), registered: Some(registered) }
+        Self {
+            contents: Contents::default(),
+            next: 0,
+            unknown_since: Some(0),
+            registered: Some(registered),
+        }
     }
 
     /// Skips ahead to the batch `next`. `summary` is the state that results from all earlier
@@ -56,7 +61,11 @@ impl Replay {
     /// Applies a journal record's `payload` to the contents replayed so far. The journal is a
     /// sequence of numbered write batches. The record is either batch `number` itself, or comes
     /// directly before that batch. This call sets the next expected batch to `number`.
-    pub(super) fn apply_before(&mut self, number: u64, payload: &Payload<'_>) -> Result<(), StorageError> {
+    pub(super) fn apply_before(
+        &mut self,
+        number: u64,
+        payload: &Payload<'_>,
+    ) -> Result<(), StorageError> {
         self.apply_registered(number);
         let lost = (number > self.next).then_some(self.next);
         self.next = number;
@@ -64,7 +73,8 @@ impl Replay {
             self.unknown_since = None;
             return Ok(());
         }
-        if lost.is_some() && self.unknown_since.is_none() && !self.contents.skip_to(payload.before) {
+        if lost.is_some() && self.unknown_since.is_none() && !self.contents.skip_to(payload.before)
+        {
             guard!("wal-lost-revision");
             self.unknown_since = lost;
         }
@@ -72,7 +82,8 @@ impl Replay {
             self.contents.apply_without_log(&payload.batch);
             return Ok(());
         }
-        let (batch, mut log) = (&*payload.batch, &self.contents.stored().log);
+        let batch = &*payload.batch;
+        let mut log = &self.contents.stored().log;
         let mut compacted;
         if let Some(up_to) = batch.compacted {
             compacted = log.clone();
@@ -109,11 +120,17 @@ impl Replay {
     /// [`StorageError::Damaged`] if no remaining record shows what a lost batch has changed.
     pub(super) fn finish(mut self, safe: u64) -> Result<(Contents, u64), StorageError> {
         self.apply_registered(u64::MAX);
-        guard!("wal-lost-revision-unrecovered", self.unknown_since.is_some());
-        match self.unknown_since.or_else(|| guard!("wal-lost-end-unrecovered", self.next < safe).then_some(self.next)) {
+        guard!(
+            "wal-lost-revision-unrecovered",
+            self.unknown_since.is_some()
+        );
+        match self
+            .unknown_since
+            .or_else(|| guard!("wal-lost-end-unrecovered", self.next < safe).then_some(self.next))
+        {
             Some(lost) if !mutated!(LostRevisionIgnored) => Err(StorageError::Damaged(format!(
-                "batch {lost} of the journal is missing or does not match its checksum, and it may have changed the \
-                 node's term or vote"
+                "batch {lost} of the journal is missing or does not match its checksum, and it \
+                 may have changed the node's term or vote"
             ))),
             _ => Ok((self.contents, self.next)),
         }

@@ -36,8 +36,14 @@ pub type TablesIn<'a> = dyn Fn(&Path) -> Box<dyn EngineFiles> + 'a;
 ///
 /// # Errors
 /// If the directory has other files, or cannot be read.
-pub fn has_data(files: &Files, path: &Path, group: GroupId, node: NodeId) -> Result<bool, StorageError> {
-    Ok(files.kind(&path.join(SNAPSHOTS)).is_some() || DiskStorage::inspect(files, path, group, node)?.is_some())
+pub fn has_data(
+    files: &Files,
+    path: &Path,
+    group: GroupId,
+    node: NodeId,
+) -> Result<bool, StorageError> {
+    Ok(files.kind(&path.join(SNAPSHOTS)).is_some()
+        || DiskStorage::inspect(files, path, group, node)?.is_some())
 }
 
 /// Creates the data of `node` in the directory `path` from `backup`. The node becomes a member of a
@@ -54,14 +60,26 @@ pub fn restore(
     backup: Opened,
     (config, tables): (&StoreConfig, &TablesIn<'_>),
 ) -> Result<SnapshotInfo, RestoreError> {
-    if has_data(config.files(), path, group, node).map_err(RestoreError::Storage)? && !mutated!(RestoreOverwrites) {
+    if has_data(config.files(), path, group, node).map_err(RestoreError::Storage)?
+        && !mutated!(RestoreOverwrites)
+    {
         guard!("restore-over-data");
         return Err(RestoreError::HasData);
     }
-    let Restored { member, membership, meta, term } =
-        Restored::new(node, first, &backup.info, &backup.meta).map_err(RestoreError::Refused)?;
-    write_files(path, (group, member, &membership), term, Opened { meta, ..backup }, (config, tables))
-        .map_err(RestoreError::Storage)
+    let Restored {
+        member,
+        membership,
+        meta,
+        term,
+    } = Restored::new(node, first, &backup.info, &backup.meta).map_err(RestoreError::Refused)?;
+    write_files(
+        path,
+        (group, member, &membership),
+        term,
+        Opened { meta, ..backup },
+        (config, tables),
+    )
+    .map_err(RestoreError::Storage)
 }
 
 /// Creates the data of `member` in the empty directory `path`. The member starts in `term`, with
@@ -74,7 +92,11 @@ fn write_files(
     (config, tables): (&StoreConfig, &TablesIn<'_>),
 ) -> Result<SnapshotInfo, StorageError> {
     let has_tables = peek_tables(&mut snapshot)?;
-    let Opened { info, meta, mut state } = snapshot;
+    let Opened {
+        info,
+        meta,
+        mut state,
+    } = snapshot;
     let first = Persist {
         number: 1,
         hard_state: Some(HardState { term, vote: None }),
@@ -83,13 +105,25 @@ fn write_files(
         ..Persist::default()
     };
     // The snapshot names the cluster.
-    let (boot_id, cluster) = (config.boot_id(), ClusterId::UNKNOWN);
-    let identity = Identity { group, member, boot_id, cluster, membership: membership.clone() };
+    let boot_id = config.boot_id();
+    let cluster = ClusterId::UNKNOWN;
+    let identity = Identity {
+        group,
+        member,
+        boot_id,
+        cluster,
+        membership: membership.clone(),
+    };
     // Write the snapshot first. If the process dies in between, a node refuses a directory without
     // a journal. A journal without a snapshot would start from an empty state instead.
-    let mut snapshot_store = FileSnapshotStore::open(config.files(), &path.join(SNAPSHOTS), config.safety())?;
+    let mut snapshot_store =
+        FileSnapshotStore::open(config.files(), &path.join(SNAPSHOTS), config.safety())?;
     let restored = if has_tables {
-        let wanted = SnapshotWanted { index: info.index, term: info.term, meta };
+        let wanted = SnapshotWanted {
+            index: info.index,
+            term: info.term,
+            meta,
+        };
         Store::open(tables(&path.join(SNAPSHOTS)), boot_id)?.restore(&wanted, &mut state)?
     } else {
         snapshot_store.put(info.index, info.term, &meta, Box::new(CopiedState(state)))?
@@ -126,7 +160,10 @@ mod tests {
 
     /// Lets `work` die at each of its changes, with and without a power loss. Then calls `check`
     /// with the files, and with whether the work has succeeded.
-    fn crash_everywhere(work: impl Fn(&Files) -> Result<(), StorageError>, check: impl Fn(&Files, bool)) {
+    fn crash_everywhere(
+        work: impl Fn(&Files) -> Result<(), StorageError>,
+        check: impl Fn(&Files, bool),
+    ) {
         for changes in 0.. {
             let disk = SimulatedDisk::new(0);
             disk.set_trap(Some((Trap::Crash, changes)));
@@ -134,7 +171,11 @@ mod tests {
             for seed in 0..16 {
                 let copy = disk.copy(seed);
                 if seed > 0 {
-                    copy.lose_power(if seed == 1 { Loss::Everything } else { Loss::Random });
+                    copy.lose_power(if seed == 1 {
+                        Loss::Everything
+                    } else {
+                        Loss::Random
+                    });
                 }
                 check(&copy.files(), is_done);
             }
@@ -152,7 +193,13 @@ mod tests {
 
     fn state_in(mut snapshot_store: FileSnapshotStore) -> Vec<u8> {
         let mut state = Vec::new();
-        snapshot_store.open(source().1.id).unwrap().unwrap().state.read_to_end(&mut state).unwrap();
+        snapshot_store
+            .open(source().1.id)
+            .unwrap()
+            .unwrap()
+            .state
+            .read_to_end(&mut state)
+            .unwrap();
         state
     }
 
@@ -160,8 +207,8 @@ mod tests {
     fn a_backup_is_complete_or_absent_after_a_crash() {
         let path = Path::new("/backups/monday");
         let back_up = |files: &Files| {
-            let ((mut source, info), mut snapshot_store) =
-                (source(), FileSnapshotStore::open(files, path, Safety::Synced)?);
+            let (mut source, info) = source();
+            let mut snapshot_store = FileSnapshotStore::open(files, path, Safety::Synced)?;
             snapshot_store.begin(info)?;
             for number in 0..info.chunks() {
                 snapshot_store.receive(&source.read(info.id, number)?.unwrap())?;
@@ -171,17 +218,32 @@ mod tests {
         };
         crash_everywhere(back_up, |files, is_done| {
             let found = Backup::list(files, path).unwrap().pop();
-            assert!(!is_done || found.as_ref().and_then(Backup::written_us) == Some(5), "{found:?}");
-            assert!(found.is_none() || state_in(FileSnapshotStore::inspect(files, path).unwrap()) == STATE);
+            assert!(
+                !is_done || found.as_ref().and_then(Backup::written_us) == Some(5),
+                "{found:?}"
+            );
+            assert!(
+                found.is_none()
+                    || state_in(FileSnapshotStore::inspect(files, path).unwrap()) == STATE
+            );
         });
     }
 
     #[test]
     fn a_node_starts_from_a_complete_restore_or_not_at_all() {
-        let (path, address) = (Path::new("/data/n1"), "127.0.0.1:1".parse().unwrap());
-        let first =
-            Membership::of_voters([(N1, Addresses { peers: address, requests: address, group_requests: None })]);
-        let config = |files: &Files| StoreConfig::new(files.clone(), Safety::Synced, 1).with_segment_bytes(4096);
+        let path = Path::new("/data/n1");
+        let address = "127.0.0.1:1".parse().unwrap();
+        let first = Membership::of_voters([(
+            N1,
+            Addresses {
+                peers: address,
+                requests: address,
+                group_requests: None,
+            },
+        )]);
+        let config = |files: &Files| {
+            StoreConfig::new(files.clone(), Safety::Synced, 1).with_segment_bytes(4096)
+        };
         let work = |files: &Files| {
             let (mut source, info) = source();
             write_files(
@@ -193,14 +255,25 @@ mod tests {
             )
             .map(drop)
         };
-        crash_everywhere(work, |files, is_done| match DiskStorage::open(path, GroupId(1), N1.node(), &config(files)) {
-            Ok(Some(mut store)) => {
-                let stored = store.load().unwrap();
-                assert_eq!((stored.number, stored.hard_state.term, stored.log.base()), (1, 5, (9, 3)));
-                assert_eq!(state_in(FileSnapshotStore::inspect(files, &path.join(SNAPSHOTS)).unwrap()), STATE);
+        crash_everywhere(work, |files, is_done| {
+            match DiskStorage::open(path, GroupId(1), N1.node(), &config(files)) {
+                Ok(Some(mut store)) => {
+                    let stored = store.load().unwrap();
+                    assert_eq!(
+                        (stored.number, stored.hard_state.term, stored.log.base()),
+                        (1, 5, (9, 3))
+                    );
+                    assert_eq!(
+                        state_in(FileSnapshotStore::inspect(files, &path.join(SNAPSHOTS)).unwrap()),
+                        STATE
+                    );
+                }
+                Ok(None) => assert!(!is_done && files.kind(&path.join(SNAPSHOTS)).is_none()),
+                Err(error) => assert!(
+                    !is_done && matches!(error, StorageError::NotAStore(_)),
+                    "{error}"
+                ),
             }
-            Ok(None) => assert!(!is_done && files.kind(&path.join(SNAPSHOTS)).is_none()),
-            Err(error) => assert!(!is_done && matches!(error, StorageError::NotAStore(_)), "{error}"),
         });
     }
 }

@@ -61,7 +61,10 @@ impl Segment {
         config: &StoreConfig,
     ) -> Result<Self, StorageError> {
         let begun = Self::at(file, header.salt, 0, config).map_err(io_error)?;
-        Ok(Self { buffer: header.emit().to_vec(), ..begun })
+        Ok(Self {
+            buffer: header.emit().to_vec(),
+            ..begun
+        })
     }
 
     /// Reopens a segment whose valid records end at the offset `end`. Zeroes and syncs the next
@@ -76,7 +79,11 @@ impl Segment {
         let resume = || {
             let segment = Self::at(config.files().open(path, Access::Write)?, salt, end, config)?;
             if leftover > 0 {
-                put_zeros(&*segment.file, end, end.saturating_add(leftover).min(segment.grown))?;
+                put_zeros(
+                    &*segment.file,
+                    end,
+                    end.saturating_add(leftover).min(segment.grown),
+                )?;
                 segment.file.sync_data()?;
             }
             Ok(segment)
@@ -127,19 +134,41 @@ impl Segment {
 
     /// Adds `batch` to the write buffer, as a journal record with the batch number `number`. The
     /// record also states that all batches with numbers below `safe` are persisted.
-    pub(super) fn put(&mut self, number: u64, safe: u64, batch: &Payload<'_>) -> Result<(), StorageError> {
-        verify!(safe < number || safe == number && self.is_safe(), "a record calls only safe batches safe");
+    pub(super) fn put(
+        &mut self,
+        number: u64,
+        safe: u64,
+        batch: &Payload<'_>,
+    ) -> Result<(), StorageError> {
+        verify!(
+            safe < number || safe == number && self.is_safe(),
+            "a record calls only safe batches safe"
+        );
         self.has_unsafe = true;
         record::put(&mut self.buffer, self.salt, number, safe, batch)?;
-        if self.buffer.len() as u64 > self.stride { self.write() } else { Ok(()) }
+        if self.buffer.len() as u64 > self.stride {
+            self.write()
+        } else {
+            Ok(())
+        }
     }
 
     /// Writes a safety marker, a record that states that all batches before `safe` are persisted.
     /// `safe` must be the number of the next batch, which will overwrite the marker.
-    pub(super) fn mark(&mut self, safe: u64, safety_marker: &Payload<'_>) -> Result<(), StorageError> {
+    pub(super) fn mark(
+        &mut self,
+        safe: u64,
+        safety_marker: &Payload<'_>,
+    ) -> Result<(), StorageError> {
         verify!(self.is_safe(), "a marker follows only safe batches");
         let end = self.end;
-        record::put(&mut self.buffer, self.salt, record::SAFETY_MARKER, safe, safety_marker)?;
+        record::put(
+            &mut self.buffer,
+            self.salt,
+            record::SAFETY_MARKER,
+            safe,
+            safety_marker,
+        )?;
         let written = self.write();
         self.buffer.clear();
         self.end = end;
@@ -166,7 +195,9 @@ impl Segment {
         let padded = end.next_multiple_of(PAGE);
         self.buffer.resize((padded - self.end) as usize, 0);
         let mut write = || {
-            self.high_water.iter_mut().try_for_each(|mark| mark.raise_for(&*self.file, padded))?;
+            self.high_water
+                .iter_mut()
+                .try_for_each(|mark| mark.raise_for(&*self.file, padded))?;
             if self.safety == Safety::Synced && padded > self.grown {
                 let grown = padded.next_multiple_of(self.stride);
                 put_zeros(&*self.file, padded, grown)?;
@@ -186,7 +217,9 @@ impl Segment {
 /// size of the write buffer. If the batches of one write exceed this size, the buffer is flushed
 /// early.
 pub(super) fn stride(config: &StoreConfig) -> u64 {
-    (config.segment_bytes() / 64).clamp(1, STRIDE_MAX).next_multiple_of(PAGE)
+    (config.segment_bytes() / 64)
+        .clamp(1, STRIDE_MAX)
+        .next_multiple_of(PAGE)
 }
 
 /// Length in bytes of a preallocated segment file of the journal. It is the configured segment size

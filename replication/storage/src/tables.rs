@@ -56,14 +56,21 @@ impl TableFiles {
     }
 
     fn sync_names(&self) -> Result<(), StorageError> {
-        if mutated!(TablesNameUnsynced) { Ok(()) } else { self.files.sync_directory(&self.directory) }
+        if mutated!(TablesNameUnsynced) {
+            Ok(())
+        } else {
+            self.files.sync_directory(&self.directory)
+        }
     }
 }
 
 impl EngineFiles for TableFiles {
     fn list(&self) -> Result<Vec<u64>, StorageError> {
         let names = names_in(&self.files, &self.directory)?;
-        Ok(names.iter().filter_map(|name| name.strip_suffix(SUFFIX)?.parse().ok()).collect())
+        Ok(names
+            .iter()
+            .filter_map(|name| name.strip_suffix(SUFFIX)?.parse().ok())
+            .collect())
     }
 
     /// Opens the storage engine's file with this `number`, which holds the service's tables, and
@@ -87,18 +94,26 @@ impl EngineFiles for TableFiles {
         }
         let path = self.directory.join(DAMAGED);
         self.remove_set_aside()?;
-        self.files.rename(&self.path(number), &path).map_err(io_error)?;
-        self.files.sync_directory(&self.directory).map(|()| path.display().to_string())
+        self.files
+            .rename(&self.path(number), &path)
+            .map_err(io_error)?;
+        self.files
+            .sync_directory(&self.directory)
+            .map(|()| path.display().to_string())
     }
 
     fn remove_set_aside(&self) -> Result<(), StorageError> {
         let path = self.directory.join(DAMAGED);
-        self.files.kind(&path).map_or(Ok(()), |_| remove_file(&self.files, &path))
+        self.files
+            .kind(&path)
+            .map_or(Ok(()), |_| remove_file(&self.files, &path))
     }
 }
 
 impl fmt::Debug for TableFiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TableFiles").field("directory", &self.directory).finish_non_exhaustive()
+        f.debug_struct("TableFiles")
+            .field("directory", &self.directory)
+            .finish_non_exhaustive()
     }
 }

@@ -20,7 +20,9 @@ impl<T: Send + 'static> Task<T> {
         job: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
     ) -> Result<Self, StorageError> {
         let (give, result) = sync_channel(1);
-        let background = files.spawn(Box::new(move || _ = give.send(job()))).map_err(io_error)?;
+        let background = files
+            .spawn(Box::new(move || _ = give.send(job())))
+            .map_err(io_error)?;
         Ok(Self { background, result })
     }
 
@@ -33,7 +35,9 @@ impl<T: Send + 'static> Task<T> {
         self.background.wait();
         self.result.try_recv().unwrap_or_else(|_| {
             Err(StorageError::Io(
-                "a thread that prepares or removes journal segments panicked; its message is on standard error".into(),
+                "a thread that prepares or removes journal segments panicked; its message is on \
+                 standard error"
+                    .into(),
             ))
         })
     }

@@ -21,8 +21,8 @@ use hovercraft_config::ClientOptions;
 use hovercraft_core::Position;
 use hovercraft_core::service::{Interface, Service};
 use hovercraft_runtime::client::{
-    CallError, CallErrorKind, ConnectError, Connection, Executed, LastError, decode_event, decode_reply,
-    encode_idempotent,
+    CallError, CallErrorKind, ConnectError, Connection, Executed, LastError, decode_event,
+    decode_reply, encode_idempotent,
 };
 use r2p2::Instant;
 use r2p2::client::{Class, Completion, Event, Ticket};
@@ -94,7 +94,10 @@ pub struct AsyncClient<S = Bytes> {
 
 impl<S> Clone for AsyncClient<S> {
     fn clone(&self) -> Self {
-        Self { driver: Arc::clone(&self.driver), interface: PhantomData }
+        Self {
+            driver: Arc::clone(&self.driver),
+            interface: PhantomData,
+        }
     }
 }
 
@@ -109,7 +112,10 @@ impl<S: Interface> AsyncClient<S> {
     /// Outside of a tokio runtime, or if the runtime has no I/O or no time.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
         let connection = Connection::open_for::<S>(options)?;
-        Ok(Self { driver: Arc::new(Driver::start(connection)?), interface: PhantomData })
+        Ok(Self {
+            driver: Arc::new(Driver::start(connection)?),
+            interface: PhantomData,
+        })
     }
 
     /// Sends a request, and returns the reply. [`classify`](Interface::classify) decides whether it
@@ -120,7 +126,10 @@ impl<S: Interface> AsyncClient<S> {
     /// # Errors
     /// If there is no reply. [`CallError::executed`] says whether the request was executed anyway.
     #[must_use = "the request is not sent unless the future is awaited"]
-    pub fn call(&self, request: &S::Request) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<S> {
+    pub fn call(
+        &self,
+        request: &S::Request,
+    ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<S> {
         self.run(S::classify(request), Ok(S::encode_request(request)))
     }
 
@@ -148,7 +157,11 @@ impl<S: Interface> AsyncClient<S> {
         state.feeds.insert(id, Feed::default());
         // The driver delivers what has arrived before.
         self.driver.shared.changed.notify_one();
-        Subscription { driver: Arc::clone(&self.driver), id, interface: PhantomData }
+        Subscription {
+            driver: Arc::clone(&self.driver),
+            id,
+            interface: PhantomData,
+        }
     }
 
     /// Ends the session, so that the service knows at once that this client is gone. Completes when
@@ -237,7 +250,10 @@ impl<S: Service> AsyncClient<S> {
         key: &str,
         request: &S::Request,
     ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<S> {
-        self.run(<S as Service>::classify(request), encode_idempotent::<S>(key, request))
+        self.run(
+            <S as Service>::classify(request),
+            encode_idempotent::<S>(key, request),
+        )
     }
 }
 
@@ -279,7 +295,9 @@ impl<S: Interface> Stream for Subscription<S> {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut state = self.driver.shared.state();
-        let Some(feed) = state.feeds.get_mut(&self.id) else { return Poll::Ready(None) };
+        let Some(feed) = state.feeds.get_mut(&self.id) else {
+            return Poll::Ready(None);
+        };
         let Some(event) = feed.take() else {
             feed.waker = Some(context.waker().clone());
             return Poll::Pending;
@@ -315,7 +333,12 @@ impl Feed {
     /// Returns the bytes that an event counts for in a subscription's buffer: a fixed overhead,
     /// plus the body if it is a message.
     fn cost(event: &Event) -> usize {
-        MESSAGE_COST + if let Event::Message { body, .. } = event { body.len() } else { 0 }
+        MESSAGE_COST
+            + if let Event::Message { body, .. } = event {
+                body.len()
+            } else {
+                0
+            }
     }
 
     fn push(&mut self, event: Event) {
@@ -340,12 +363,16 @@ impl Feed {
             return Some(event);
         }
         if self.missed > 0 {
-            return Some(Event::Missed { count: std::mem::take(&mut self.missed) });
+            return Some(Event::Missed {
+                count: std::mem::take(&mut self.missed),
+            });
         }
         if std::mem::take(&mut self.has_session_ended) {
             return Some(Event::SessionEnded);
         }
-        self.silence.take().map(|silence| Event::ContactLost { silence })
+        self.silence
+            .take()
+            .map(|silence| Event::ContactLost { silence })
     }
 
     fn wake(&mut self) {
@@ -393,8 +420,10 @@ struct State {
 
 impl Driver {
     fn start(connection: Connection) -> Result<Self, ConnectError> {
-        let socket =
-            connection.socket().and_then(|socket| socket.try_clone_to_owned()).map_err(ConnectError::runtime)?;
+        let socket = connection
+            .socket()
+            .and_then(|socket| socket.try_clone_to_owned())
+            .map_err(ConnectError::runtime)?;
         // SAFETY: an `OwnedFd` is open, and names the same file, until it is dropped.
         let socket = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) };
         let socket = socket.map_err(|error| ConnectError::runtime(error.into()))?;
@@ -408,7 +437,11 @@ impl Driver {
             subscriptions: 0,
             has_ended: false,
         };
-        let shared = Arc::new(Shared { state: Mutex::new(state), changed: Notify::new(), room });
+        let shared = Arc::new(Shared {
+            state: Mutex::new(state),
+            changed: Notify::new(),
+            room,
+        });
         let task = tokio::spawn(drive(EndOnDrop(Arc::clone(&shared)), socket)).abort_handle();
         Ok(Self { shared, task })
     }
@@ -420,7 +453,13 @@ impl Driver {
         operation.has_ended = true;
 
         // Without a driver task nothing answers any more.
-        answer.unwrap_or_else(|_| Err(CallError::new(CallErrorKind::Cancelled, Executed::Maybe, RUNTIME_ENDED)))
+        answer.unwrap_or_else(|_| {
+            Err(CallError::new(
+                CallErrorKind::Cancelled,
+                Executed::Maybe,
+                RUNTIME_ENDED,
+            ))
+        })
     }
 }
 
@@ -441,7 +480,11 @@ impl Shared {
             return (permit, Duration::ZERO);
         }
         let began = self.state().connection.now();
-        let permit = self.room.acquire().await.expect("the semaphore is never closed");
+        let permit = self
+            .room
+            .acquire()
+            .await
+            .expect("the semaphore is never closed");
         (permit, self.state().connection.now().since(began))
     }
 
@@ -499,11 +542,15 @@ impl State {
             _ = self.connection.flush();
         }
         if !self.connection.core().core().is_updating() {
-            self.closing.drain(..).for_each(|caller| _ = caller.send(()));
+            self.closing
+                .drain(..)
+                .for_each(|caller| _ = caller.send(()));
         }
         if !self.renewing.is_empty() {
             let used = self.connection.core().core().session_used();
-            self.renewing.extract_if(.., |(asked, _)| used >= Some(*asked)).for_each(|(_, caller)| _ = caller.send(()));
+            self.renewing
+                .extract_if(.., |(asked, _)| used >= Some(*asked))
+                .for_each(|(_, caller)| _ = caller.send(()));
             if !self.connection.core().core().is_renewing() {
                 self.renewing.clear();
             }
@@ -516,7 +563,9 @@ impl State {
     fn deliver_events(&mut self) -> bool {
         let mut has_any = false;
         while let Some(event) = self.connection.poll_event() {
-            self.feeds.values_mut().for_each(|feed| feed.push(event.clone()));
+            self.feeds
+                .values_mut()
+                .for_each(|feed| feed.push(event.clone()));
             has_any = true;
         }
         has_any
@@ -526,7 +575,13 @@ impl State {
     /// the queue first, because most operations end in the order of their tickets.
     fn take_caller(&mut self, ticket: Ticket) -> Option<oneshot::Sender<Answer>> {
         let is_first = self.waiting.front()?.0 == ticket;
-        let at = if is_first { 0 } else { self.waiting.binary_search_by_key(&ticket, |(of, _)| *of).ok()? };
+        let at = if is_first {
+            0
+        } else {
+            self.waiting
+                .binary_search_by_key(&ticket, |(of, _)| *of)
+                .ok()?
+        };
         self.waiting.remove(at).map(|(_, caller)| caller)
     }
 
@@ -541,9 +596,15 @@ impl State {
 
     /// Ends all operations because of `reason`. The core knows which of them were never sent.
     fn cancel_all(&mut self, reason: &str) {
-        for completion in self.connection.give_up(self.waiting.iter().map(|(ticket, _)| *ticket)) {
+        for completion in self
+            .connection
+            .give_up(self.waiting.iter().map(|(ticket, _)| *ticket))
+        {
             if let Some(caller) = self.take_caller(completion.ticket) {
-                _ = caller.send(self.connection.result_of_cancelled(completion.outcome, reason));
+                _ = caller.send(
+                    self.connection
+                        .result_of_cancelled(completion.outcome, reason),
+                );
             }
         }
     }
@@ -563,17 +624,31 @@ impl<'a> Operation<'a> {
     ///
     /// # Errors
     /// The request is too large, or the client's runtime has shut down.
-    fn submit(shared: &'a Shared, class: Class, request: Bytes, waited: Duration) -> Result<Self, CallError> {
+    fn submit(
+        shared: &'a Shared,
+        class: Class,
+        request: Bytes,
+        waited: Duration,
+    ) -> Result<Self, CallError> {
         let mut state = shared.state();
         if state.has_ended {
-            return Err(CallError::new(CallErrorKind::Cancelled, Executed::No, RUNTIME_ENDED));
+            return Err(CallError::new(
+                CallErrorKind::Cancelled,
+                Executed::No,
+                RUNTIME_ENDED,
+            ));
         }
 
         let ticket = state.connection.submit_after(waited, class, request)?;
         let (caller, answer) = oneshot::channel();
         state.waiting.push_back((ticket, caller));
         shared.changed.notify_one();
-        Ok(Self { shared, ticket, answer, has_ended: false })
+        Ok(Self {
+            shared,
+            ticket,
+            answer,
+            has_ended: false,
+        })
     }
 }
 
@@ -598,8 +673,12 @@ mod tests {
 
     #[test]
     fn a_slow_subscription_learns_what_it_has_missed() {
-        let (mut feed, fitting) = (Feed::default(), (FEED_BYTES / MESSAGE_COST) as u64);
-        let message = |number| Event::Message { number, body: Bytes::new() };
+        let mut feed = Feed::default();
+        let fitting = (FEED_BYTES / MESSAGE_COST) as u64;
+        let message = |number| Event::Message {
+            number,
+            body: Bytes::new(),
+        };
         for number in 1..=fitting + 2 {
             feed.push(message(number));
         }
@@ -609,11 +688,19 @@ mod tests {
             assert_eq!(feed.take(), Some(message(number)));
         }
         assert_eq!(feed.take(), Some(Event::Missed { count: 5 }));
-        assert_eq!((feed.take(), feed.take()), (Some(Event::SessionEnded), None));
+        assert_eq!(
+            (feed.take(), feed.take()),
+            (Some(Event::SessionEnded), None)
+        );
         feed.push(message(1));
-        let lost = |seconds| Event::ContactLost { silence: Duration::from_secs(seconds) };
+        let lost = |seconds| Event::ContactLost {
+            silence: Duration::from_secs(seconds),
+        };
         feed.push(lost(1));
         feed.push(lost(2));
-        assert_eq!([(); 3].map(|()| feed.take()), [Some(message(1)), Some(lost(2)), None]);
+        assert_eq!(
+            [(); 3].map(|()| feed.take()),
+            [Some(message(1)), Some(lost(2)), None]
+        );
     }
 }

@@ -67,7 +67,13 @@ impl<I, O> History<I, O> {
 
     /// Records an invocation. The outcome is unknown until it is recorded.
     pub fn call(&mut self, client: u64, now: Instant, input: I) -> Ticket {
-        self.slots.push(Some(Operation { client, call: now, ret: None, input, output: None }));
+        self.slots.push(Some(Operation {
+            client,
+            call: now,
+            ret: None,
+            input,
+            output: None,
+        }));
         Ticket(self.slots.len() - 1)
     }
 
@@ -96,7 +102,11 @@ impl<I, O> History<I, O> {
     /// If the operation already has an outcome.
     pub fn not_executed(&mut self, ticket: Ticket) {
         let slot = &mut self.slots[ticket.0];
-        assert!(slot.as_ref().is_some_and(|operation| operation.ret.is_none()), "{ticket:?} already has an outcome");
+        assert!(
+            slot.as_ref()
+                .is_some_and(|operation| operation.ret.is_none()),
+            "{ticket:?} already has an outcome"
+        );
         *slot = None;
     }
 
@@ -119,12 +129,17 @@ impl<I, O> History<I, O> {
             places.push(slot.is_some().then_some(before));
             before += usize::from(slot.is_some());
         }
-        tickets.iter().filter_map(|ticket| places[ticket.0]).collect()
+        tickets
+            .iter()
+            .filter_map(|ticket| places[ticket.0])
+            .collect()
     }
 
     /// Number of operations with an unknown outcome.
     pub fn unknown_count(&self) -> usize {
-        self.operations().filter(|operation| operation.ret.is_none()).count()
+        self.operations()
+            .filter(|operation| operation.ret.is_none())
+            .count()
     }
 
     /// Number of operations that were certainly not executed.
@@ -135,8 +150,13 @@ impl<I, O> History<I, O> {
     fn close(&mut self, ticket: Ticket, now: Instant) -> &mut Operation<I, O> {
         let slot = self.slots[ticket.0].as_mut();
         let operation = slot.filter(|operation| operation.ret.is_none());
-        let Some(operation) = operation else { panic!("{ticket:?} already has an outcome") };
-        assert!(operation.call <= now, "{ticket:?} has a reply from before it was invoked");
+        let Some(operation) = operation else {
+            panic!("{ticket:?} already has an outcome")
+        };
+        assert!(
+            operation.call <= now,
+            "{ticket:?} has a reply from before it was invoked"
+        );
         operation.ret = Some(now);
         operation
     }
@@ -150,7 +170,9 @@ impl<I, O> Default for History<I, O> {
 
 impl<I, O> FromIterator<Operation<I, O>> for History<I, O> {
     fn from_iter<T: IntoIterator<Item = Operation<I, O>>>(operations: T) -> Self {
-        Self { slots: operations.into_iter().map(Some).collect() }
+        Self {
+            slots: operations.into_iter().map(Some).collect(),
+        }
     }
 }
 
@@ -173,8 +195,18 @@ mod tests {
         history.executed(lost, at(6));
         history.not_executed(refused);
 
-        let seen: Vec<_> = history.operations().map(|o| (o.client, o.ret, o.input, o.output)).collect();
-        assert_eq!(seen, [(1, Some(at(5)), 'a', Some(10)), (2, Some(at(6)), 'b', None), (4, None, 'd', None)]);
+        let seen: Vec<_> = history
+            .operations()
+            .map(|o| (o.client, o.ret, o.input, o.output))
+            .collect();
+        assert_eq!(
+            seen,
+            [
+                (1, Some(at(5)), 'a', Some(10)),
+                (2, Some(at(6)), 'b', None),
+                (4, None, 'd', None)
+            ]
+        );
         assert_eq!(history.unknown_count(), 1);
         assert_eq!(history.not_executed_count(), 1);
     }

@@ -24,7 +24,9 @@ use bytes::Bytes;
 use hovercraft_multicast::credit::RpcId;
 use hovercraft_multicast::gateway::{Gateway, GatewayConfig};
 use r2p2::reassembly::COPY_AGE_MAX;
-use r2p2::wire::{Answered, Feedback, Header, MessageType, Nodes, Packet, Policy, SEAL_TAG_LEN, Sack};
+use r2p2::wire::{
+    Answered, Feedback, Header, MessageType, Nodes, Packet, Policy, SEAL_TAG_LEN, Sack,
+};
 use r2p2::{Address, Instant};
 
 use super::violation::{Operation, Result, Violation};
@@ -63,7 +65,12 @@ impl Admission {
     /// Creates the records for a new process, which has admitted nothing.
     pub fn new(config: &GatewayConfig) -> Self {
         let configured = config.nodes.clone();
-        Self { deadline: config.credit_deadline, remember: config.remember, configured, ..Self::default() }
+        Self {
+            deadline: config.credit_deadline,
+            remember: config.remember,
+            configured,
+            ..Self::default()
+        }
     }
 
     /// Checks how a gateway with a limit of `limit` requests in flight reacts to a packet from
@@ -80,7 +87,9 @@ impl Admission {
         packet: &[u8],
         said: &[Bytes],
     ) -> Result {
-        let Ok(packet) = Packet::new_checked(packet) else { return Ok(()) };
+        let Ok(packet) = Packet::new_checked(packet) else {
+            return Ok(());
+        };
         if packet.kind() == MessageType::Feedback && is_node {
             match Nodes::of(&packet) {
                 Ok(None) => self.answered(packet.payload()),
@@ -89,31 +98,59 @@ impl Admission {
             }
             return Ok(());
         }
-        let Ok(header) = Header::parse(&packet) else { return Ok(()) };
-        let replicated = matches!(header.policy, Policy::Replicated | Policy::ReplicatedNoSideEffects);
+        let Ok(header) = Header::parse(&packet) else {
+            return Ok(());
+        };
+        let replicated = matches!(
+            header.policy,
+            Policy::Replicated | Policy::ReplicatedNoSideEffects
+        );
         if header.kind != MessageType::Request || !replicated {
             return Ok(());
         }
-        let rpc = RpcId { client: from, rid: header.rid };
+        let rpc = RpcId {
+            client: from,
+            rid: header.rid,
+        };
         let key = header.extensions.key.map_or(0, |key| key.number);
         let operation = match header.extensions.session {
-            Some(session) if session.client != 0 => Operation::Session(session.client, session.seq, key),
+            Some(session) if session.client != 0 => {
+                Operation::Session(session.client, session.seq, key)
+            }
             Some(opening) => Operation::Opening(from, opening.seq, key),
             None => Operation::Plain(rpc),
         };
-        let kind_of = |packet: &Bytes| Packet::new_checked(&packet[..]).map(|packet| packet.kind()).ok();
+        let kind_of = |packet: &Bytes| {
+            Packet::new_checked(&packet[..])
+                .map(|packet| packet.kind())
+                .ok()
+        };
         let says = |kind| said.iter().any(|packet| kind_of(packet) == Some(kind));
-        let is_update = matches!(operation, Operation::Session(_, 0, _)) && header.first && header.last;
+        let is_update =
+            matches!(operation, Operation::Session(_, 0, _)) && header.first && header.last;
         let is_too_long = is_update && packet.payload().len() > Sack::LEN_MAX + SEAL_TAG_LEN;
-        let is_for_others = header.extensions.cluster.is_some_and(|named| self.clusters.iter().any(|id| *id != named));
-        if said.is_empty() && (is_too_long || is_for_others || header.extensions.forwarded.is_some()) {
+        let is_for_others = header
+            .extensions
+            .cluster
+            .is_some_and(|named| self.clusters.iter().any(|id| *id != named));
+        if said.is_empty()
+            && (is_too_long || is_for_others || header.extensions.forwarded.is_some())
+        {
             Ok(())
         } else if is_update {
-            if says(MessageType::Request) { Ok(()) } else { Err(Violation::RequestIgnored { operation }) }
+            if says(MessageType::Request) {
+                Ok(())
+            } else {
+                Err(Violation::RequestIgnored { operation })
+            }
         } else if says(MessageType::Request) {
             self.passes(now, limit, rpc, operation)
         } else if says(MessageType::Drop) {
-            self.refuses(now, operation, header.first && header.last || header.wants_ack())
+            self.refuses(
+                now,
+                operation,
+                header.first && header.last || header.wants_ack(),
+            )
         } else if self.refused.contains_key(&operation) {
             // A gateway that was paused forgets refusals only after it has read what had arrived.
             Ok(())
@@ -138,9 +175,15 @@ impl Admission {
     ) -> Result {
         let miscounted = |what| Err(Violation::CreditMiscounted { what });
         if core.in_flight() < before && core.in_flight() < self.in_flight(now) {
-            return miscounted(format!("counts {} of {} requests in flight", core.in_flight(), self.in_flight(now)));
+            return miscounted(format!(
+                "counts {} of {} requests in flight",
+                core.in_flight(),
+                self.in_flight(now)
+            ));
         }
-        let Ok(packet) = Packet::new_checked(packet) else { return Ok(()) };
+        let Ok(packet) = Packet::new_checked(packet) else {
+            return Ok(());
+        };
         if packet.kind() != MessageType::Feedback {
             return Ok(());
         }
@@ -148,18 +191,29 @@ impl Admission {
         if !self.configured.contains(&from) {
             return Ok(());
         }
-        let (Ok(Some(answered)), Ok(None)) = (Answered::of(&packet), Nodes::of(&packet)) else { return Ok(()) };
-        let (items, known) =
-            (packet.payload().chunks_exact(Feedback::LEN), self.counts.entry((from, answered.epoch)).or_default());
+        let (Ok(Some(answered)), Ok(None)) = (Answered::of(&packet), Nodes::of(&packet)) else {
+            return Ok(());
+        };
+        let items = packet.payload().chunks_exact(Feedback::LEN);
+        let known = self.counts.entry((from, answered.epoch)).or_default();
         let new = answered.count.saturating_sub(*known);
         *known += new;
         // Flipped bits may have made the FEEDBACK unreadable.
-        if !items.remainder().is_empty() || !(items.len() as u64..1 << 32).contains(&answered.count) {
+        if !items.remainder().is_empty() || !(items.len() as u64..1 << 32).contains(&answered.count)
+        {
             return Ok(());
         }
-        let named = items.rev().take(new as usize).filter_map(|item| Feedback::parse(item).ok());
-        match named.map(|Feedback { rid, client }| RpcId { client, rid }).find(|rpc| core.has_credit(rpc)) {
-            Some(rpc) => miscounted(format!("keeps the credit of {rpc:?} after the FEEDBACK of {from}")),
+        let named = items
+            .rev()
+            .take(new as usize)
+            .filter_map(|item| Feedback::parse(item).ok());
+        match named
+            .map(|Feedback { rid, client }| RpcId { client, rid })
+            .find(|rpc| core.has_credit(rpc))
+        {
+            Some(rpc) => miscounted(format!(
+                "keeps the credit of {rpc:?} after the FEEDBACK of {from}"
+            )),
             None => Ok(()),
         }
     }
@@ -169,7 +223,11 @@ impl Admission {
     /// many credits as stay free (docs/internals/protocol/keys.md).
     pub fn limit_for(packet: &[u8], limit: usize) -> usize {
         let header = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet));
-        if header.is_ok_and(|header| header.extensions.key.is_some()) { limit * 7 / 8 } else { limit }
+        if header.is_ok_and(|header| header.extensions.key.is_some()) {
+            limit * 7 / 8
+        } else {
+            limit
+        }
     }
 
     /// Checks a refusal. `in_flight` and `limit` are those of the gateway itself before it read the
@@ -178,8 +236,9 @@ impl Admission {
     /// # Errors
     /// The gateway had room for the request.
     pub fn needed_to_refuse(in_flight: usize, limit: usize, said: &[Bytes]) -> Result {
-        let is_drop =
-            |packet: &Bytes| Packet::new_checked(&packet[..]).is_ok_and(|view| view.kind() == MessageType::Drop);
+        let is_drop = |packet: &Bytes| {
+            Packet::new_checked(&packet[..]).is_ok_and(|view| view.kind() == MessageType::Drop)
+        };
         if in_flight < limit && said.iter().any(is_drop) {
             return Err(Violation::RefusedNeedlessly { in_flight, limit });
         }
@@ -188,11 +247,18 @@ impl Admission {
 
     /// Returns the number of requests that are certainly in flight.
     pub fn in_flight(&self, now: Instant) -> usize {
-        self.passed.values().filter(|passed| !passed.answered && now < passed.at + self.deadline).count()
+        self.passed
+            .values()
+            .filter(|passed| !passed.answered && now < passed.at + self.deadline)
+            .count()
     }
 
     fn passes(&mut self, now: Instant, limit: usize, rpc: RpcId, operation: Operation) -> Result {
-        if self.refused.get(&operation).is_some_and(|at| now < *at + COPY_AGE_MAX) {
+        if self
+            .refused
+            .get(&operation)
+            .is_some_and(|at| now < *at + COPY_AGE_MAX)
+        {
             return Err(Violation::MessagePartlyForwarded { operation });
         }
         if !self.is_certainly_new(now, operation) {
@@ -206,14 +272,25 @@ impl Admission {
         }
         let in_flight = self.in_flight(now);
         if in_flight >= limit {
-            return Err(Violation::AdmittedTooMany { operation, in_flight, limit });
+            return Err(Violation::AdmittedTooMany {
+                operation,
+                in_flight,
+                limit,
+            });
         }
-        self.passed.insert(operation, Passed { at: now, answered: false });
+        self.passed.insert(
+            operation,
+            Passed {
+                at: now,
+                answered: false,
+            },
+        );
         if self.passed.len().is_multiple_of(TIDY_EVERY) {
             let remember = self.remember + MARGIN;
             self.passed.retain(|_, passed| now < passed.at + remember);
             let passed = &self.passed;
-            self.by_rpc.retain(|_, operation| passed.contains_key(operation));
+            self.by_rpc
+                .retain(|_, operation| passed.contains_key(operation));
             self.refused.retain(|_, at| now < *at + COPY_AGE_MAX);
         }
         Ok(())
@@ -236,7 +313,9 @@ impl Admission {
     }
 
     fn is_certainly_new(&self, now: Instant, operation: Operation) -> bool {
-        let Some(passed) = self.passed.get(&operation) else { return true };
+        let Some(passed) = self.passed.get(&operation) else {
+            return true;
+        };
         let known_for = match operation {
             Operation::Plain(_) if passed.answered => return false,
             Operation::Plain(_) => self.deadline,
@@ -247,7 +326,9 @@ impl Admission {
 
     fn answered(&mut self, payload: &[u8]) {
         for item in payload.chunks(Feedback::LEN) {
-            let Ok(Feedback { rid, client }) = Feedback::parse(item) else { continue };
+            let Ok(Feedback { rid, client }) = Feedback::parse(item) else {
+                continue;
+            };
             let operation = self.by_rpc.get(&RpcId { client, rid });
             if let Some(passed) = operation.and_then(|operation| self.passed.get_mut(operation)) {
                 passed.answered = true;
@@ -259,9 +340,17 @@ impl Admission {
     /// copy counts as a new request. A record stays while the gateway holds its credit: the gateway
     /// has then taken the item for a duplicate, and the credit keeps its earlier deadline.
     fn forget_released(&mut self, payload: &[u8], core: &Gateway) {
-        for Feedback { rid, client } in payload.chunks(Feedback::LEN).filter_map(|item| Feedback::parse(item).ok()) {
+        for Feedback { rid, client } in payload
+            .chunks(Feedback::LEN)
+            .filter_map(|item| Feedback::parse(item).ok())
+        {
             let rpc = RpcId { client, rid };
-            if !core.has_credit(&rpc) && self.passed.get(&Operation::Plain(rpc)).is_some_and(|passed| passed.answered) {
+            if !core.has_credit(&rpc)
+                && self
+                    .passed
+                    .get(&Operation::Plain(rpc))
+                    .is_some_and(|passed| passed.answered)
+            {
                 self.passed.remove(&Operation::Plain(rpc));
             }
         }
@@ -294,10 +383,23 @@ mod tests {
     }
 
     fn request(seq: u64, len: usize) -> Vec<Bytes> {
-        let session = Some(Session { client: 7, seq: seq + 1, first_unacked: 0 });
-        let extensions = Extensions { session, no_handshake: len > 1400, ..Extensions::default() };
+        let session = Some(Session {
+            client: 7,
+            seq: seq + 1,
+            first_unacked: 0,
+        });
+        let extensions = Extensions {
+            session,
+            no_handshake: len > 1400,
+            ..Extensions::default()
+        };
         let rid = seq as u16;
-        let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid, extensions };
+        let head = MessageHead {
+            kind: MessageType::Request,
+            policy: Policy::Replicated,
+            rid,
+            extensions,
+        };
         head.packets(&vec![1; len], 1472).unwrap()
     }
 
@@ -316,13 +418,27 @@ mod tests {
         assert_eq!(pass(&mut records, at(0), &packets[0]), Ok(()));
         assert_eq!(pass(&mut records, at(0), &packets[1]), Ok(()));
         assert_eq!(pass(&mut records, at(1), &packets[0]), Ok(()), "again");
-        assert!(matches!(pass(&mut records, at(1), &packets[2]), Err(Violation::AdmittedTooMany { .. })));
-        let feedback = write_feedback(&Feedback { rid: 0, client: CLIENT });
-        assert_eq!(records.check(at(2), 2, CLIENT, false, &feedback, &[]), Ok(()), "FEEDBACK from a client is ignored");
+        assert!(matches!(
+            pass(&mut records, at(1), &packets[2]),
+            Err(Violation::AdmittedTooMany { .. })
+        ));
+        let feedback = write_feedback(&Feedback {
+            rid: 0,
+            client: CLIENT,
+        });
+        assert_eq!(
+            records.check(at(2), 2, CLIENT, false, &feedback, &[]),
+            Ok(()),
+            "FEEDBACK from a client is ignored"
+        );
         assert_eq!(records.in_flight(at(2)), 2);
         assert_eq!(records.check(at(2), 2, NODE, true, &feedback, &[]), Ok(()));
         assert_eq!(pass(&mut records, at(2), &packets[2]), Ok(()));
-        assert_eq!(records.in_flight(at(100)), 1, "the credit deadline has passed");
+        assert_eq!(
+            records.in_flight(at(100)),
+            1,
+            "the credit deadline has passed"
+        );
         assert_eq!(pass(&mut records, at(101), &packets[3]), Ok(()));
     }
 
@@ -332,16 +448,29 @@ mod tests {
         let packet = request(0, 5).remove(0);
         assert_eq!(refuse(&mut records, at(0), &packet), Ok(()));
         assert_eq!(pass(&mut records, at(0), &packet), Ok(()));
-        assert!(matches!(refuse(&mut records, at(999), &packet), Err(Violation::AdmittedOperationRefused { .. })));
-        assert_eq!(refuse(&mut records, at(1000), &packet), Ok(()), "the gateway may have forgotten it");
+        assert!(matches!(
+            refuse(&mut records, at(999), &packet),
+            Err(Violation::AdmittedOperationRefused { .. })
+        ));
+        assert_eq!(
+            refuse(&mut records, at(1000), &packet),
+            Ok(()),
+            "the gateway may have forgotten it"
+        );
     }
 
     #[test]
     fn a_needless_refusal_and_an_ignored_request_are_found() {
         assert_eq!(Admission::needed_to_refuse(2, 2, &[write_drop(1)]), Ok(()));
         assert_eq!(Admission::needed_to_refuse(1, 2, &request(0, 5)), Ok(()));
-        let needless = Violation::RefusedNeedlessly { in_flight: 1, limit: 2 };
-        assert_eq!(Admission::needed_to_refuse(1, 2, &[write_drop(1)]), Err(needless));
+        let needless = Violation::RefusedNeedlessly {
+            in_flight: 1,
+            limit: 2,
+        };
+        assert_eq!(
+            Admission::needed_to_refuse(1, 2, &[write_drop(1)]),
+            Err(needless)
+        );
         let ignored = records().check(at(0), 2, CLIENT, false, &request(0, 5)[0], &[]);
         assert!(matches!(ignored, Err(Violation::RequestIgnored { .. })));
     }
@@ -349,16 +478,41 @@ mod tests {
     #[test]
     fn a_gateway_may_ignore_a_request_for_another_cluster_than_its_nodes_have_announced() {
         for (announced, is_exempt) in [(0, false), (5, false), (6, true)] {
-            let (mut records, mut packets) = (records(), Vec::new());
-            let extensions = Extensions { cluster: Some(5), ..Extensions::default() };
-            let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: 1, extensions };
+            let mut records = records();
+            let mut packets = Vec::new();
+            let extensions = Extensions {
+                cluster: Some(5),
+                ..Extensions::default()
+            };
+            let head = MessageHead {
+                kind: MessageType::Request,
+                policy: Policy::Replicated,
+                rid: 1,
+                extensions,
+            };
             write_packets(&head, b"write", 1472, &mut |packet| packets.push(packet)).unwrap();
-            let nodes = [r2p2::wire::NodeAddresses { requests: NODE, group_requests: NODE }];
+            let nodes = [r2p2::wire::NodeAddresses {
+                requests: NODE,
+                group_requests: NODE,
+            }];
             assert_eq!(
-                records.check(at(0), 2, NODE, true, &write_nodes(announced, 1, 0, nodes.into_iter()), &[]),
+                records.check(
+                    at(0),
+                    2,
+                    NODE,
+                    true,
+                    &write_nodes(announced, 1, 0, nodes.into_iter()),
+                    &[]
+                ),
                 Ok(())
             );
-            assert_eq!(records.check(at(0), 2, CLIENT, false, &packets[0], &[]).is_ok(), is_exempt, "{announced}");
+            assert_eq!(
+                records
+                    .check(at(0), 2, CLIENT, false, &packets[0], &[])
+                    .is_ok(),
+                is_exempt,
+                "{announced}"
+            );
         }
     }
 
@@ -367,8 +521,18 @@ mod tests {
         let mut records = records();
         let packets = request(0, 2000);
         assert_eq!(refuse(&mut records, at(0), &packets[0]), Ok(()));
-        assert!(matches!(pass(&mut records, at(1), &packets[1]), Err(Violation::MessagePartlyForwarded { .. })));
-        assert_eq!(pass(&mut records, at(20), &packets[0]), Ok(()), "a retransmission");
-        assert!(matches!(refuse(&mut records, at(21), &packets[1]), Err(Violation::AdmittedOperationRefused { .. })));
+        assert!(matches!(
+            pass(&mut records, at(1), &packets[1]),
+            Err(Violation::MessagePartlyForwarded { .. })
+        ));
+        assert_eq!(
+            pass(&mut records, at(20), &packets[0]),
+            Ok(()),
+            "a retransmission"
+        );
+        assert!(matches!(
+            refuse(&mut records, at(21), &packets[1]),
+            Err(Violation::AdmittedOperationRefused { .. })
+        ));
     }
 }

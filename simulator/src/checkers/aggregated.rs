@@ -53,14 +53,29 @@ impl Aggregated {
     ///
     /// # Errors
     /// The membership is joint, is not committed, or has a different epoch than the request.
-    pub fn requests_arming(&self, node: NodeId, arm: &Arm, membership: &Membership, committed: bool) -> Result {
+    pub fn requests_arming(
+        &self,
+        node: NodeId,
+        arm: &Arm,
+        membership: &Membership,
+        committed: bool,
+    ) -> Result {
         let fits = arm.epoch == membership.epoch && !membership.is_joint() && committed;
-        if fits { Ok(()) } else { Err(Violation::ArmedDuringMembershipChange { node, epoch: arm.epoch }) }
+        if fits {
+            Ok(())
+        } else {
+            Err(Violation::ArmedDuringMembershipChange {
+                node,
+                epoch: arm.epoch,
+            })
+        }
     }
 
     /// Records a datagram that reaches an aggregator.
     pub fn received(&mut self, number: u16, packet: &Bytes) {
-        let Some((envelope, message)) = message(packet) else { return };
+        let Some((envelope, message)) = message(packet) else {
+            return;
+        };
         let from = envelope.from;
         match message {
             Message::Arm(arm) => {
@@ -71,7 +86,10 @@ impl Aggregated {
                 self.acknowledge(number, append.arm, &envelope, (append.persisted, 0));
             }
             Message::AppendAck(ack) if self.is_armed(number, ack.arm, envelope.term) => {
-                let fits = self.armed.get(&(number, ack.arm)).is_some_and(|(_, arm)| arm.epoch == ack.epoch);
+                let fits = self
+                    .armed
+                    .get(&(number, ack.arm))
+                    .is_some_and(|(_, arm)| arm.epoch == ack.epoch);
                 if fits {
                     self.acknowledge(number, ack.arm, &envelope, (ack.matched, ack.applied));
                 }
@@ -85,7 +103,9 @@ impl Aggregated {
     /// # Errors
     /// The aggregator reports more than it received, or announces what no majority holds.
     pub fn sends(&mut self, number: u16, packet: &Bytes) -> Result {
-        let Some((envelope, message)) = message(packet) else { return Ok(()) };
+        let Some((envelope, message)) = message(packet) else {
+            return Ok(());
+        };
         let invents = |what| Err(Violation::AggregatorInvents { number, what });
         match message {
             Message::Append(append) if !self.is_armed(number, append.arm, envelope.term) => {
@@ -93,35 +113,54 @@ impl Aggregated {
             }
             Message::Armed(armed) => {
                 let arming = (envelope.term, armed.request);
-                if armed.arm != 0 && *self.given.get_or_insert_with(armed.arm, || arming) != arming {
-                    return Err(Violation::ArmIdReused { number, arm: armed.arm });
+                if armed.arm != 0 && *self.given.get_or_insert_with(armed.arm, || arming) != arming
+                {
+                    return Err(Violation::ArmIdReused {
+                        number,
+                        arm: armed.arm,
+                    });
                 }
-                let mut of_term = self
-                    .asked
-                    .iter()
-                    .filter(|((term, _, request), _)| *term == envelope.term && *request == armed.request);
+                let mut of_term = self.asked.iter().filter(|((term, _, request), _)| {
+                    *term == envelope.term && *request == armed.request
+                });
                 if let Some((_, arm)) = of_term.next_back() {
-                    self.armed.entry((number, armed.arm)).or_insert((envelope.term, arm.clone()));
+                    self.armed
+                        .entry((number, armed.arm))
+                        .or_insert((envelope.term, arm.clone()));
                     bound(&mut self.armed);
                 }
                 Ok(())
             }
             Message::AggCommit(said) => {
                 let Some((term, arm)) = self.armed.get(&(number, said.arm)) else {
-                    return Err(Violation::AggregatorNotArmed { number, arm: said.arm });
+                    return Err(Violation::AggregatorNotArmed {
+                        number,
+                        arm: said.arm,
+                    });
                 };
                 if (envelope.term, said.epoch) != (*term, arm.epoch) {
                     return invents("states another term or epoch than its arming");
                 }
-                let figures = |id| self.said.get(&(number, said.arm, id)).copied().unwrap_or_default();
+                let figures = |id| {
+                    self.said
+                        .get(&(number, said.arm, id))
+                        .copied()
+                        .unwrap_or_default()
+                };
                 if said.members.iter().any(|of| of.applied > figures(of.id).1) {
                     return invents("overstates what a member has applied");
                 }
                 let told = |id| figures(id).0;
                 for of in &said.members {
                     if of.matched > told(of.id) {
-                        let (member, told) = (of.id, told(of.id));
-                        return Err(Violation::AggregatorOverstatesMember { number, member, said: of.matched, told });
+                        let member = of.id;
+                        let told = told(of.id);
+                        return Err(Violation::AggregatorOverstatesMember {
+                            number,
+                            member,
+                            said: of.matched,
+                            told,
+                        });
                     }
                 }
                 let voters = arm.members.iter().filter(|member| member.voter);
@@ -129,8 +168,14 @@ impl Aggregated {
                 have.sort_unstable_by(|a, b| b.cmp(a));
                 let majority = have.get(have.len() / 2).copied().unwrap_or(0);
                 if said.commit > 0 && (said.commit > majority || said.commit < arm.first) {
-                    let (commit, first) = (said.commit, arm.first);
-                    return Err(Violation::AggregatorCommitWithoutMajority { number, commit, majority, first });
+                    let commit = said.commit;
+                    let first = arm.first;
+                    return Err(Violation::AggregatorCommitWithoutMajority {
+                        number,
+                        commit,
+                        majority,
+                        first,
+                    });
                 }
                 Ok(())
             }
@@ -139,11 +184,23 @@ impl Aggregated {
     }
 
     fn is_armed(&self, number: u16, arm: u64, term: Term) -> bool {
-        self.armed.get(&(number, arm)).is_some_and(|(of, _)| *of == term)
+        self.armed
+            .get(&(number, arm))
+            .is_some_and(|(of, _)| *of == term)
     }
 
-    fn acknowledge(&mut self, number: u16, arm: u64, envelope: &Envelope, (matched, applied): (LogIndex, LogIndex)) {
-        let mut members = self.armed.get(&(number, arm)).into_iter().flat_map(|(_, arm)| &arm.members);
+    fn acknowledge(
+        &mut self,
+        number: u16,
+        arm: u64,
+        envelope: &Envelope,
+        (matched, applied): (LogIndex, LogIndex),
+    ) {
+        let mut members = self
+            .armed
+            .get(&(number, arm))
+            .into_iter()
+            .flat_map(|(_, arm)| &arm.members);
         if !members.any(|member| (member.id, member.boot_id) == (envelope.from, envelope.boot_id)) {
             return;
         }
@@ -176,29 +233,70 @@ mod tests {
     }
 
     fn arm() -> Arm {
-        let member = |id: MemberId| ArmMember { id, voter: id != M3, boot_id: 1, address: peer_address(id.node().0) };
-        Arm { request: 1, epoch: 1, first: 10, unicast: false, members: [M1, M2, M3].map(member).to_vec() }
+        let member = |id: MemberId| ArmMember {
+            id,
+            voter: id != M3,
+            boot_id: 1,
+            address: peer_address(id.node().0),
+        };
+        Arm {
+            request: 1,
+            epoch: 1,
+            first: 10,
+            unicast: false,
+            members: [M1, M2, M3].map(member).to_vec(),
+        }
     }
 
     /// Returns a checker with an armed aggregator. Nodes 1 and 2 vote, node 3 does not.
     fn armed() -> Aggregated {
         let mut checker = Aggregated::default();
         checker.received(0, &datagram(M1, TERM, &Message::Arm(arm())));
-        let armed = Message::Armed(Armed { request: 1, arm: ARM });
+        let armed = Message::Armed(Armed {
+            request: 1,
+            arm: ARM,
+        });
         assert_eq!(checker.sends(0, &aggregator(&armed)), Ok(()));
         checker
     }
 
-    fn ack(checker: &mut Aggregated, from: MemberId, matched: LogIndex, change: impl FnOnce(&mut AppendAck)) {
-        let mut ack = AppendAck { matched, arm: ARM, epoch: 1, ..AppendAck::default() };
+    fn ack(
+        checker: &mut Aggregated,
+        from: MemberId,
+        matched: LogIndex,
+        change: impl FnOnce(&mut AppendAck),
+    ) {
+        let mut ack = AppendAck {
+            matched,
+            arm: ARM,
+            epoch: 1,
+            ..AppendAck::default()
+        };
         change(&mut ack);
         checker.received(0, &datagram(from, TERM, &Message::AppendAck(ack)));
     }
 
-    fn announces(checker: &mut Aggregated, commit: LogIndex, of: &[(MemberId, LogIndex)]) -> Result {
-        let figures = |&(id, matched): &(MemberId, LogIndex)| Figures { id, matched, applied: 0, tag: 0 };
+    fn announces(
+        checker: &mut Aggregated,
+        commit: LogIndex,
+        of: &[(MemberId, LogIndex)],
+    ) -> Result {
+        let figures = |&(id, matched): &(MemberId, LogIndex)| Figures {
+            id,
+            matched,
+            applied: 0,
+            tag: 0,
+        };
         let members = of.iter().map(figures).collect();
-        checker.sends(0, &aggregator(&Message::AggCommit(AggCommit { arm: ARM, epoch: 1, commit, members })))
+        checker.sends(
+            0,
+            &aggregator(&Message::AggCommit(AggCommit {
+                arm: ARM,
+                epoch: 1,
+                commit,
+                members,
+            })),
+        )
     }
 
     #[test]
@@ -207,8 +305,15 @@ mod tests {
         ack(&mut checker, M1, 12, |_| {});
         ack(&mut checker, M2, 11, |_| {});
         ack(&mut checker, M3, 12, |_| {});
-        assert_eq!(announces(&mut checker, 11, &[(M1, 12), (M2, 11), (M3, 12)]), Ok(()));
-        assert_eq!(announces(&mut checker, 0, &[(M2, 3)]), Ok(()), "reporting less is allowed");
+        assert_eq!(
+            announces(&mut checker, 11, &[(M1, 12), (M2, 11), (M3, 12)]),
+            Ok(())
+        );
+        assert_eq!(
+            announces(&mut checker, 0, &[(M2, 3)]),
+            Ok(()),
+            "reporting less is allowed"
+        );
     }
 
     #[test]
@@ -216,13 +321,30 @@ mod tests {
         let mut checker = armed();
         ack(&mut checker, M2, 11, |ack| ack.epoch = 2);
         ack(&mut checker, M2, 11, |ack| ack.arm = ARM + 1);
-        let other_term = AppendAck { matched: 11, arm: ARM, epoch: 1, ..AppendAck::default() };
+        let other_term = AppendAck {
+            matched: 11,
+            arm: ARM,
+            epoch: 1,
+            ..AppendAck::default()
+        };
         checker.received(0, &datagram(M2, TERM - 1, &Message::AppendAck(other_term)));
-        let invents = Violation::AggregatorOverstatesMember { number: 0, member: M2, said: 11, told: 0 };
+        let invents = Violation::AggregatorOverstatesMember {
+            number: 0,
+            member: M2,
+            said: 11,
+            told: 0,
+        };
         assert_eq!(announces(&mut checker, 0, &[(M2, 11)]), Err(invents));
         checker.started(0);
-        let unarmed = Violation::AggregatorNotArmed { number: 0, arm: ARM };
-        assert_eq!(announces(&mut checker, 0, &[]), Err(unarmed), "a new process has not been armed");
+        let unarmed = Violation::AggregatorNotArmed {
+            number: 0,
+            arm: ARM,
+        };
+        assert_eq!(
+            announces(&mut checker, 0, &[]),
+            Err(unarmed),
+            "a new process has not been armed"
+        );
     }
 
     #[test]
@@ -230,10 +352,24 @@ mod tests {
         let mut checker = armed();
         ack(&mut checker, M1, 12, |_| {});
         ack(&mut checker, M3, 12, |_| {});
-        let learner = Violation::AggregatorCommitWithoutMajority { number: 0, commit: 12, majority: 0, first: 10 };
-        assert_eq!(announces(&mut checker, 12, &[]), Err(learner), "one of two voters, and a learner");
+        let learner = Violation::AggregatorCommitWithoutMajority {
+            number: 0,
+            commit: 12,
+            majority: 0,
+            first: 10,
+        };
+        assert_eq!(
+            announces(&mut checker, 12, &[]),
+            Err(learner),
+            "one of two voters, and a learner"
+        );
         ack(&mut checker, M2, 9, |_| {});
-        let before = Violation::AggregatorCommitWithoutMajority { number: 0, commit: 9, majority: 9, first: 10 };
+        let before = Violation::AggregatorCommitWithoutMajority {
+            number: 0,
+            commit: 9,
+            majority: 9,
+            first: 10,
+        };
         assert_eq!(announces(&mut checker, 9, &[]), Err(before));
     }
 
@@ -242,7 +378,15 @@ mod tests {
         let checker = Aggregated::default();
         assert_eq!(checker.requests_arming(N1, &arm(), &group(3), true), Ok(()));
         let during = Err(Violation::ArmedDuringMembershipChange { node: N1, epoch: 1 });
-        assert_eq!(checker.requests_arming(N1, &arm(), &with_joining(2, 3), true), during, "joint");
-        assert_eq!(checker.requests_arming(N1, &arm(), &group(3), false), during, "not committed");
+        assert_eq!(
+            checker.requests_arming(N1, &arm(), &with_joining(2, 3), true),
+            during,
+            "joint"
+        );
+        assert_eq!(
+            checker.requests_arming(N1, &arm(), &group(3), false),
+            during,
+            "not committed"
+        );
     }
 }

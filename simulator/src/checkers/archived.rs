@@ -44,14 +44,24 @@ struct State {
 impl Archived {
     /// Records an entry that `applier` has just completed. `is_damaged` says that a fault has
     /// changed its state.
-    pub(super) fn applied(&mut self, entry: &Committed, term: Option<Term>, applier: &mut Applier, is_damaged: bool) {
+    pub(super) fn applied(
+        &mut self,
+        entry: &Committed,
+        term: Option<Term>,
+        applier: &mut Applier,
+        is_damaged: bool,
+    ) {
         let place = (applier.settings().cluster, entry.index);
         if self.replaced.contains(&place.0) {
             return;
         }
         match entry.entry.kind {
-            EntryKind::Membership => self.memberships.extend(Membership::parse(&entry.body).map(|new| (place, new))),
-            EntryKind::Settings => self.settings.extend(Settings::parse(&entry.body).map(|new| (place, new))),
+            EntryKind::Membership => self
+                .memberships
+                .extend(Membership::parse(&entry.body).map(|new| (place, new))),
+            EntryKind::Settings => self
+                .settings
+                .extend(Settings::parse(&entry.body).map(|new| (place, new))),
             _ => {}
         }
 
@@ -68,7 +78,10 @@ impl Archived {
         if is_damaged {
             self.has_damage = true;
         } else {
-            state.hashes.entry(applier.service().version()).or_insert_with(|| same_state::hash_of(applier));
+            state
+                .hashes
+                .entry(applier.service().version())
+                .or_insert_with(|| same_state::hash_of(applier));
         }
         bound(&mut self.states);
     }
@@ -92,17 +105,30 @@ impl Archived {
 
     /// Returns whether the cluster had agreed on a time of day when it executed an entry.
     pub(crate) fn has_time_of_day(&self, cluster: ClusterId, index: LogIndex) -> bool {
-        self.states.get(&(cluster, index)).is_some_and(|state| state.is_clock_set)
+        self.states
+            .get(&(cluster, index))
+            .is_some_and(|state| state.is_clock_set)
     }
 
     /// Returns whether the time of day has ever gone back in `cluster`.
     pub(crate) fn has_gone_back(&self, cluster: ClusterId) -> bool {
-        !self.states.range(up_to(cluster, LogIndex::MAX)).map(|(_, state)| state.time).is_sorted()
+        !self
+            .states
+            .range(up_to(cluster, LogIndex::MAX))
+            .map(|(_, state)| state.time)
+            .is_sorted()
     }
 
     /// Returns whether a program with this `version` has executed an entry.
-    pub(crate) fn was_executed_by(&self, cluster: ClusterId, index: LogIndex, version: u32) -> bool {
-        self.states.get(&(cluster, index)).is_some_and(|state| state.hashes.contains_key(&version))
+    pub(crate) fn was_executed_by(
+        &self,
+        cluster: ClusterId,
+        index: LogIndex,
+        version: u32,
+    ) -> bool {
+        self.states
+            .get(&(cluster, index))
+            .is_some_and(|state| state.hashes.contains_key(&version))
     }
 
     /// Checks a backup of `cluster` that has the metadata `meta`, and that `applier` has loaded.
@@ -115,18 +141,38 @@ impl Archived {
     ) -> Result {
         let index = meta.index;
         let Some(state) = self.states.get(&(cluster, index)) else {
-            return Err(Violation::ArchiveFails { what: format!("no node has executed entry {index} of {cluster}") });
+            return Err(Violation::ArchiveFails {
+                what: format!("no node has executed entry {index} of {cluster}"),
+            });
         };
         self_check::applier(NodeId(1), applier)?;
 
         compare(index, "cluster", &meta.settings.cluster, Some(&cluster))?;
         compare(index, "term", &meta.term, state.term.as_ref())?;
         compare(index, "log time", &meta.log_time, Some(&state.log_time))?;
-        compare(index, "time of day", &applier.apply_report().clock.at(meta.log_time), Some(&state.time))?;
-        compare(index, "membership", &meta.membership, latest(&self.memberships, cluster, index))?;
-        compare(index, "settings", &meta.settings, latest(&self.settings, cluster, index))?;
+        compare(
+            index,
+            "time of day",
+            &applier.apply_report().clock.at(meta.log_time),
+            Some(&state.time),
+        )?;
+        compare(
+            index,
+            "membership",
+            &meta.membership,
+            latest(&self.memberships, cluster, index),
+        )?;
+        compare(
+            index,
+            "settings",
+            &meta.settings,
+            latest(&self.settings, cluster, index),
+        )?;
 
-        let hash = state.hashes.get(&applier.service().version()).filter(|_| !is_damaged);
+        let hash = state
+            .hashes
+            .get(&applier.service().version())
+            .filter(|_| !is_damaged);
         compare(index, "state hash", &same_state::hash_of(applier), hash)
     }
 }
@@ -137,13 +183,23 @@ fn up_to(cluster: ClusterId, index: LogIndex) -> RangeInclusive<Place> {
 
 /// Returns the value that is active after the entry `index`, unless it is older than the cluster.
 fn latest<T>(changes: &BTreeMap<Place, T>, cluster: ClusterId, index: LogIndex) -> Option<&T> {
-    changes.range(up_to(cluster, index)).next_back().map(|(_, value)| value)
+    changes
+        .range(up_to(cluster, index))
+        .next_back()
+        .map(|(_, value)| value)
 }
 
-fn compare<T: PartialEq + Debug>(index: LogIndex, name: &str, found: &T, recorded: Option<&T>) -> Result {
+fn compare<T: PartialEq + Debug>(
+    index: LogIndex,
+    name: &str,
+    found: &T,
+    recorded: Option<&T>,
+) -> Result {
     match recorded {
         Some(recorded) if recorded != found => Err(Violation::ArchiveFails {
-            what: format!("a replay to entry {index} has the {name} {found:?} instead of {recorded:?}"),
+            what: format!(
+                "a replay to entry {index} has the {name} {found:?} instead of {recorded:?}"
+            ),
         }),
         _ => Ok(()),
     }

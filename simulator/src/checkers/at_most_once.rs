@@ -25,21 +25,47 @@ impl AtMostOnce {
     /// # Errors
     /// The write took effect at another index before, or the entry had a different effect on
     /// another node.
-    pub fn applied(&mut self, node: NodeId, place @ (index, _): Place, entry: &Entry, effect: Effect) -> Result {
+    pub fn applied(
+        &mut self,
+        node: NodeId,
+        place @ (index, _): Place,
+        entry: &Entry,
+        effect: Effect,
+    ) -> Result {
         if effect == Effect::Wrote
             && let Some(session) = entry.request.session
         {
-            let (client, seq) = (session.client, session.seq);
+            let client = session.client;
+            let seq = session.seq;
             let first = *self.written.get_or_insert_with((client, seq), || place);
             if first != place {
-                return Err(Violation::ExecutedTwice { node, client, seq, first: first.0, second: index });
+                return Err(Violation::ExecutedTwice {
+                    node,
+                    client,
+                    seq,
+                    first: first.0,
+                    second: index,
+                });
             }
         }
         // Replicas may differ only in which of them runs the query of a read.
-        let found = if effect == Effect::Queried { Effect::ReadElsewhere } else { effect };
+        let found = if effect == Effect::Queried {
+            Effect::ReadElsewhere
+        } else {
+            effect
+        };
         let known = *self.effects.entry(place).or_insert(found);
         bound(&mut self.effects);
-        if known == found { Ok(()) } else { Err(Violation::EffectsDiffer { node, index, found, known }) }
+        if known == found {
+            Ok(())
+        } else {
+            Err(Violation::EffectsDiffer {
+                node,
+                index,
+                found,
+                known,
+            })
+        }
     }
 }
 
@@ -52,30 +78,69 @@ mod tests {
     fn one_effect_on_every_node_is_accepted() {
         let mut checker = AtMostOnce::default();
         for node in [N1, N2] {
-            assert_eq!(checker.applied(node, (1, 0), &write(1), Effect::Wrote), Ok(()));
-            assert_eq!(checker.applied(node, (2, 0), &write(1), Effect::Duplicate), Ok(()));
-            assert_eq!(checker.applied(node, (3, 0), &write(2), Effect::Wrote), Ok(()));
+            assert_eq!(
+                checker.applied(node, (1, 0), &write(1), Effect::Wrote),
+                Ok(())
+            );
+            assert_eq!(
+                checker.applied(node, (2, 0), &write(1), Effect::Duplicate),
+                Ok(())
+            );
+            assert_eq!(
+                checker.applied(node, (3, 0), &write(2), Effect::Wrote),
+                Ok(())
+            );
         }
-        assert_eq!(checker.applied(N1, (4, 0), &write(3), Effect::Queried), Ok(()));
-        assert_eq!(checker.applied(N2, (4, 0), &write(3), Effect::ReadElsewhere), Ok(()));
+        assert_eq!(
+            checker.applied(N1, (4, 0), &write(3), Effect::Queried),
+            Ok(())
+        );
+        assert_eq!(
+            checker.applied(N2, (4, 0), &write(3), Effect::ReadElsewhere),
+            Ok(())
+        );
     }
 
     #[test]
     fn a_second_effect_is_found_on_the_same_node_and_on_another() {
         for node in [N1, N2] {
             let mut checker = AtMostOnce::default();
-            assert_eq!(checker.applied(N1, (1, 0), &write(1), Effect::Wrote), Ok(()));
-            let twice = Violation::ExecutedTwice { node, client: 5, seq: 1, first: 1, second: 2 };
-            assert_eq!(checker.applied(node, (2, 0), &write(1), Effect::Wrote), Err(twice));
+            assert_eq!(
+                checker.applied(N1, (1, 0), &write(1), Effect::Wrote),
+                Ok(())
+            );
+            let twice = Violation::ExecutedTwice {
+                node,
+                client: 5,
+                seq: 1,
+                first: 1,
+                second: 2,
+            };
+            assert_eq!(
+                checker.applied(node, (2, 0), &write(1), Effect::Wrote),
+                Err(twice)
+            );
         }
     }
 
     #[test]
     fn a_different_effect_on_another_node_is_found() {
         let mut checker = AtMostOnce::default();
-        assert_eq!(checker.applied(N1, (1, 0), &write(1), Effect::Wrote), Ok(()));
-        let (found, known) = (Effect::Expired, Effect::Wrote);
-        let differ = Violation::EffectsDiffer { node: N2, index: 1, found, known };
-        assert_eq!(checker.applied(N2, (1, 0), &write(1), Effect::Expired), Err(differ));
+        assert_eq!(
+            checker.applied(N1, (1, 0), &write(1), Effect::Wrote),
+            Ok(())
+        );
+        let found = Effect::Expired;
+        let known = Effect::Wrote;
+        let differ = Violation::EffectsDiffer {
+            node: N2,
+            index: 1,
+            found,
+            known,
+        };
+        assert_eq!(
+            checker.applied(N2, (1, 0), &write(1), Effect::Expired),
+            Err(differ)
+        );
     }
 }

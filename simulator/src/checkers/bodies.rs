@@ -16,15 +16,35 @@ use super::violation::{Result, Violation};
 ///
 /// # Errors
 /// The body is not the one that the entry names.
-pub fn holds(key: &DigestKey, node: NodeId, index: LogIndex, entry: &Entry, body: &Bytes) -> Result {
+pub fn holds(
+    key: &DigestKey,
+    node: NodeId,
+    index: LogIndex,
+    entry: &Entry,
+    body: &Bytes,
+) -> Result {
     if !entry.is_request() {
         return Ok(());
     }
-    let (request, expected, found) = (&entry.request, entry.request.body_len as usize, body.len());
+    let request = &entry.request;
+    let expected = entry.request.body_len as usize;
+    let found = body.len();
     if found != expected {
-        return Err(Violation::BodyMissing { node, index, expected, found });
+        return Err(Violation::BodyMissing {
+            node,
+            index,
+            expected,
+            found,
+        });
     }
-    let named = identity(key, request.client, request.number(), request.session.as_ref(), request.key, body);
+    let named = identity(
+        key,
+        request.client,
+        request.number(),
+        request.session.as_ref(),
+        request.key,
+        body,
+    );
     // The number of operations tells a bundle from a single operation with the same bytes.
     if named.0 ^ u128::from(request.operations() - 1) == request.identity.0 {
         Ok(())
@@ -40,7 +60,15 @@ pub fn holds(key: &DigestKey, node: NodeId, index: LogIndex, entry: &Entry, body
 /// `matched` exceeds `persisted`: the node lacks some acknowledged entries, or would lose them in a
 /// crash.
 pub fn acknowledged(node: NodeId, matched: LogIndex, persisted: LogIndex) -> Result {
-    if matched <= persisted { Ok(()) } else { Err(Violation::AcknowledgedBeyondPersisted { node, matched, persisted }) }
+    if matched <= persisted {
+        Ok(())
+    } else {
+        Err(Violation::AcknowledgedBeyondPersisted {
+            node,
+            matched,
+            persisted,
+        })
+    }
 }
 
 #[cfg(test)]
@@ -66,23 +94,56 @@ mod tests {
     #[test]
     fn the_named_body_is_accepted() {
         let body = Bytes::from_static(b"body");
-        assert_eq!(holds(&DigestKey::default(), N1, 1, &entry_for(&body), &body), Ok(()));
-        assert_eq!(holds(&DigestKey::default(), N1, 1, &Entry::term_start(), &Bytes::new()), Ok(()));
+        assert_eq!(
+            holds(&DigestKey::default(), N1, 1, &entry_for(&body), &body),
+            Ok(())
+        );
+        assert_eq!(
+            holds(
+                &DigestKey::default(),
+                N1,
+                1,
+                &Entry::term_start(),
+                &Bytes::new()
+            ),
+            Ok(())
+        );
         assert_eq!(acknowledged(N1, 7, 7), Ok(()));
     }
 
     #[test]
     fn a_missing_and_a_different_body_are_found() {
         let entry = entry_for(&Bytes::from_static(b"body"));
-        let missing = Violation::BodyMissing { node: N1, index: 1, expected: 4, found: 0 };
-        assert_eq!(holds(&DigestKey::default(), N1, 1, &entry, &Bytes::new()), Err(missing));
+        let missing = Violation::BodyMissing {
+            node: N1,
+            index: 1,
+            expected: 4,
+            found: 0,
+        };
+        assert_eq!(
+            holds(&DigestKey::default(), N1, 1, &entry, &Bytes::new()),
+            Err(missing)
+        );
         let wrong = Violation::BodyWrong { node: N1, index: 1 };
-        assert_eq!(holds(&DigestKey::default(), N1, 1, &entry, &Bytes::from_static(b"ydob")), Err(wrong));
+        assert_eq!(
+            holds(
+                &DigestKey::default(),
+                N1,
+                1,
+                &entry,
+                &Bytes::from_static(b"ydob")
+            ),
+            Err(wrong)
+        );
     }
 
     #[test]
     fn an_acknowledgement_beyond_the_persisted_log_is_found() {
-        let beyond = Violation::AcknowledgedBeyondPersisted { node: N1, matched: 8, persisted: 7 };
+        let beyond = Violation::AcknowledgedBeyondPersisted {
+            node: N1,
+            matched: 8,
+            persisted: 7,
+        };
         assert_eq!(acknowledged(N1, 8, 7), Err(beyond));
     }
 }

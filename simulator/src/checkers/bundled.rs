@@ -24,13 +24,25 @@ pub type Place = (LogIndex, u8);
 /// # Errors
 /// The record has a different operation at that position, or a different number of operations.
 pub fn is_of_record(node: NodeId, operation: &Committed, record: &LogRecord) -> Result {
-    let Committed { index, entry, body, part, .. } = operation;
+    let Committed {
+        index,
+        entry,
+        body,
+        part,
+        ..
+    } = operation;
     let whole = &record.entry.request;
-    let is_right = match whole.items(&record.body).map(|mut items| items.nth(part.position.into())) {
+    let is_right = match whole
+        .items(&record.body)
+        .map(|mut items| items.nth(part.position.into()))
+    {
         None => part.position == 0,
         Some(None) => false,
         Some(Some(item)) => {
-            let session = whole.session.map(|first| Session { seq: first.seq + u64::from(item.offset), ..first });
+            let session = whole.session.map(|first| Session {
+                seq: first.seq + u64::from(item.offset),
+                ..first
+            });
             let own = &entry.request;
             (own.rid, own.session, &body[..]) == (item.rid, session, &record.body[item.body])
                 && (own.client, own.key) == (whole.client, whole.key)
@@ -43,7 +55,12 @@ pub fn is_of_record(node: NodeId, operation: &Committed, record: &LogRecord) -> 
     if is_right && part.is_last == (part.position + 1 == whole.operations()) {
         return Ok(());
     }
-    Err(Violation::OperationAltered { node, index: *index, position: part.position, entry: Box::new(*entry) })
+    Err(Violation::OperationAltered {
+        node,
+        index: *index,
+        position: part.position,
+        entry: Box::new(*entry),
+    })
 }
 
 /// Computes the number of each executed operation, which the service sees as its index. An entry
@@ -64,10 +81,24 @@ struct Bundle {
 
 impl Numbers {
     /// Records an operation that a node has executed.
-    pub fn applied(&mut self, Committed { index, entry, part, .. }: &Committed) {
-        let Some(session) = entry.request.session.filter(|_| part.position > 0 || !part.is_last) else { return };
+    pub fn applied(
+        &mut self,
+        Committed {
+            index, entry, part, ..
+        }: &Committed,
+    ) {
+        let Some(session) = entry
+            .request
+            .session
+            .filter(|_| part.position > 0 || !part.is_last)
+        else {
+            return;
+        };
         let first = self.last_of(index - 1) + 1;
-        let bundle = self.bundles.entry(*index).or_insert(Bundle { first, operations: Vec::new() });
+        let bundle = self.bundles.entry(*index).or_insert(Bundle {
+            first,
+            operations: Vec::new(),
+        });
         if bundle.operations.len() == usize::from(part.position) {
             bundle.operations.push((session.client, session.seq));
         }
@@ -77,7 +108,9 @@ impl Numbers {
     /// Returns the number of the last operation in the entries up to `index`.
     pub fn last_of(&self, index: LogIndex) -> u64 {
         let last = self.bundles.range(..=index).next_back();
-        last.map_or(index, |(at, bundle)| bundle.first + bundle.operations.len() as u64 - 1 + (index - at))
+        last.map_or(index, |(at, bundle)| {
+            bundle.first + bundle.operations.len() as u64 - 1 + (index - at)
+        })
     }
 
     /// Returns the number of the operation `name` (session id and seq) in the bundle at `index`.
@@ -100,12 +133,33 @@ mod tests {
     #[test]
     fn each_operation_takes_one_number_however_often_it_is_executed() {
         let mut numbers = Numbers::default();
-        for (index, position, is_last) in [(2, 0, false), (2, 1, true), (2, 0, false), (4, 0, false), (4, 1, true)] {
-            let (entry, part) = (write(10 * index + u64::from(position)), Part { position, is_last });
-            let (body, received) = (Bytes::new(), Instant::ZERO);
-            numbers.applied(&Committed { index, entry, body, received, replayed: false, part });
+        for (index, position, is_last) in [
+            (2, 0, false),
+            (2, 1, true),
+            (2, 0, false),
+            (4, 0, false),
+            (4, 1, true),
+        ] {
+            let entry = write(10 * index + u64::from(position));
+            let part = Part { position, is_last };
+            let body = Bytes::new();
+            let received = Instant::ZERO;
+            numbers.applied(&Committed {
+                index,
+                entry,
+                body,
+                received,
+                replayed: false,
+                part,
+            });
         }
-        assert_eq!([1, 2, 3, 4, 5].map(|index| numbers.last_of(index)), [1, 3, 4, 6, 7]);
-        assert_eq!([20, 40, 41].map(|seq| numbers.within(4, (5, seq))), [None, Some(5), Some(6)]);
+        assert_eq!(
+            [1, 2, 3, 4, 5].map(|index| numbers.last_of(index)),
+            [1, 3, 4, 6, 7]
+        );
+        assert_eq!(
+            [20, 40, 41].map(|seq| numbers.within(4, (5, seq))),
+            [None, Some(5), Some(6)]
+        );
     }
 }

@@ -11,7 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use hovercraft_core::applier::{Applier, ApplyReport, Committed, Effect, MESSAGE_BYTES_MAX, MESSAGE_COST};
+use hovercraft_core::applier::{
+    Applier, ApplyReport, Committed, Effect, MESSAGE_BYTES_MAX, MESSAGE_COST,
+};
 use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::service::AgreedClock;
@@ -71,7 +73,8 @@ impl Calls {
     /// processed it.
     pub(crate) fn applied(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> Result {
         let Committed { index, part, .. } = *execution.operation;
-        let (place, applier) = ((index, part.position), execution.applier);
+        let place = (index, part.position);
+        let applier = execution.applier;
         if self.executed.is_some_and(|executed| place <= executed) || !sessions.is_after(place) {
             return Ok(());
         }
@@ -81,27 +84,59 @@ impl Calls {
         // The checker knows nothing of the state that a timeline inherits, so it begins behind the
         // first entry.
         if self.executed.replace(place).is_none() {
-            (self.clock, self.timer) = (execution.apply_report.clock, applier.timers().iter().next());
+            (self.clock, self.timer) =
+                (execution.apply_report.clock, applier.timers().iter().next());
             return Ok(());
         }
-        let checked = self.check_calls(execution, sessions).and_then(|()| self.check_pending(execution, sessions));
+        let checked = self
+            .check_calls(execution, sessions)
+            .and_then(|()| self.check_pending(execution, sessions));
         checked.map_err(|rule| {
-            let calls: Vec<_> = execution.calls.iter().map(|made| &made.call.action).collect();
-            Violation::WrongCalls { index, what: format!("{rule}; the calls are {:.400}", format!("{calls:?}")) }
+            let calls: Vec<_> = execution
+                .calls
+                .iter()
+                .map(|made| &made.call.action)
+                .collect();
+            Violation::WrongCalls {
+                index,
+                what: format!("{rule}; the calls are {:.400}", format!("{calls:?}")),
+            }
         })
     }
 
     fn check_calls(&mut self, execution: &Execution<'_>, sessions: &SessionModel) -> Holds {
-        let Execution { operation: Committed { entry, body, .. }, effect, skips_callbacks, applier, .. } = *execution;
-        let (now, mut calls) = (sessions.time(), execution.calls);
-        let (before, after) = if skips_callbacks { Default::default() } else { sessions.callbacks() };
+        let Execution {
+            operation: Committed { entry, body, .. },
+            effect,
+            skips_callbacks,
+            applier,
+            ..
+        } = *execution;
+        let now = sessions.time();
+        let mut calls = execution.calls;
+        let (before, after) = if skips_callbacks {
+            Default::default()
+        } else {
+            sessions.callbacks()
+        };
 
         let expired = calls.split_off(..before.len()).unwrap_or_default();
-        invariant!(are_calls(expired, before), "the service first learns of expired sessions: {before:?}");
-        expired.iter().try_for_each(|made| self.follow(made, execution, sessions))?;
+        invariant!(
+            are_calls(expired, before),
+            "the service first learns of expired sessions: {before:?}"
+        );
+        expired
+            .iter()
+            .try_for_each(|made| self.follow(made, execution, sessions))?;
         while let Some((_, id)) = self.timer.filter(|(at, _)| *at <= now && !skips_callbacks) {
-            let fired = calls.split_off_first().filter(|made| made.call.action == Action::Timer(id));
-            self.follow(fired.ok_or_else(|| format!("timer {id} is due, and fires next"))?, execution, sessions)?;
+            let fired = calls
+                .split_off_first()
+                .filter(|made| made.call.action == Action::Timer(id));
+            self.follow(
+                fired.ok_or_else(|| format!("timer {id} is due, and fires next"))?,
+                execution,
+                sessions,
+            )?;
         }
 
         if entry.kind == EntryKind::Tick {
@@ -110,12 +145,23 @@ impl Calls {
         // The module `replies` checks the call of a request on every node.
         let is_request = usize::from(matches!(effect, Effect::Wrote | Effect::Queried));
         let callbacks = calls.get(is_request..).unwrap_or_default();
-        invariant!(are_calls(callbacks, after), "the entry causes only the callbacks {after:?}");
-        calls.iter().try_for_each(|made| self.follow(made, execution, sessions))?;
+        invariant!(
+            are_calls(callbacks, after),
+            "the entry causes only the callbacks {after:?}"
+        );
+        calls
+            .iter()
+            .try_for_each(|made| self.follow(made, execution, sessions))?;
 
         let timer = applier.timers().iter().next();
-        invariant!(skips_callbacks || timer == self.timer, "only the service changes its timers");
-        invariant!(timer.is_none_or(|(at, _)| at > now), "no timer is due after an entry");
+        invariant!(
+            skips_callbacks || timer == self.timer,
+            "only the service changes its timers"
+        );
+        invariant!(
+            timer.is_none_or(|(at, _)| at > now),
+            "no timer is due after an entry"
+        );
         self.timer = timer;
         Ok(())
     }
@@ -125,10 +171,18 @@ impl Calls {
     fn keep_up(&mut self, tick_entry: &TickEntry, sessions: &SessionModel) {
         if let Some(zero) = tick_entry.clock {
             let stands_still = self.clock.zero != UnixTime::EPOCH && !tick_entry.goes_back;
-            let floor = if stands_still { self.time_of_day(sessions.time()) } else { UnixTime::EPOCH };
+            let floor = if stands_still {
+                self.time_of_day(sessions.time())
+            } else {
+                UnixTime::EPOCH
+            };
             self.clock = AgreedClock { zero, floor };
         }
-        for update in tick_entry.updates.iter().filter(|update| sessions.owner(update.client) == Some(update.key)) {
+        for update in tick_entry
+            .updates
+            .iter()
+            .filter(|update| sessions.owner(update.client) == Some(update.key))
+        {
             if let Some((acknowledged, sent)) = self.messages.get_mut(&update.client) {
                 *acknowledged = update.acknowledged.clamp(*acknowledged, *sent);
             }
@@ -142,14 +196,24 @@ impl Calls {
             Action::Write(_) | Action::Read(_) => execution.operation.entry.request.session,
             _ => None,
         };
-        let client = caller.map(|session| session.client).filter(|client| sessions.is_announced(*client));
+        let client = caller
+            .map(|session| session.client)
+            .filter(|client| sessions.is_announced(*client));
         let found = made.call.context.client().map(|client| client.0);
-        invariant!(found == client, "the service sees the client {client:?}, not {found:?}");
+        invariant!(
+            found == client,
+            "the service sees the client {client:?}, not {found:?}"
+        );
         if !matches!(made.call.action, Action::Read(_)) {
             self.check_token(made, execution)?;
             self.timer = made.next_timer;
         }
-        for (client, message) in made.done.messages.iter().filter(|(client, _)| sessions.is_announced(client.0)) {
+        for (client, message) in made
+            .done
+            .messages
+            .iter()
+            .filter(|(client, _)| sessions.is_announced(client.0))
+        {
             self.messages.entry(client.0).or_default().1 += 1;
             self.message_bytes += message.len() + MESSAGE_COST;
         }
@@ -163,31 +227,69 @@ impl Calls {
         let context = &made.call.context;
         if self.began.is_some() {
             let first_token = execution.applier.settings().timeline.first_token();
-            invariant!(context.token() >= first_token, "a call takes a token of the current timeline");
+            invariant!(
+                context.token() >= first_token,
+                "a call takes a token of the current timeline"
+            );
         }
         if made.has_partitions {
             return Ok(());
         }
 
         let last = std::mem::replace(&mut self.token, context.token());
-        invariant!(context.token() > last, "each call has a higher token than the one before");
-        invariant!(self.seeds.insert(context.seed()), "each call has its own seed");
+        invariant!(
+            context.token() > last,
+            "each call has a higher token than the one before"
+        );
+        invariant!(
+            self.seeds.insert(context.seed()),
+            "each call has its own seed"
+        );
         Ok(())
     }
 
-    fn check_context(&mut self, context: &QueryContext, execution: &Execution<'_>, now: Instant) -> Holds {
-        let Execution { operation: Committed { index, entry, part, .. }, applier, apply_report, .. } = *execution;
-        invariant!(context.now() == now, "the service sees the log time of the entry");
-        invariant!(context.wall_clock() == self.time_of_day(now), "the service sees the agreed time of day");
+    fn check_context(
+        &mut self,
+        context: &QueryContext,
+        execution: &Execution<'_>,
+        now: Instant,
+    ) -> Holds {
+        let Execution {
+            operation: Committed {
+                index, entry, part, ..
+            },
+            applier,
+            apply_report,
+            ..
+        } = *execution;
+        invariant!(
+            context.now() == now,
+            "the service sees the log time of the entry"
+        );
+        invariant!(
+            context.wall_clock() == self.time_of_day(now),
+            "the service sees the agreed time of day"
+        );
         // The calls of a settings entry see the former settings or the new ones.
-        let Some((first, began)) = self.began.filter(|_| entry.kind != EntryKind::Settings) else { return Ok(()) };
+        let Some((first, began)) = self.began.filter(|_| entry.kind != EntryKind::Settings) else {
+            return Ok(());
+        };
         let timeline = applier.settings().timeline;
-        invariant!(context.version() == applier.settings().service_version(), "the service sees the version in force");
+        invariant!(
+            context.version() == applier.settings().service_version(),
+            "the service sees the version in force"
+        );
         let reported = timeline.first_token() + (index - first) + apply_report.token_surplus;
-        invariant!(context.token() <= reported || !part.is_last, "the leader learns how far the tokens have come");
+        invariant!(
+            context.token() <= reported || !part.is_last,
+            "the leader learns how far the tokens have come"
+        );
         let end = began + LEASE.max(Duration::from_secs(timeline.lease_wait_s()));
         let found = context.timeline().earlier_leases_end(LEASE);
-        invariant!(found == end, "the leases of earlier timelines end at {end:?}, not at {found:?}");
+        invariant!(
+            found == end,
+            "the leases of earlier timelines end at {end:?}, not at {found:?}"
+        );
         Ok(())
     }
 
@@ -195,15 +297,32 @@ impl Calls {
     /// keeps, and with the applier's report to the leader.
     fn check_pending(
         &mut self,
-        Execution { applier, apply_report, .. }: &Execution<'_>,
+        Execution {
+            applier,
+            apply_report,
+            ..
+        }: &Execution<'_>,
         sessions: &SessionModel,
     ) -> Holds {
-        self.messages.retain(|client, _| sessions.owner(*client).is_some());
-        let count: u64 = self.messages.values().map(|(acknowledged, sent)| sent - acknowledged).sum();
+        self.messages
+            .retain(|client, _| sessions.owner(*client).is_some());
+        let count: u64 = self
+            .messages
+            .values()
+            .map(|(acknowledged, sent)| sent - acknowledged)
+            .sum();
         let kept = applier.messages().0 as u64;
         let is_kept = kept == count || kept < count && self.message_bytes > MESSAGE_BYTES_MAX;
-        invariant!(is_kept, "the nodes keep the {count} unacknowledged messages, not {kept}");
-        let due = self.timer.map(|(at, _)| at).into_iter().chain(sessions.next_expiry()).min();
+        invariant!(
+            is_kept,
+            "the nodes keep the {count} unacknowledged messages, not {kept}"
+        );
+        let due = self
+            .timer
+            .map(|(at, _)| at)
+            .into_iter()
+            .chain(sessions.next_expiry())
+            .min();
         let expected = ApplyReport {
             due: due.unwrap_or(Instant::FAR_FUTURE),
             clock: self.clock,
@@ -211,17 +330,25 @@ impl Calls {
             has_timers: self.timer.is_some(),
             ..*apply_report
         };
-        invariant!(*apply_report == expected, "the leader learns {expected:?}, not {apply_report:?}");
+        invariant!(
+            *apply_report == expected,
+            "the leader learns {expected:?}, not {apply_report:?}"
+        );
         Ok(())
     }
 
     fn time_of_day(&self, now: Instant) -> UnixTime {
-        self.clock.floor.max(self.clock.zero + Duration::from_nanos(now.as_nanos()))
+        self.clock
+            .floor
+            .max(self.clock.zero + Duration::from_nanos(now.as_nanos()))
     }
 }
 
 /// Returns whether `calls` are exactly the `expected` ones, in any order. `expected` must have no
 /// duplicates.
 fn are_calls(calls: &[Made], expected: &[Action]) -> bool {
-    calls.len() == expected.len() && expected.iter().all(|action| calls.iter().any(|made| made.call.action == *action))
+    calls.len() == expected.len()
+        && expected
+            .iter()
+            .all(|action| calls.iter().any(|made| made.call.action == *action))
 }

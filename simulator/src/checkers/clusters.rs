@@ -47,10 +47,21 @@ impl Clusters {
     ///
     /// # Errors
     /// The cluster is new, and no operator command accounts for it.
-    pub fn founds(&mut self, node: NodeId, cluster: ClusterId) -> std::result::Result<bool, Violation> {
-        let is_known =
-            self.founded.seen.iter().any(|origin| cluster != ClusterId::UNKNOWN && origin.agrees_with(cluster));
-        if is_known { Ok(false) } else { self.founded.add(node, cluster) }
+    pub fn founds(
+        &mut self,
+        node: NodeId,
+        cluster: ClusterId,
+    ) -> std::result::Result<bool, Violation> {
+        let is_known = self
+            .founded
+            .seen
+            .iter()
+            .any(|origin| cluster != ClusterId::UNKNOWN && origin.agrees_with(cluster));
+        if is_known {
+            Ok(false)
+        } else {
+            self.founded.add(node, cluster)
+        }
     }
 
     /// Checks the cluster that the committed settings of a node name.
@@ -58,7 +69,11 @@ impl Clusters {
     /// # Errors
     /// The cluster is new, and no command accounts for it.
     pub fn commits(&mut self, node: NodeId, cluster: ClusterId) -> Result {
-        if cluster.is_complete() { self.committed.add(node, cluster).map(drop) } else { Ok(()) }
+        if cluster.is_complete() {
+            self.committed.add(node, cluster).map(drop)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -68,14 +83,23 @@ mod tests {
 
     #[test]
     fn a_command_accounts_for_one_cluster() {
-        let (mut clusters, node, origin) = (Clusters::default(), NodeId(1), ClusterId::of_origin(1));
+        let mut clusters = Clusters::default();
+        let node = NodeId(1);
+        let origin = ClusterId::of_origin(1);
         clusters.command();
-        assert_eq!([origin, origin.drawn(1)].map(|id| clusters.founds(node, id)), [Ok(true), Ok(false)]);
+        assert_eq!(
+            [origin, origin.drawn(1)].map(|id| clusters.founds(node, id)),
+            [Ok(true), Ok(false)]
+        );
         assert_eq!(
             [origin, origin.drawn(1), origin.drawn(1)].map(|id| clusters.commits(node, id)),
             [Ok(()), Ok(()), Ok(())]
         );
         assert!(clusters.commits(node, origin.drawn(2)).is_err());
-        assert!([ClusterId::of_origin(2), ClusterId::UNKNOWN].iter().all(|id| clusters.founds(node, *id).is_err()));
+        assert!(
+            [ClusterId::of_origin(2), ClusterId::UNKNOWN]
+                .iter()
+                .all(|id| clusters.founds(node, *id).is_err())
+        );
     }
 }

@@ -27,16 +27,34 @@ impl CommitIndex {
     /// # Errors
     /// The commit index has decreased or exceeds the log, or the node has executed entries beyond
     /// it.
-    pub fn check(&mut self, node: NodeId, commit: LogIndex, applied: LogIndex, last: LogIndex) -> Result {
+    pub fn check(
+        &mut self,
+        node: NodeId,
+        commit: LogIndex,
+        applied: LogIndex,
+        last: LogIndex,
+    ) -> Result {
         let known = self.known.entry(node).or_default();
         if commit < *known {
-            return Err(Violation::CommitIndexDecreases { node, found: commit, known: *known });
+            return Err(Violation::CommitIndexDecreases {
+                node,
+                found: commit,
+                known: *known,
+            });
         }
         *known = commit;
         if commit > last {
             return Err(Violation::CommittedBeyondLog { node, commit, last });
         }
-        if applied > commit { Err(Violation::AppliedBeyondCommit { node, applied, commit }) } else { Ok(()) }
+        if applied > commit {
+            Err(Violation::AppliedBeyondCommit {
+                node,
+                applied,
+                commit,
+            })
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -60,19 +78,31 @@ mod tests {
     fn a_decreasing_commit_index_is_found() {
         let mut checker = CommitIndex::default();
         assert_eq!(checker.check(N1, 5, 5, 9), Ok(()));
-        let back = Violation::CommitIndexDecreases { node: N1, found: 4, known: 5 };
+        let back = Violation::CommitIndexDecreases {
+            node: N1,
+            found: 4,
+            known: 5,
+        };
         assert_eq!(checker.check(N1, 4, 4, 9), Err(back));
     }
 
     #[test]
     fn a_commit_index_beyond_the_log_is_found() {
-        let beyond = Violation::CommittedBeyondLog { node: N1, commit: 6, last: 5 };
+        let beyond = Violation::CommittedBeyondLog {
+            node: N1,
+            commit: 6,
+            last: 5,
+        };
         assert_eq!(CommitIndex::default().check(N1, 6, 0, 5), Err(beyond));
     }
 
     #[test]
     fn execution_beyond_the_commit_index_is_found() {
-        let beyond = Violation::AppliedBeyondCommit { node: N1, applied: 6, commit: 5 };
+        let beyond = Violation::AppliedBeyondCommit {
+            node: N1,
+            applied: 6,
+            commit: 5,
+        };
         assert_eq!(CommitIndex::default().check(N1, 5, 6, 9), Err(beyond));
     }
 }

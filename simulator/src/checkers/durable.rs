@@ -50,8 +50,17 @@ impl Acknowledged {
     /// Returns batches that store the lost records again.
     pub fn repairs(&mut self) -> Vec<Persist> {
         let repair = |&first| {
-            let records = self.journal.read(first, 0).expect("a journal in memory can be read");
-            Persist { number: self.stored.number, is_repair: true, first, records, ..Persist::default() }
+            let records = self
+                .journal
+                .read(first, 0)
+                .expect("a journal in memory can be read");
+            Persist {
+                number: self.stored.number,
+                is_repair: true,
+                first,
+                records,
+                ..Persist::default()
+            }
         };
         self.lost.iter().map(repair).collect()
     }
@@ -72,7 +81,10 @@ impl Acknowledged {
     /// never syncs them.
     pub fn written_back(&mut self) {
         self.on_disk = None;
-        self.on_disk = Some(Box::new(Self { pending: VecDeque::new(), ..self.clone() }));
+        self.on_disk = Some(Box::new(Self {
+            pending: VecDeque::new(),
+            ..self.clone()
+        }));
     }
 
     /// Takes the contents that the store must have after a power loss without syncs: those of the
@@ -80,13 +92,19 @@ impl Acknowledged {
     pub fn take_on_disk(&mut self) -> Option<Self> {
         let mut on_disk = *self.on_disk.take()?;
         on_disk.pending.extend(self.pending.iter().cloned());
-        on_disk.may_be_shorter = on_disk.pending.iter().any(|batch| batch.compacted.is_some());
+        on_disk.may_be_shorter = on_disk
+            .pending
+            .iter()
+            .any(|batch| batch.compacted.is_some());
         Some(on_disk)
     }
 
     /// Records that a crash has kept the pending batches up to `number`, and none after it.
     pub fn crashed_after(&mut self, number: u64) {
-        for batch in std::mem::take(&mut self.pending).into_iter().take_while(|batch| batch.number <= number) {
+        for batch in std::mem::take(&mut self.pending)
+            .into_iter()
+            .take_while(|batch| batch.number <= number)
+        {
             self.apply(batch);
         }
     }
@@ -96,7 +114,12 @@ impl Acknowledged {
     ///
     /// # Errors
     /// A description of what is lost or changed.
-    pub fn loaded(&mut self, found: &Stored, journal: &mut dyn Journal, is_damaged: bool) -> Result<(), String> {
+    pub fn loaded(
+        &mut self,
+        found: &Stored,
+        journal: &mut dyn Journal,
+        is_damaged: bool,
+    ) -> Result<(), String> {
         self.crashed_after(found.number);
         if std::mem::take(&mut self.may_be_shorter) && found.number < self.stored.number {
             self.stored = found.clone();
@@ -104,11 +127,18 @@ impl Acknowledged {
         }
         if is_damaged {
             (self.stored.peers, self.stored.hashes) = (found.peers.clone(), found.hashes.clone());
-            let (log, mut next) = (&self.stored.log, self.stored.log.base().0 + 1);
+            let log = &self.stored.log;
+            let mut next = self.stored.log.base().0 + 1;
             self.lost.clear();
             while next <= log.last() {
-                let read = journal.read(next, BYTES_MAX).into_iter().flatten().zip(next..);
-                let intact = read.take_while(|(record, index)| log.term_at(*index) == Some(record.term)).count();
+                let read = journal
+                    .read(next, BYTES_MAX)
+                    .into_iter()
+                    .flatten()
+                    .zip(next..);
+                let intact = read
+                    .take_while(|(record, index)| log.term_at(*index) == Some(record.term))
+                    .count();
                 self.lost.extend((intact == 0).then_some(next));
                 next += intact.max(1) as u64;
             }
@@ -122,7 +152,11 @@ impl Acknowledged {
     /// A description of what is lost or changed.
     pub fn check(&mut self, found: &Stored, journal: &mut dyn Journal) -> Result<(), String> {
         if *found != self.stored {
-            return Err(format!("it loads {}, but {} was safe", summary(found), summary(&self.stored)));
+            return Err(format!(
+                "it loads {}, but {} was safe",
+                summary(found),
+                summary(&self.stored)
+            ));
         }
         let mut next = found.log.base().0 + 1;
         while next <= found.log.last() {
@@ -153,17 +187,31 @@ impl Acknowledged {
             Err(error) => return Ok(Err(error.detail())),
         };
         // In place of a lost record, the journal may have the one that it has replaced.
-        records.truncate(self.lost.range(first..).next().map_or(usize::MAX, |lost| (lost - first) as usize));
-        if self.journal.read(first, BYTES_MAX).is_ok_and(|written| written.starts_with(&records)) {
+        records.truncate(
+            self.lost
+                .range(first..)
+                .next()
+                .map_or(usize::MAX, |lost| (lost - first) as usize),
+        );
+        if self
+            .journal
+            .read(first, BYTES_MAX)
+            .is_ok_and(|written| written.starts_with(&records))
+        {
             Ok(Ok(records.len() as u64))
         } else {
-            Err(format!("it reads other records from entry {first} on than it has written"))
+            Err(format!(
+                "it reads other records from entry {first} on than it has written"
+            ))
         }
     }
 
     fn apply(&mut self, batch: Persist) {
-        self.on_disk.iter_mut().for_each(|on_disk| on_disk.pending.push_back(batch.clone()));
-        let (stored, is_truncation) = (&mut self.stored, batch.is_truncation());
+        self.on_disk
+            .iter_mut()
+            .for_each(|on_disk| on_disk.pending.push_back(batch.clone()));
+        let stored = &mut self.stored;
+        let is_truncation = batch.is_truncation();
         stored.number = batch.number;
         stored.hard_state = batch.hard_state.unwrap_or(stored.hard_state);
         for boot_id in batch.boot_ids {
@@ -177,7 +225,8 @@ impl Acknowledged {
         if let Some(compacted) = batch.compacted {
             stored.log.compact(compacted);
             self.journal.put_compacted(compacted);
-            self.lost.retain(|lost| (stored.log.base().0 + 1..=stored.log.last()).contains(lost));
+            self.lost
+                .retain(|lost| (stored.log.base().0 + 1..=stored.log.last()).contains(lost));
         }
         stored.hashes.remove_up_to(stored.log.base().0);
         if is_truncation {
@@ -200,10 +249,23 @@ impl Acknowledged {
 }
 
 fn summary(stored: &Stored) -> String {
-    let Stored { number, hard_state, log, .. } = stored;
-    let counts = (stored.boot_ids.len(), stored.peers.len(), stored.starts.iter().len(), stored.hashes.iter().len());
+    let Stored {
+        number,
+        hard_state,
+        log,
+        ..
+    } = stored;
+    let counts = (
+        stored.boot_ids.len(),
+        stored.peers.len(),
+        stored.starts.iter().len(),
+        stored.hashes.iter().len(),
+    );
     let start = stored.starts.iter().last();
-    format!("batch {number} ({hard_state:?}, {log:?}, {start:?}; boot ids, peers, starts and hashes: {counts:?})")
+    format!(
+        "batch {number} ({hard_state:?}, {log:?}, {start:?}; boot ids, peers, starts and hashes: \
+         {counts:?})"
+    )
 }
 
 #[cfg(test)]
@@ -216,8 +278,17 @@ mod tests {
 
     /// Returns the contents after `safe` batches, and `pending` further ones. Each has one record.
     fn after(safe: u64, pending: u64, body: &'static [u8]) -> Acknowledged {
-        let records = vec![StoredRecord { term: 1, entry: [0; ENTRY_LEN], body: Bytes::from_static(body) }];
-        let batch = |number| Persist { number, first: number, records: records.clone(), ..Persist::default() };
+        let records = vec![StoredRecord {
+            term: 1,
+            entry: [0; ENTRY_LEN],
+            body: Bytes::from_static(body),
+        }];
+        let batch = |number| Persist {
+            number,
+            first: number,
+            records: records.clone(),
+            ..Persist::default()
+        };
         let mut all = Acknowledged::default();
         all.written((1..=safe).map(batch).collect());
         all.synced();
@@ -227,9 +298,15 @@ mod tests {
 
     #[test]
     fn a_load_returns_the_safe_batches_and_a_prefix_of_the_others() {
-        let accepts =
-            |mut found: Acknowledged| after(2, 2, b"a").loaded(&found.stored, &mut found.journal, false).is_ok();
-        assert_eq!([1, 2, 3, 4, 5].map(|count| accepts(after(count, 0, b"a"))), [false, true, true, true, false]);
+        let accepts = |mut found: Acknowledged| {
+            after(2, 2, b"a")
+                .loaded(&found.stored, &mut found.journal, false)
+                .is_ok()
+        };
+        assert_eq!(
+            [1, 2, 3, 4, 5].map(|count| accepts(after(count, 0, b"a"))),
+            [false, true, true, true, false]
+        );
         assert!(!accepts(after(2, 0, b"b")), "another body");
     }
 }

@@ -42,15 +42,37 @@ impl Elected {
     ///
     /// # Errors
     /// The node has not received enough votes.
-    pub fn leads<'a>(&self, node: MemberId, term: Term, memberships: impl Iterator<Item = &'a Membership>) -> Result {
-        let mut votes = self.votes.get(&node.node()).and_then(|terms| terms.get(&term)).cloned().unwrap_or_default();
+    pub fn leads<'a>(
+        &self,
+        node: MemberId,
+        term: Term,
+        memberships: impl Iterator<Item = &'a Membership>,
+    ) -> Result {
+        let mut votes = self
+            .votes
+            .get(&node.node())
+            .and_then(|terms| terms.get(&term))
+            .cloned()
+            .unwrap_or_default();
         votes.insert(node);
         let memberships: Vec<&Membership> = memberships.collect();
-        if memberships.iter().any(|membership| is_quorum(membership, |id| votes.contains(&id))) {
+        if memberships
+            .iter()
+            .any(|membership| is_quorum(membership, |id| votes.contains(&id)))
+        {
             return Ok(());
         }
-        let voters = memberships.last().into_iter().flat_map(|membership| membership.voters()).collect();
-        Err(Violation::NotElected { node, term, votes: votes.into_iter().collect(), voters })
+        let voters = memberships
+            .last()
+            .into_iter()
+            .flat_map(|membership| membership.voters())
+            .collect();
+        Err(Violation::NotElected {
+            node,
+            term,
+            votes: votes.into_iter().collect(),
+            voters,
+        })
     }
 }
 
@@ -78,7 +100,12 @@ mod tests {
     fn too_few_votes_and_those_of_another_term_or_process_are_found() {
         let mut checker = Elected::default();
         checker.granted(N1, 3, M2);
-        let alone = Violation::NotElected { node: M1, term: 4, votes: vec![M1], voters: vec![M1, M2, M3] };
+        let alone = Violation::NotElected {
+            node: M1,
+            term: 4,
+            votes: vec![M1],
+            voters: vec![M1, M2, M3],
+        };
         assert_eq!(leads(&checker, &group(3)), Err(alone));
         checker.granted(N1, 4, M2);
         checker.started(N1);
@@ -92,6 +119,9 @@ mod tests {
         let mut checker = Elected::default();
         checker.granted(N1, 4, M3);
         assert!(leads(&checker, &with_learner(2, 3)).is_err());
-        assert!(leads(&checker, &with_joining(2, 3)).is_err(), "one of the two voters before the change");
+        assert!(
+            leads(&checker, &with_joining(2, 3)).is_err(),
+            "one of the two voters before the change"
+        );
     }
 }

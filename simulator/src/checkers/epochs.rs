@@ -22,12 +22,18 @@ pub struct Epochs {
 impl Epochs {
     /// Creates the checker for a group that starts with the membership `first`.
     pub fn new(first: &Membership) -> Self {
-        Self { committed: [(first.epoch, first.clone())].into(), reported: Vec::new() }
+        Self {
+            committed: [(first.epoch, first.clone())].into(),
+            reported: Vec::new(),
+        }
     }
 
     /// Returns the committed membership with the highest epoch.
     pub(super) fn newest(&self) -> &Membership {
-        self.committed.values().next_back().expect("the first membership is committed")
+        self.committed
+            .values()
+            .next_back()
+            .expect("the first membership is committed")
     }
 
     /// Records a membership that a node has committed.
@@ -35,11 +41,15 @@ impl Epochs {
     /// # Errors
     /// Another committed membership has the same epoch.
     pub fn committed(&mut self, node: NodeId, membership: &Membership) -> Result {
-        let known = self.committed.entry(membership.epoch).or_insert_with(|| membership.clone());
+        let known = self
+            .committed
+            .entry(membership.epoch)
+            .or_insert_with(|| membership.clone());
         if known == membership || self.reported.contains(membership) {
             return Ok(());
         }
-        let (found, known) = (Box::new(membership.clone()), Box::new(known.clone()));
+        let found = Box::new(membership.clone());
+        let known = Box::new(known.clone());
         Err(Violation::EpochReused { node, found, known })
     }
 
@@ -49,7 +59,12 @@ impl Epochs {
     /// Its members or their roles differ from those of the committed membership with the same
     /// epoch.
     pub fn joined(&mut self, node: NodeId, membership: &Membership) -> Result {
-        let roles = |of: &Membership| of.members.iter().map(|(id, member)| (*id, member.role)).collect::<Vec<_>>();
+        let roles = |of: &Membership| {
+            of.members
+                .iter()
+                .map(|(id, member)| (*id, member.role))
+                .collect::<Vec<_>>()
+        };
         match self.committed.get(&membership.epoch) {
             Some(known) if known != membership && roles(known) == roles(membership) => {
                 self.reported.push(membership.clone());
@@ -70,11 +85,23 @@ impl Epochs {
             committed.members == membership.members
                 && removed.all(|(node, last)| committed.removed.get(node) == Some(last))
         };
-        let reported = self.reported.iter().filter(|reported| reported.epoch == membership.epoch);
-        if self.committed.get(&membership.epoch).into_iter().chain(reported).any(is_that) {
+        let reported = self
+            .reported
+            .iter()
+            .filter(|reported| reported.epoch == membership.epoch);
+        if self
+            .committed
+            .get(&membership.epoch)
+            .into_iter()
+            .chain(reported)
+            .any(is_that)
+        {
             return Ok(());
         }
-        Err(Violation::UncommittedMembershipSent { node, told: Box::new(membership.clone()) })
+        Err(Violation::UncommittedMembershipSent {
+            node,
+            told: Box::new(membership.clone()),
+        })
     }
 }
 
@@ -89,13 +116,30 @@ mod tests {
     fn committed_memberships_may_be_sent() {
         let mut checker = Epochs::new(&group(3));
         assert_eq!(checker.told(N1, &group(3)), Ok(()));
-        let next = Membership { epoch: 2, ..group(2) };
+        let next = Membership {
+            epoch: 2,
+            ..group(2)
+        };
         assert_eq!(checker.committed(N1, &next), Ok(()));
         assert_eq!(checker.committed(N2, &next), Ok(()));
         assert_eq!(checker.told(N2, &next), Ok(()));
-        let left = |node| Membership { epoch: 3, removed: [(node, Incarnation(1))].into(), ..group(2) };
+        let left = |node| Membership {
+            epoch: 3,
+            removed: [(node, Incarnation(1))].into(),
+            ..group(2)
+        };
         assert_eq!(checker.committed(N1, &left(N1)), Ok(()));
-        assert_eq!(checker.told(N1, &Membership { epoch: 3, ..group(2) }), Ok(()), "removed members may be left out");
+        assert_eq!(
+            checker.told(
+                N1,
+                &Membership {
+                    epoch: 3,
+                    ..group(2)
+                }
+            ),
+            Ok(()),
+            "removed members may be left out"
+        );
         assert!(checker.told(N1, &left(N2)).is_err());
     }
 
@@ -103,7 +147,10 @@ mod tests {
     fn the_newest_membership_stays_when_its_node_forgets_the_commit() {
         let mut checker = Epochs::new(&group(3));
         assert_eq!(checker.newest(), &group(3));
-        let next = Membership { epoch: 2, ..group(2) };
+        let next = Membership {
+            epoch: 2,
+            ..group(2)
+        };
         assert_eq!(checker.committed(N1, &next), Ok(()));
         assert_eq!(checker.committed(N1, &group(3)), Ok(()));
         assert_eq!(checker.newest(), &next);
@@ -111,20 +158,39 @@ mod tests {
 
     #[test]
     fn a_node_may_join_with_other_addresses_but_not_with_other_members() {
-        let (mut checker, mut moved) = (Epochs::new(&group(3)), group(3));
-        moved.members.values_mut().for_each(|member| member.addresses.peers = member.addresses.requests);
+        let mut checker = Epochs::new(&group(3));
+        let mut moved = group(3);
+        moved
+            .members
+            .values_mut()
+            .for_each(|member| member.addresses.peers = member.addresses.requests);
         assert!(checker.told(N2, &moved).is_err());
         assert_eq!(checker.joined(N2, &moved), Ok(()));
-        assert_eq!(checker.told(N2, &moved).and(checker.committed(N2, &moved)), Ok(()));
+        assert_eq!(
+            checker.told(N2, &moved).and(checker.committed(N2, &moved)),
+            Ok(())
+        );
         assert!(checker.joined(N2, &group(2)).is_err());
     }
 
     #[test]
     fn a_reused_epoch_and_uncommitted_memberships_are_found() {
         let mut checker = Epochs::new(&group(3));
-        assert!(matches!(checker.committed(N2, &group(2)), Err(Violation::EpochReused { node: N2, .. })));
-        assert!(matches!(checker.told(N1, &group(2)), Err(Violation::UncommittedMembershipSent { node: N1, .. })));
-        let next = Membership { epoch: 2, ..group(3) };
-        assert!(matches!(checker.told(N1, &next), Err(Violation::UncommittedMembershipSent { .. })));
+        assert!(matches!(
+            checker.committed(N2, &group(2)),
+            Err(Violation::EpochReused { node: N2, .. })
+        ));
+        assert!(matches!(
+            checker.told(N1, &group(2)),
+            Err(Violation::UncommittedMembershipSent { node: N1, .. })
+        ));
+        let next = Membership {
+            epoch: 2,
+            ..group(3)
+        };
+        assert!(matches!(
+            checker.told(N1, &next),
+            Err(Violation::UncommittedMembershipSent { .. })
+        ));
     }
 }

@@ -39,7 +39,12 @@ impl Exchanges {
     /// packets. In the worst case the receiver asks for each packet separately.
     pub fn new(packets_max: usize) -> Self {
         let len_max = u32::try_from(2 * packets_max + DETOURS).unwrap_or(u32::MAX);
-        Self { len_max, len: 0, progress: Vec::new(), waiting: VecDeque::new() }
+        Self {
+            len_max,
+            len: 0,
+            progress: Vec::new(),
+            waiting: VecDeque::new(),
+        }
     }
 
     /// Ends the present exchange: the next datagram begins a new one.
@@ -54,7 +59,8 @@ impl Exchanges {
 
     /// Ends the present exchange if the node has made progress since its last step.
     pub fn acted(&mut self, node: &Node) {
-        let (id, now) = (usize::from(node.me().node().0), progress(node));
+        let id = usize::from(node.me().node().0);
+        let now = progress(node);
         if self.progress.len() <= id {
             self.progress.resize(id + 1, 0);
         }
@@ -81,7 +87,15 @@ impl Exchanges {
     /// # Errors
     /// Its exchange is longer than any useful one.
     pub fn sent(&self, from: Party, what: &'static str) -> Result {
-        if self.len < self.len_max { Ok(()) } else { Err(Violation::EndlessExchange { from, what, len: self.len }) }
+        if self.len < self.len_max {
+            Ok(())
+        } else {
+            Err(Violation::EndlessExchange {
+                from,
+                what,
+                len: self.len,
+            })
+        }
     }
 }
 
@@ -90,7 +104,8 @@ impl Exchanges {
 ///
 /// Giving up counts because a leader may do so for one forwarded request id after another.
 fn progress(node: &Node) -> u64 {
-    let (consensus, counters) = (node.consensus(), node.counters());
+    let consensus = node.consensus();
+    let counters = node.counters();
     consensus.log().last()
         + consensus.commit()
         + node.applied()

@@ -29,16 +29,27 @@ impl Fence {
             return Ok(());
         }
         self.executed = place;
-        let Some(session) = entry.request.session else { return Ok(()) };
-        if !matches!(effect, Effect::Wrote | Effect::Queried | Effect::ReadElsewhere | Effect::Refused) {
+        let Some(session) = entry.request.session else {
+            return Ok(());
+        };
+        if !matches!(
+            effect,
+            Effect::Wrote | Effect::Queried | Effect::ReadElsewhere | Effect::Refused
+        ) {
             return Ok(());
         }
-        let (client, seq) = (session.client, session.seq);
+        let client = session.client;
+        let seq = session.seq;
         let first_unacked = self.first_unacked.entry(client).or_default();
         *first_unacked = session.first_unacked.max(*first_unacked);
         let first_unacked = *first_unacked;
         if seq < first_unacked {
-            Err(Violation::AbandonedOperationExecuted { client, seq, first_unacked, index })
+            Err(Violation::AbandonedOperationExecuted {
+                client,
+                seq,
+                first_unacked,
+                index,
+            })
         } else {
             Ok(())
         }
@@ -54,25 +65,56 @@ mod tests {
 
     fn saying(first_unacked: u64, seq: u64) -> Entry {
         let mut entry = write(seq);
-        entry.request.session = Some(Session { client: 5, seq, first_unacked });
+        entry.request.session = Some(Session {
+            client: 5,
+            seq,
+            first_unacked,
+        });
         entry
     }
 
     #[test]
     fn effects_at_the_fence_and_rejected_copies_below_it_are_accepted() {
         let mut checker = Fence::default();
-        assert_eq!(checker.applied((1, 0), &saying(1, 2), Effect::Wrote), Ok(()));
-        assert_eq!(checker.applied((2, 0), &saying(0, 1), Effect::Wrote), Ok(()));
-        assert_eq!(checker.applied((3, 0), &saying(2, 3), Effect::Wrote), Ok(()));
-        assert_eq!(checker.applied((4, 0), &saying(0, 1), Effect::BelowWindow), Ok(()));
-        assert_eq!(checker.applied((1, 0), &saying(1, 1), Effect::Wrote), Ok(()), "a slower node");
+        assert_eq!(
+            checker.applied((1, 0), &saying(1, 2), Effect::Wrote),
+            Ok(())
+        );
+        assert_eq!(
+            checker.applied((2, 0), &saying(0, 1), Effect::Wrote),
+            Ok(())
+        );
+        assert_eq!(
+            checker.applied((3, 0), &saying(2, 3), Effect::Wrote),
+            Ok(())
+        );
+        assert_eq!(
+            checker.applied((4, 0), &saying(0, 1), Effect::BelowWindow),
+            Ok(())
+        );
+        assert_eq!(
+            checker.applied((1, 0), &saying(1, 1), Effect::Wrote),
+            Ok(()),
+            "a slower node"
+        );
     }
 
     #[test]
     fn an_effect_below_the_fence_is_found() {
         let mut checker = Fence::default();
-        assert_eq!(checker.applied((1, 0), &saying(2, 3), Effect::Wrote), Ok(()));
-        let fenced = Violation::AbandonedOperationExecuted { client: 5, seq: 1, first_unacked: 2, index: 2 };
-        assert_eq!(checker.applied((2, 0), &saying(0, 1), Effect::Wrote), Err(fenced));
+        assert_eq!(
+            checker.applied((1, 0), &saying(2, 3), Effect::Wrote),
+            Ok(())
+        );
+        let fenced = Violation::AbandonedOperationExecuted {
+            client: 5,
+            seq: 1,
+            first_unacked: 2,
+            index: 2,
+        };
+        assert_eq!(
+            checker.applied((2, 0), &saying(0, 1), Effect::Wrote),
+            Err(fenced)
+        );
     }
 }

@@ -59,17 +59,45 @@ mod tests {
     #[test]
     fn only_a_store_that_is_no_stale_store_continues_an_identity() {
         let cluster = ClusterId::of_origin(1);
-        let identity = Identity { group: GroupId(1), member: M2, boot_id: 1, cluster, membership: group(3) };
-        let new = Startup { identity, is_stored: false, stale_store: None };
-        let (mut checker, member, stored) =
-            (Identities::default(), new.identity.member, Startup { is_stored: true, ..new.clone() });
-        assert_eq!([&new, &stored].map(|startup| checker.starts(startup)), [Ok(()), Ok(())]);
-        assert_eq!(checker.starts(&new), Err(Violation::IdentityReused { member }));
-        checker.set_stale_store(member, true);
-        assert_eq!(checker.starts(&stored), Err(Violation::StaleStoreForgotten { member }));
+        let identity = Identity {
+            group: GroupId(1),
+            member: M2,
+            boot_id: 1,
+            cluster,
+            membership: group(3),
+        };
+        let new = Startup {
+            identity,
+            is_stored: false,
+            stale_store: None,
+        };
+        let mut checker = Identities::default();
+        let member = new.identity.member;
+        let stored = Startup {
+            is_stored: true,
+            ..new.clone()
+        };
         assert_eq!(
-            checker
-                .starts(&Startup { stale_store: Some(StaleStore::RolledBack { by: NodeId(1), stored: 9 }), ..stored }),
+            [&new, &stored].map(|startup| checker.starts(startup)),
+            [Ok(()), Ok(())]
+        );
+        assert_eq!(
+            checker.starts(&new),
+            Err(Violation::IdentityReused { member })
+        );
+        checker.set_stale_store(member, true);
+        assert_eq!(
+            checker.starts(&stored),
+            Err(Violation::StaleStoreForgotten { member })
+        );
+        assert_eq!(
+            checker.starts(&Startup {
+                stale_store: Some(StaleStore::RolledBack {
+                    by: NodeId(1),
+                    stored: 9
+                }),
+                ..stored
+            }),
             Ok(())
         );
     }

@@ -29,7 +29,16 @@ impl LeaderCompleteness {
         *committed_in = now.min(*committed_in);
         let known = *known;
         bound(&mut self.committed);
-        if known == term { Ok(()) } else { Err(Violation::CommittedTwice { node, index, found: term, known }) }
+        if known == term {
+            Ok(())
+        } else {
+            Err(Violation::CommittedTwice {
+                node,
+                index,
+                found: term,
+                known,
+            })
+        }
     }
 
     /// The term of the entry that was executed at `index`, if any.
@@ -39,7 +48,9 @@ impl LeaderCompleteness {
 
     /// The lowest term of any node that has executed the entry at `index`.
     pub fn committed_in(&self, index: LogIndex) -> Option<Term> {
-        self.committed.get(&index).map(|(_, committed_in)| *committed_in)
+        self.committed
+            .get(&index)
+            .map(|(_, committed_in)| *committed_in)
     }
 
     /// Checks the log of a node that has become leader of `term`. The log begins at `first`, and
@@ -57,7 +68,13 @@ impl LeaderCompleteness {
         for (&index, &(committed, committed_in)) in self.committed.range(first..).rev() {
             let found = term_at(index);
             if committed_in < term && found != Some(committed) {
-                return Err(Violation::LeaderIncomplete { node, term, index, committed, found });
+                return Err(Violation::LeaderIncomplete {
+                    node,
+                    term,
+                    index,
+                    committed,
+                    found,
+                });
             }
         }
         Ok(())
@@ -81,8 +98,16 @@ mod tests {
     fn a_leader_with_all_committed_entries_is_accepted() {
         let checker = two_committed();
         assert_eq!(checker.leads(N2, 2, 1, |_| Some(1)), Ok(()));
-        assert_eq!(checker.leads(N2, 2, 2, |index| (index >= 2).then_some(1)), Ok(()), "compacted");
-        assert_eq!(checker.leads(N2, 1, 1, |_| None), Ok(()), "entries committed in its own term do not matter");
+        assert_eq!(
+            checker.leads(N2, 2, 2, |index| (index >= 2).then_some(1)),
+            Ok(()),
+            "compacted"
+        );
+        assert_eq!(
+            checker.leads(N2, 1, 1, |_| None),
+            Ok(()),
+            "entries committed in its own term do not matter"
+        );
     }
 
     /// In term 3 a node was elected, but it processes the votes long after, when a leader of term 5
@@ -94,21 +119,39 @@ mod tests {
         let has_two = |index| (index <= 2).then_some(1);
         assert_eq!(checker.leads(N2, 3, 1, has_two), Ok(()));
         assert!(checker.leads(N2, 6, 1, has_two).is_err());
-        assert_eq!(checker.committed(N2, 3, 1, 2), Ok(()), "the entry was committed before term 3");
+        assert_eq!(
+            checker.committed(N2, 3, 1, 2),
+            Ok(()),
+            "the entry was committed before term 3"
+        );
         assert!(checker.leads(N2, 3, 1, has_two).is_err());
     }
 
     #[test]
     fn a_leader_without_a_committed_entry_is_found() {
         let checker = two_committed();
-        let lacks = Violation::LeaderIncomplete { node: N2, term: 2, index: 2, committed: 1, found: None };
-        assert_eq!(checker.leads(N2, 2, 1, |index| (index < 2).then_some(1)), Err(lacks));
+        let lacks = Violation::LeaderIncomplete {
+            node: N2,
+            term: 2,
+            index: 2,
+            committed: 1,
+            found: None,
+        };
+        assert_eq!(
+            checker.leads(N2, 2, 1, |index| (index < 2).then_some(1)),
+            Err(lacks)
+        );
     }
 
     #[test]
     fn two_terms_at_one_committed_index_are_found() {
         let mut checker = two_committed();
-        let twice = Violation::CommittedTwice { node: N2, index: 2, found: 3, known: 1 };
+        let twice = Violation::CommittedTwice {
+            node: N2,
+            index: 2,
+            found: 3,
+            known: 1,
+        };
         assert_eq!(checker.committed(N2, 2, 3, 3), Err(twice));
     }
 }

@@ -34,7 +34,12 @@ struct Pending {
 impl LocalReads {
     /// Creates the checker for a process whose predecessors have read the state at `newest`.
     pub fn new(newest: Position) -> Self {
-        Self { submitted: 0, pending: BTreeMap::new(), replies: Vec::new(), newest }
+        Self {
+            submitted: 0,
+            pending: BTreeMap::new(),
+            replies: Vec::new(),
+            newest,
+        }
     }
 
     /// Returns the id for the next read.
@@ -45,7 +50,13 @@ impl LocalReads {
     /// Records a read that the node is given.
     pub fn submitted(&mut self, read: &LocalRead) {
         self.submitted += 1;
-        self.pending.insert(read.id, Pending { after: read.after, deadline: read.deadline });
+        self.pending.insert(
+            read.id,
+            Pending {
+                after: read.after,
+                deadline: read.deadline,
+            },
+        );
     }
 
     /// Checks an output of the node, and records it if it fails a read.
@@ -55,12 +66,20 @@ impl LocalReads {
     pub fn output(&mut self, node: &Node, output: &Output) -> Result {
         match output {
             Output::LocalReadFailed { id, error } if self.pending.remove(id).is_some() => {
-                self.replies.push(LocalReply { id: *id, result: Err(error.clone()) });
+                self.replies.push(LocalReply {
+                    id: *id,
+                    result: Err(error.clone()),
+                });
             }
             Output::Timeout(wakes_at, _) => {
                 if let Some(read) = self.pending.values().find(|read| read.deadline < *wakes_at) {
-                    let rule = "a local read ends by its deadline (docs/internals/protocol/services.md#local-reads)";
-                    return Err(broken(node, rule, format!("sleeps until {wakes_at:?} with {read:?}")));
+                    let rule = "a local read ends by its deadline \
+                                (docs/internals/protocol/services.md#local-reads)";
+                    return Err(broken(
+                        node,
+                        rule,
+                        format!("sleeps until {wakes_at:?} with {read:?}"),
+                    ));
                 }
             }
             _ => {}
@@ -74,7 +93,9 @@ impl LocalReads {
     /// The read has seen a state that it must not see.
     pub fn executed(&mut self, node: &Node, applier: &Applier, reply: LocalReply) -> Result {
         // A read that has timed out no longer has a caller.
-        let Some(Pending { after, .. }) = self.pending.remove(&reply.id) else { return Ok(()) };
+        let Some(Pending { after, .. }) = self.pending.remove(&reply.id) else {
+            return Ok(());
+        };
         let is_answered = reply.result.is_ok();
         self.replies.push(reply);
         if !is_answered {
@@ -83,15 +104,28 @@ impl LocalReads {
 
         let state = Position::new(applier.settings().cluster, applier.applied());
         let is_whole = applier.is_at_index() && applier.halted().is_none();
-        if !is_whole || !state.cluster().agrees_with(after.cluster()) || state.index() < after.index() {
-            let rule = "a local read sees the state after a whole entry, at or after its position (docs/internals/protocol/services.md#local-reads)";
-            return Err(broken(node, rule, format!("reads at {state} for the position {after}")));
+        if !is_whole
+            || !state.cluster().agrees_with(after.cluster())
+            || state.index() < after.index()
+        {
+            let rule = "a local read sees the state after a whole entry, at or after its position \
+                        (docs/internals/protocol/services.md#local-reads)";
+            return Err(broken(
+                node,
+                rule,
+                format!("reads at {state} for the position {after}"),
+            ));
         }
 
         let earlier = std::mem::replace(&mut self.newest, state);
         if state < earlier {
-            let rule = "the local reads of a node never go back in the log (docs/internals/protocol/services.md#local-reads)";
-            return Err(broken(node, rule, format!("reads at {state} after {earlier}")));
+            let rule = "the local reads of a node never go back in the log \
+                        (docs/internals/protocol/services.md#local-reads)";
+            return Err(broken(
+                node,
+                rule,
+                format!("reads at {state} after {earlier}"),
+            ));
         }
         Ok(())
     }
@@ -108,5 +142,9 @@ impl LocalReads {
 }
 
 fn broken(node: &Node, rule: &'static str, what: String) -> Violation {
-    Violation::RuleBroken { rule, node: node.me().node(), what }
+    Violation::RuleBroken {
+        rule,
+        node: node.me().node(),
+        what,
+    }
 }

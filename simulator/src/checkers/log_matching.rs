@@ -23,7 +23,14 @@ impl LogMatching {
     /// # Errors
     /// Another log holds a different entry under the same index and term, or a different term
     /// before it.
-    pub fn holds(&mut self, node: NodeId, index: LogIndex, term: Term, before: Option<Term>, entry: &Entry) -> Result {
+    pub fn holds(
+        &mut self,
+        node: NodeId,
+        index: LogIndex,
+        term: Term,
+        before: Option<Term>,
+        entry: &Entry,
+    ) -> Result {
         let (known_before, known) = self.known.entry((index, term)).or_insert((before, *entry));
         let same_before = known_before.is_none() || before.is_none() || *known_before == before;
         if known != entry || !same_before {
@@ -53,15 +60,26 @@ mod tests {
         let mut checker = LogMatching::default();
         assert_eq!(checker.holds(N1, 7, 2, Some(1), &write(1)), Ok(()));
         assert_eq!(checker.holds(N2, 7, 2, Some(1), &write(1)), Ok(()));
-        assert_eq!(checker.holds(N2, 7, 2, None, &write(1)), Ok(()), "the preceding entry is compacted");
-        assert_eq!(checker.holds(N2, 7, 3, Some(2), &write(2)), Ok(()), "a divergent tail");
+        assert_eq!(
+            checker.holds(N2, 7, 2, None, &write(1)),
+            Ok(()),
+            "the preceding entry is compacted"
+        );
+        assert_eq!(
+            checker.holds(N2, 7, 3, Some(2), &write(2)),
+            Ok(()),
+            "a divergent tail"
+        );
     }
 
     #[test]
     fn a_different_entry_of_the_same_term_is_found() {
         let mut checker = LogMatching::default();
         assert_eq!(checker.holds(N1, 7, 2, Some(1), &write(1)), Ok(()));
-        assert!(matches!(checker.holds(N2, 7, 2, Some(1), &write(2)), Err(Violation::LogsDiffer { index: 7, .. })));
+        assert!(matches!(
+            checker.holds(N2, 7, 2, Some(1), &write(2)),
+            Err(Violation::LogsDiffer { index: 7, .. })
+        ));
     }
 
     #[test]
@@ -69,6 +87,9 @@ mod tests {
         let mut checker = LogMatching::default();
         assert_eq!(checker.holds(N1, 7, 3, None, &write(1)), Ok(()));
         assert_eq!(checker.holds(N1, 7, 3, Some(1), &write(1)), Ok(()));
-        assert!(matches!(checker.holds(N2, 7, 3, Some(2), &write(1)), Err(Violation::LogsDiffer { index: 7, .. })));
+        assert!(matches!(
+            checker.holds(N2, 7, 3, Some(2), &write(1)),
+            Err(Violation::LogsDiffer { index: 7, .. })
+        ));
     }
 }

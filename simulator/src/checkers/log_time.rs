@@ -28,7 +28,15 @@ impl LogTime {
         self.executed = index;
         let known = *self.time.get_or_insert(entry.time);
         self.time = Some(entry.time.max(known));
-        if entry.time < known { Err(Violation::LogTimeDecreases { index, found: entry.time, known }) } else { Ok(()) }
+        if entry.time < known {
+            Err(Violation::LogTimeDecreases {
+                index,
+                found: entry.time,
+                known,
+            })
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -38,7 +46,10 @@ mod tests {
     use super::*;
 
     fn at(time: u64) -> Entry {
-        Entry { time: Instant::from_nanos(time), ..write(1) }
+        Entry {
+            time: Instant::from_nanos(time),
+            ..write(1)
+        }
     }
 
     #[test]
@@ -54,8 +65,11 @@ mod tests {
     fn a_decreasing_time_is_found() {
         let mut checker = LogTime::default();
         assert_eq!(checker.applied(1, &at(5)), Ok(()));
-        let back =
-            Violation::LogTimeDecreases { index: 2, found: Instant::from_nanos(4), known: Instant::from_nanos(5) };
+        let back = Violation::LogTimeDecreases {
+            index: 2,
+            found: Instant::from_nanos(4),
+            known: Instant::from_nanos(5),
+        };
         assert_eq!(checker.applied(2, &at(4)), Err(back));
     }
 }

@@ -30,10 +30,22 @@ impl Matched {
     ///
     /// # Errors
     /// The leader has a different entry at `index`.
-    pub fn acknowledges(&self, node: NodeId, term: Term, index: LogIndex, found: Option<Term>) -> Result {
+    pub fn acknowledges(
+        &self,
+        node: NodeId,
+        term: Term,
+        index: LogIndex,
+        found: Option<Term>,
+    ) -> Result {
         match (self.term_at(term, index), found) {
             (Some(known), Some(found)) if known != found => {
-                Err(Violation::OtherEntryAcknowledged { node, term, index, found, known })
+                Err(Violation::OtherEntryAcknowledged {
+                    node,
+                    term,
+                    index,
+                    found,
+                    known,
+                })
             }
             _ => Ok(()),
         }
@@ -48,7 +60,9 @@ impl Matched {
         if self.term_at(term, index) != Some(removed) {
             return Ok(());
         }
-        let rule = "a follower keeps the entries that its leader has (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body, docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins)";
+        let rule = "a follower keeps the entries that its leader has \
+                    (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body, \
+                    docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins)";
         Err(Violation::RuleBroken {
             rule,
             node,
@@ -58,7 +72,11 @@ impl Matched {
 
     /// Returns the term of the entry that the leader of `term` has or will have at `index`.
     pub fn term_at(&self, term: Term, index: LogIndex) -> Option<Term> {
-        self.0.get(&term)?.iter().rfind(|(first, _)| *first <= index).map(|(_, term)| *term)
+        self.0
+            .get(&term)?
+            .iter()
+            .rfind(|(first, _)| *first <= index)
+            .map(|(_, term)| *term)
     }
 }
 
@@ -71,8 +89,18 @@ mod tests {
     fn an_entry_that_the_leader_lacks_must_not_be_acknowledged() {
         let mut matched = Matched::default();
         matched.leads(3, [(4, 1), (5, 1), (6, 3)].into_iter());
-        for (index, found, is_right) in [(3, 1, true), (5, 1, true), (5, 2, false), (6, 1, false), (9, 3, true)] {
-            assert_eq!(matched.acknowledges(N2, 3, index, Some(found)).is_ok(), is_right, "{index}");
+        for (index, found, is_right) in [
+            (3, 1, true),
+            (5, 1, true),
+            (5, 2, false),
+            (6, 1, false),
+            (9, 3, true),
+        ] {
+            assert_eq!(
+                matched.acknowledges(N2, 3, index, Some(found)).is_ok(),
+                is_right,
+                "{index}"
+            );
         }
     }
 }

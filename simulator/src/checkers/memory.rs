@@ -9,7 +9,16 @@ use super::violation::{Result, Violation};
 /// # Errors
 /// `found` exceeds `limit`.
 pub fn within(node: NodeId, what: &'static str, found: usize, limit: usize) -> Result {
-    if found <= limit { Ok(()) } else { Err(Violation::Unbounded { node, what, found, limit }) }
+    if found <= limit {
+        Ok(())
+    } else {
+        Err(Violation::Unbounded {
+            node,
+            what,
+            found,
+            limit,
+        })
+    }
 }
 
 /// Checks the peak number of entries that a restarted node held in memory while it read its
@@ -22,11 +31,27 @@ pub fn within(node: NodeId, what: &'static str, found: usize, limit: usize) -> R
 /// # Errors
 /// The peak exceeds the limit.
 pub fn restarted(node: &Node, limits: &Limits) -> Result {
-    let (log, commit, retained) = (node.consensus().log(), node.consensus().commit(), limits.retention.entries_max);
-    let undecided = if log.may_compact(commit) { log.last().saturating_sub(commit) } else { log.last() };
-    let unversioned = (log.oldest()..=log.last()).take_while(|index| log.precedes_version(*index)).count();
-    let limit = retained.max(undecided as usize).max(unversioned).saturating_add(retained / 8 + 1);
-    within(node.me().node(), "log entries during its start", log.len_peak(), limit)
+    let log = node.consensus().log();
+    let commit = node.consensus().commit();
+    let retained = limits.retention.entries_max;
+    let undecided = if log.may_compact(commit) {
+        log.last().saturating_sub(commit)
+    } else {
+        log.last()
+    };
+    let unversioned = (log.oldest()..=log.last())
+        .take_while(|index| log.precedes_version(*index))
+        .count();
+    let limit = retained
+        .max(undecided as usize)
+        .max(unversioned)
+        .saturating_add(retained / 8 + 1);
+    within(
+        node.me().node(),
+        "log entries during its start",
+        log.len_peak(),
+        limit,
+    )
 }
 
 #[cfg(test)]
@@ -37,7 +62,12 @@ mod tests {
     #[test]
     fn the_limit_is_accepted_and_one_past_it_is_found() {
         assert_eq!(within(N1, "bodies", 7, 7), Ok(()));
-        let too_many = Violation::Unbounded { node: N1, what: "bodies", found: 8, limit: 7 };
+        let too_many = Violation::Unbounded {
+            node: N1,
+            what: "bodies",
+            found: 8,
+            limit: 7,
+        };
         assert_eq!(within(N1, "bodies", 8, 7), Err(too_many));
     }
 }

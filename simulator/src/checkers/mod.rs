@@ -157,7 +157,8 @@ use hovercraft_core::node::{SnapshotMeta, StopReason};
 use hovercraft_core::snapshot::SnapshotStoreWork;
 use hovercraft_core::storage::Identity;
 use hovercraft_core::{
-    Class, ClusterId, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Skip, Term,
+    Class, ClusterId, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig,
+    NodeId, Skip, Term,
 };
 use r2p2::{Address, DigestKey};
 
@@ -217,7 +218,11 @@ pub struct Checkers {
 impl Checkers {
     /// Creates checkers for a group that starts with the membership `first`. All its nodes share
     /// `config`, and `classifiers` has the version and the classifier of each program.
-    pub fn new(config: &NodeConfig, first: &Membership, classifiers: Vec<(u32, Classifier)>) -> Self {
+    pub fn new(
+        config: &NodeConfig,
+        first: &Membership,
+        classifiers: Vec<(u32, Classifier)>,
+    ) -> Self {
         Self {
             are_on: true,
             mode: config.mode,
@@ -273,7 +278,10 @@ impl Checkers {
 
     /// Sets whether the checkers keep the states with which replays of an archive are compared.
     pub(crate) fn recording_states(self, records_states: bool) -> Self {
-        Self { records_states, ..self }
+        Self {
+            records_states,
+            ..self
+        }
     }
 
     pub(crate) fn probe(&self) -> Probe {
@@ -335,12 +343,18 @@ impl Checkers {
 
     /// Checks a node that gives work to its applier.
     pub(crate) fn gives_work(&self, node: &Node) -> Result {
-        node.diverged_at().map_or(Ok(()), |_| self.same_state.works_diverged(node.me().node()))
+        node.diverged_at()
+            .map_or(Ok(()), |_| self.same_state.works_diverged(node.me().node()))
     }
 
     /// Records an entry that is scheduled for parallel execution. Workers may reply to it before
     /// any node has executed it in log order.
-    pub(crate) fn scheduled(&mut self, Committed { index, entry, part, .. }: &Committed) {
+    pub(crate) fn scheduled(
+        &mut self,
+        Committed {
+            index, entry, part, ..
+        }: &Committed,
+    ) {
         self.same_reply.ordered(entry);
         if !part.is_last {
             self.same_reply.precedes_others(*index, entry);
@@ -379,7 +393,9 @@ impl Checkers {
     /// # Errors
     /// See [`same_state`].
     pub fn stopped(&self, node: NodeId, reason: &StopReason) -> Result {
-        let StopReason::ChangedReplies(changed) = reason else { return Ok(()) };
+        let StopReason::ChangedReplies(changed) = reason else {
+            return Ok(());
+        };
         self.same_state.distrusts(node, changed.index())
     }
 
@@ -389,7 +405,8 @@ impl Checkers {
     /// # Errors
     /// See [`epochs`].
     pub(crate) fn stores_identity(&mut self, identity: &Identity) -> Result {
-        self.epochs.joined(identity.member.node(), &identity.membership)
+        self.epochs
+            .joined(identity.member.node(), &identity.membership)
     }
 
     /// Checks the member identity that a starting process has chosen.
@@ -402,7 +419,8 @@ impl Checkers {
             return Ok(());
         }
         if !startup.is_stored {
-            self.epochs.joined(startup.identity.member.node(), &startup.identity.membership)?;
+            self.epochs
+                .joined(startup.identity.member.node(), &startup.identity.membership)?;
         }
         self.identities.starts(startup)
     }
@@ -442,7 +460,8 @@ impl Checkers {
     /// Continues with `new` checkers, because a recovery makes `survivor` the only member of a new
     /// cluster. Returns the checkers of the replaced cluster.
     pub(crate) fn recover(&mut self, new: Self, survivor: &Node, applier: &Applier) -> Self {
-        let (id, consensus) = (survivor.me().node(), survivor.consensus());
+        let id = survivor.me().node();
+        let consensus = survivor.consensus();
         let mut old = self.restore(new, survivor.cluster(), consensus.commit());
         self.session_model = session_model::SessionModel::after(consensus.log().last());
         self.same_log.installed(id, applier.applied());
@@ -466,36 +485,59 @@ impl Checkers {
                     self.replier_queue.reported(to, of.id.node(), of.applied);
                 }
             }
-            Message::VoteReply(reply) if reply.pre && !reply.reject => self.pre_vote.granted(to, envelope.term, from),
-            Message::VoteReply(reply) if !reply.pre && !reply.reject => self.elected.granted(to, envelope.term, from),
+            Message::VoteReply(reply) if reply.pre && !reply.reject => {
+                self.pre_vote.granted(to, envelope.term, from)
+            }
+            Message::VoteReply(reply) if !reply.pre && !reply.reject => {
+                self.elected.granted(to, envelope.term, from)
+            }
             _ => {}
         }
     }
 
     /// Checks a message that a node sends to other nodes.
-    pub fn sent(&mut self, node: &Node, to: Destination, envelope: &Envelope, message: &Message) -> Result {
-        let (me, term) = (node.me(), envelope.term);
+    pub fn sent(
+        &mut self,
+        node: &Node,
+        to: Destination,
+        envelope: &Envelope,
+        message: &Message,
+    ) -> Result {
+        let me = node.me();
+        let term = envelope.term;
         let id = me.node();
         match message {
             Message::Members(membership) => self.epochs.told(id, membership),
             Message::Arm(arm) => {
                 let membership = node.membership();
                 let committed = node.committed_membership() == membership;
-                self.aggregated.requests_arming(id, arm, membership, committed)
+                self.aggregated
+                    .requests_arming(id, arm, membership, committed)
             }
             // An acknowledgement of an earlier term refers to a log that may have been replaced
             // since.
             Message::AppendAck(ack) if term == node.consensus().term() => {
-                self.matched.acknowledges(id, term, ack.matched, node.consensus().log().term_at(ack.matched))?;
+                self.matched.acknowledges(
+                    id,
+                    term,
+                    ack.matched,
+                    node.consensus().log().term_at(ack.matched),
+                )?;
                 bodies::acknowledged(id, ack.matched, node.consensus().persisted())
             }
             Message::Vote(vote) if !vote.pre => {
                 self.votes.votes(me, term, id)?;
                 let memberships = possible(node);
-                if vote.transfer { Ok(()) } else { self.pre_vote.requests_votes(me, term, memberships) }
+                if vote.transfer {
+                    Ok(())
+                } else {
+                    self.pre_vote.requests_votes(me, term, memberships)
+                }
             }
             Message::VoteReply(reply) if !reply.pre && !reply.reject => match to {
-                Destination::Peer { node: candidate, .. } => self.votes.votes(me, term, candidate),
+                Destination::Peer {
+                    node: candidate, ..
+                } => self.votes.votes(me, term, candidate),
                 Destination::Group | Destination::Aggregator { .. } => Ok(()),
             },
             _ => Ok(()),
@@ -505,7 +547,10 @@ impl Checkers {
     /// Returns whether [`Checkers::sent`] and [`Checkers::received`] need messages of the kind
     /// `what`, a name from [`crate::Flight::what`]. Other messages need not be parsed.
     pub fn inspects(what: &str) -> bool {
-        matches!(what, "append_ack" | "vote" | "vote_reply" | "members" | "arm" | "agg_commit" | "installed")
+        matches!(
+            what,
+            "append_ack" | "vote" | "vote_reply" | "members" | "arm" | "agg_commit" | "installed"
+        )
     }
 
     /// Records that an attacker sends a recorded packet from the address `from`.
@@ -544,24 +589,49 @@ impl Checkers {
     }
 
     /// Checks an entry that a node has executed, or one operation of a bundle.
-    pub fn applied(&mut self, node: &Node, operation: &Committed, effect: Effect, applier: &Applier) -> Result {
-        let Committed { index, ref entry, ref body, part, .. } = *operation;
-        let (id, place) = (node.me().node(), (index, part.position));
+    pub fn applied(
+        &mut self,
+        node: &Node,
+        operation: &Committed,
+        effect: Effect,
+        applier: &Applier,
+    ) -> Result {
+        let Committed {
+            index,
+            ref entry,
+            ref body,
+            part,
+            ..
+        } = *operation;
+        let id = node.me().node();
+        let place = (index, part.position);
         self.scan_log(node)?;
         self.same_log.applied(id, (index, part), entry)?;
-        let (consensus, sessions) = (node.consensus(), applier.sessions());
-        consensus.log().get(index).map_or(Ok(()), |record| bundled::is_of_record(id, operation, record))?;
+        let consensus = node.consensus();
+        let sessions = applier.sessions();
+        consensus.log().get(index).map_or(Ok(()), |record| {
+            bundled::is_of_record(id, operation, record)
+        })?;
         if part != Part::WHOLE {
             self.numbers.applied(operation);
-            self.check_class((id, index), entry, body, applier.settings().service_version())?;
+            self.check_class(
+                (id, index),
+                entry,
+                body,
+                applier.settings().service_version(),
+            )?;
         }
         if let Some(term) = consensus.log().term_at(index) {
             // Check the commit index first: entries before it may be of earlier terms.
             for index in [consensus.commit(), index] {
                 let log = consensus.log();
-                self.verified.commits(id, consensus.term(), index, from(log, index), |index| log.term_at(index))?;
+                self.verified
+                    .commits(id, consensus.term(), index, from(log, index), |index| {
+                        log.term_at(index)
+                    })?;
             }
-            self.leader_completeness.committed(id, index, term, node.consensus().term())?;
+            self.leader_completeness
+                .committed(id, index, term, node.consensus().term())?;
         }
         let hash = applier.service().state_hash();
         // Timers and callbacks of sessions may change the state at any entry, and so does a
@@ -586,10 +656,15 @@ impl Checkers {
 
         self.session_model.start_with(&applier.settings().service);
         // The session of a skipped write keeps an error as its reply.
-        let is_skipped =
-            effect == Effect::Skipped && consensus.log().settings().skip(index).covers(Skip::operation(part.position));
+        let is_skipped = effect == Effect::Skipped
+            && consensus
+                .log()
+                .settings()
+                .skip(index)
+                .covers(Skip::operation(part.position));
         let in_session = if is_skipped { Effect::Wrote } else { effect };
-        self.session_model.applied(sessions.limits(), place, (entry, body), in_session)?;
+        self.session_model
+            .applied(sessions.limits(), place, (entry, body), in_session)?;
         self.session_model.compare(place, entry, sessions)?;
         // Without a log, nodes do not remember sessionless requests.
         if self.mode != Mode::Unreplicated && part.is_last {
@@ -600,16 +675,30 @@ impl Checkers {
         self.scheduled(operation);
         let limits = sessions.limits();
         memory::within(id, "sessions", sessions.len(), limits.sessions_max)?;
-        memory::within(id, "bytes of cached replies", sessions.cached_bytes(), limits.cache_bytes_max)?;
+        memory::within(
+            id,
+            "bytes of cached replies",
+            sessions.cached_bytes(),
+            limits.cache_bytes_max,
+        )?;
         if index.is_multiple_of(self_check::EVERY) {
             self_check::applier(id, applier)?;
         }
-        if part.is_last { self.check_hash(id, index, applier) } else { Ok(()) }
+        if part.is_last {
+            self.check_hash(id, index, applier)
+        } else {
+            Ok(())
+        }
     }
 
     /// Records the state after an operation, if it completes its entry and the world has an
     /// archiver.
-    pub(crate) fn record_state(&mut self, node: &Node, operation: &Committed, applier: &mut Applier) {
+    pub(crate) fn record_state(
+        &mut self,
+        node: &Node,
+        operation: &Committed,
+        applier: &mut Applier,
+    ) {
         if self.records_states && operation.part.is_last {
             let term = node.consensus().log().term_at(operation.index);
             let is_damaged = (self.probe.is_damaged)(applier);
@@ -619,7 +708,12 @@ impl Checkers {
 
     /// Checks the backup that a replay of the archive of `cluster` has written. It has the metadata
     /// `meta`, and `applier` has loaded it.
-    pub(crate) fn replayed(&self, cluster: ClusterId, meta: &SnapshotMeta, applier: &mut Applier) -> Result {
+    pub(crate) fn replayed(
+        &self,
+        cluster: ClusterId,
+        meta: &SnapshotMeta,
+        applier: &mut Applier,
+    ) -> Result {
         let is_damaged = (self.probe.is_damaged)(applier);
         self.archived.loaded(cluster, meta, applier, is_damaged)
     }
@@ -637,14 +731,32 @@ impl Checkers {
         if self.mode == Mode::Unreplicated {
             return Ok(());
         }
-        let skips_callbacks = node.consensus().log().settings().skip(operation.index).covers(Skip::CALLBACKS);
+        let skips_callbacks = node
+            .consensus()
+            .log()
+            .settings()
+            .skip(operation.index)
+            .covers(Skip::CALLBACKS);
         let apply_report = applier.apply_report();
-        let execution = calls::Execution { operation, effect, skips_callbacks, calls, applier, apply_report };
+        let execution = calls::Execution {
+            operation,
+            effect,
+            skips_callbacks,
+            calls,
+            applier,
+            apply_report,
+        };
         self.calls.applied(&execution, &self.session_model)
     }
 
     /// Checks the read-only flag of an entry or an operation, while `version` is in force.
-    fn check_class(&self, (id, index): (NodeId, LogIndex), entry: &Entry, body: &[u8], version: u32) -> Result {
+    fn check_class(
+        &self,
+        (id, index): (NodeId, LogIndex),
+        entry: &Entry,
+        body: &[u8],
+        version: u32,
+    ) -> Result {
         let class = |classify: &Classifier| match entry.request.items(body) {
             Some(mut items) => {
                 if items.all(|item| classify(version, &body[item.body]) == Class::Read) {
@@ -656,7 +768,10 @@ impl Checkers {
             None => classify(version, body),
         };
         // An old program takes a read that it cannot decode for a write.
-        let programs = self.classifiers.iter().filter(|(program, _)| *program >= version);
+        let programs = self
+            .classifiers
+            .iter()
+            .filter(|(program, _)| *program >= version);
         programs
             .map(|(_, classify)| read_only::marked(id, index, entry, class(classify)))
             .reduce(Result::or)
@@ -669,12 +784,18 @@ impl Checkers {
         self_check::applier(id, applier)?;
         self.same_log.installed(id, index);
         self.read_only.started(id);
-        self.snapshots.check_log(id, node.consensus().log(), applier)?;
+        self.snapshots
+            .check_log(id, node.consensus().log(), applier)?;
         self.check_hash(id, index, applier)
     }
 
     /// Checks an applier that has loaded the backup which `node` has taken at `index`.
-    pub(crate) fn loaded_backup(&mut self, node: NodeId, index: LogIndex, applier: &Applier) -> Result {
+    pub(crate) fn loaded_backup(
+        &mut self,
+        node: NodeId,
+        index: LogIndex,
+        applier: &Applier,
+    ) -> Result {
         self_check::applier(node, applier)?;
         self.check_hash(node, index, applier)
     }
@@ -684,19 +805,37 @@ impl Checkers {
             self.same_state.damaged(id);
             return Ok(());
         }
-        self.same_state.applied((id, applier.service().version()), index, same_state::hash_of(applier))
+        self.same_state.applied(
+            (id, applier.service().version()),
+            index,
+            same_state::hash_of(applier),
+        )
     }
 
     /// Checks a node that answers a read that has no log entry of its own.
-    pub(crate) fn read_directly(&mut self, node: &Node, applied: LogIndex, request: &RequestHead) -> Result {
-        self.same_reply.ordered(&Entry { read_only: true, request: *request, ..Entry::term_start() });
-        self.stated.reads(node.me().node(), (node.consensus().log().term_at(applied), applied), request)
+    pub(crate) fn read_directly(
+        &mut self,
+        node: &Node,
+        applied: LogIndex,
+        request: &RequestHead,
+    ) -> Result {
+        self.same_reply.ordered(&Entry {
+            read_only: true,
+            request: *request,
+            ..Entry::term_start()
+        });
+        self.stated.reads(
+            node.me().node(),
+            (node.consensus().log().term_at(applied), applied),
+            request,
+        )
     }
 }
 
 /// Returns the memberships in a log from `index` on.
 fn from(log: &Log, index: LogIndex) -> impl Iterator<Item = &Membership> {
-    log.memberships_from(index).map(|(_, membership)| membership)
+    log.memberships_from(index)
+        .map(|(_, membership)| membership)
 }
 
 /// Returns the memberships that may be in force for a node: the latest that it knows to be
@@ -732,10 +871,23 @@ struct Seen {
 type Summary = (Role, Option<MemberId>, [u64; 8]);
 
 fn summary(node: &Node) -> Summary {
-    let (consensus, log) = (node.consensus(), node.consensus().log());
-    let (term, commit, persisted) = (consensus.term(), consensus.commit(), consensus.persisted());
-    let (last, last_term) = (log.last(), log.term_at(log.last()).unwrap_or(0));
-    let numbers = [term, commit, persisted, node.applied(), log.first(), last, last_term, log.membership_since()];
+    let consensus = node.consensus();
+    let log = node.consensus().log();
+    let term = consensus.term();
+    let commit = consensus.commit();
+    let persisted = consensus.persisted();
+    let last = log.last();
+    let last_term = log.term_at(log.last()).unwrap_or(0);
+    let numbers = [
+        term,
+        commit,
+        persisted,
+        node.applied(),
+        log.first(),
+        last,
+        last_term,
+        log.membership_since(),
+    ];
     (consensus.role(), consensus.hard_state().vote, numbers)
 }
 
@@ -746,9 +898,11 @@ impl Checkers {
         if self.mode == Mode::Unreplicated {
             return Ok(());
         }
-        let (me, consensus) = (node.me(), node.consensus());
+        let me = node.me();
+        let consensus = node.consensus();
         let id = me.node();
-        node.diverged_at().map_or(Ok(()), |index| self.same_state.distrusts(id, index))?;
+        node.diverged_at()
+            .map_or(Ok(()), |index| self.same_state.distrusts(id, index))?;
         if consensus.is_leader() {
             self.check_followers(node)?;
         }
@@ -762,25 +916,35 @@ impl Checkers {
             self.one_leader.leads(me, consensus.term())?;
         }
         if consensus.role() == Role::Candidate && consensus.hard_state().vote == Some(me) {
-            self.pre_vote.becomes_candidate(id, consensus.term(), possible(node));
+            self.pre_vote
+                .becomes_candidate(id, consensus.term(), possible(node));
         }
         let began_to_lead = {
             let seen = self.seen.entry(id).or_default();
             leads && std::mem::replace(&mut seen.led, consensus.term()) != consensus.term()
         };
         self.scan_log(node)?;
-        let (commit, log) = (consensus.commit(), consensus.log());
-        self.commit_index.check(id, commit, node.applied(), log.last())?;
+        let commit = consensus.commit();
+        let log = consensus.log();
+        self.commit_index
+            .check(id, commit, node.applied(), log.last())?;
         let committed = (commit, log.term_at(commit));
         if std::mem::replace(&mut self.seen.entry(id).or_default().commit, committed) != committed {
-            self.verified.commits(id, consensus.term(), commit, from(log, commit), |index| log.term_at(index))?;
+            self.verified
+                .commits(id, consensus.term(), commit, from(log, commit), |index| {
+                    log.term_at(index)
+                })?;
         }
         self.scan_memberships(node)?;
         if began_to_lead {
-            let entries = (log.first() - 1..=log.last()).filter_map(|index| Some((index, log.term_at(index)?)));
+            let entries = (log.first() - 1..=log.last())
+                .filter_map(|index| Some((index, log.term_at(index)?)));
             self.matched.leads(consensus.term(), entries);
             self.elected.leads(me, consensus.term(), possible(node))?;
-            self.leader_completeness.leads(id, consensus.term(), log.first(), |index| log.term_at(index))?;
+            self.leader_completeness
+                .leads(id, consensus.term(), log.first(), |index| {
+                    log.term_at(index)
+                })?;
         }
         if leads {
             self.check_queues(node)?;
@@ -791,19 +955,32 @@ impl Checkers {
     /// Checks that the queues of a node are within their limits after it has finished its current
     /// work.
     pub fn settled(&mut self, node: &Node) -> Result {
-        self.same_state.settled(node.me().node(), node.diverged_at().is_some());
-        if self.mode == Mode::Unreplicated { Ok(()) } else { self.check_memory(node) }
+        self.same_state
+            .settled(node.me().node(), node.diverged_at().is_some());
+        if self.mode == Mode::Unreplicated {
+            Ok(())
+        } else {
+            self.check_memory(node)
+        }
     }
 
     /// Checks a leader's match indices above its commit index: each follower must have persisted
     /// that entry.
     fn check_followers(&self, node: &Node) -> Result {
         let consensus = node.consensus();
-        for &follower in consensus.membership().members.keys().filter(|id| **id != node.me()) {
-            if let Some((index, _)) = consensus.peer(follower).filter(|(index, _)| *index > consensus.commit())
+        for &follower in consensus
+            .membership()
+            .members
+            .keys()
+            .filter(|id| **id != node.me())
+        {
+            if let Some((index, _)) = consensus
+                .peer(follower)
+                .filter(|(index, _)| *index > consensus.commit())
                 && let Some(term) = self.matched.term_at(consensus.term(), index)
             {
-                self.verified.counts(node.me().node(), follower, (index, term))?;
+                self.verified
+                    .counts(node.me().node(), follower, (index, term))?;
             }
         }
         Ok(())
@@ -811,27 +988,68 @@ impl Checkers {
 
     /// Checks the new part of a node's log.
     fn scan_log(&mut self, node: &Node) -> Result {
-        let (id, consensus) = (node.me().node(), node.consensus());
-        let (log, persisted) = (consensus.log(), consensus.persisted());
+        let id = node.me().node();
+        let consensus = node.consensus();
+        let log = consensus.log();
+        let persisted = consensus.persisted();
         let seen = self.seen.entry(id).or_default();
-        let unchanged = log.last() >= seen.last && log.term_at(seen.last).is_none_or(|term| term == seen.last_term);
+        let unchanged = log.last() >= seen.last
+            && log
+                .term_at(seen.last)
+                .is_none_or(|term| term == seen.last_term);
         if !unchanged {
-            self.matched.removes(id, consensus.term(), (seen.last, seen.last_term))?;
+            self.matched
+                .removes(id, consensus.term(), (seen.last, seen.last_term))?;
         }
-        let after = |index: LogIndex| if unchanged { (index + 1).max(log.first()) } else { log.first() };
-        let (from, persisted_from) = (after(seen.last), after(seen.persisted));
-        *seen = Seen { last: log.last(), last_term: log.term_at(log.last()).unwrap_or(0), persisted, ..*seen };
+        let after = |index: LogIndex| {
+            if unchanged {
+                (index + 1).max(log.first())
+            } else {
+                log.first()
+            }
+        };
+        let from = after(seen.last);
+        let persisted_from = after(seen.persisted);
+        *seen = Seen {
+            last: log.last(),
+            last_term: log.term_at(log.last()).unwrap_or(0),
+            persisted,
+            ..*seen
+        };
         for index in from..=log.last() {
-            let Some(record) = log.get(index) else { continue };
-            self.log_matching.holds(id, index, record.term, log.term_at(index - 1), &record.entry)?;
+            let Some(record) = log.get(index) else {
+                continue;
+            };
+            self.log_matching.holds(
+                id,
+                index,
+                record.term,
+                log.term_at(index - 1),
+                &record.entry,
+            )?;
             bodies::holds(&self.digest_key, id, index, &record.entry, &record.body)?;
             self.snapshots.holds(&record.entry);
             self.stated.holds(record.term, index);
-            if record.entry.is_request() && log.settings_at(index).revoked.contains(&record.entry.request.key) {
-                return Err(Violation::RightsExceeded { index, what: "a request of a revoked key" });
+            if record.entry.is_request()
+                && log
+                    .settings_at(index)
+                    .revoked
+                    .contains(&record.entry.request.key)
+            {
+                return Err(Violation::RightsExceeded {
+                    index,
+                    what: "a request of a revoked key",
+                });
             }
-            self.check_class((id, index), &record.entry, &record.body, log.settings_at(index).service_version())?;
-            if record.entry.kind == EntryKind::Membership && log.membership_at(index).was_removed(node.me()) {
+            self.check_class(
+                (id, index),
+                &record.entry,
+                &record.body,
+                log.settings_at(index).service_version(),
+            )?;
+            if record.entry.kind == EntryKind::Membership
+                && log.membership_at(index).was_removed(node.me())
+            {
                 return Err(Violation::OwnRemovalStored { node: id, index });
             }
         }
@@ -845,11 +1063,17 @@ impl Checkers {
 
     /// Checks the memberships in the new part of a node's log.
     fn scan_memberships(&mut self, node: &Node) -> Result {
-        let (id, consensus) = (node.me().node(), node.consensus());
-        let (log, commit, term) = (consensus.log(), consensus.commit(), consensus.term());
+        let id = node.me().node();
+        let consensus = node.consensus();
+        let log = consensus.log();
+        let commit = consensus.commit();
+        let term = consensus.term();
         let seen = self.seen.entry(id).or_default();
         let since = log.membership_since();
-        let is_one = |index| log.get(index).is_some_and(|record| record.entry.kind == EntryKind::Membership);
+        let is_one = |index| {
+            log.get(index)
+                .is_some_and(|record| record.entry.kind == EntryKind::Membership)
+        };
         changes::check_in_force(id, since, (log.first(), log.last()), is_one)?;
         let leads = consensus.role() == Role::Leader;
         if since <= seen.committed && (!leads || since <= seen.proposed) {
@@ -866,7 +1090,13 @@ impl Checkers {
                 && at > seen.proposed
                 && log.term_at(at) == Some(term)
             {
-                changes::check_proposal(id, term, before, (at, membership), (commit, log.term_at(commit)))?;
+                changes::check_proposal(
+                    id,
+                    term,
+                    before,
+                    (at, membership),
+                    (commit, log.term_at(commit)),
+                )?;
             }
             before = Some((at, membership));
         }
@@ -877,8 +1107,10 @@ impl Checkers {
     }
 
     fn check_queues(&mut self, node: &Node) -> Result {
-        let (id, consensus) = (node.me().node(), node.consensus());
-        let (term, log) = (consensus.term(), consensus.log());
+        let id = node.me().node();
+        let consensus = node.consensus();
+        let term = consensus.term();
+        let log = consensus.log();
         self.replier_queue.reported(id, id, node.applied());
         self.replier_queue.leads(id, term);
         let mut from = self.replier_queue.looked_at(id);
@@ -889,7 +1121,9 @@ impl Checkers {
             }
         }
         for index in from + 1..=log.last() {
-            let Some(record) = log.get(index) else { continue };
+            let Some(record) = log.get(index) else {
+                continue;
+            };
             let announced = record.entry.is_request();
             self.replier_queue.announced(
                 id,
@@ -898,23 +1132,46 @@ impl Checkers {
             );
         }
         let members = log.membership();
-        self.replier_queue.retain_repliers(id, |node| members.incoming().any(|member| member.node() == node));
+        self.replier_queue.retain_repliers(id, |node| {
+            members.incoming().any(|member| member.node() == node)
+        });
         if self.mode.is_spread() {
-            self.replier_queue.check(id, self.limits.replier_queue_max)?;
+            self.replier_queue
+                .check(id, self.limits.replier_queue_max)?;
         }
         let first = self.replier_queue.first(id);
-        let is_request = |index| log.get(index).is_some_and(|record| record.entry.is_request());
-        window::check(id, term, first, node.applied(), log.last(), is_request, self.limits.window_entries_max)
+        let is_request = |index| {
+            log.get(index)
+                .is_some_and(|record| record.entry.is_request())
+        };
+        window::check(
+            id,
+            term,
+            first,
+            node.applied(),
+            log.last(),
+            is_request,
+            self.limits.window_entries_max,
+        )
     }
 
     fn check_memory(&mut self, node: &Node) -> Result {
-        let (id, log) = (node.me().node(), node.consensus().log());
+        let id = node.me().node();
+        let log = node.consensus().log();
         let limits = &self.limits;
         // A node without a journal keeps more entries for nodes that receive a snapshot.
-        let held = if self.is_durable { 0 } else { limits.snapshots.hold_entries_max };
+        let held = if self.is_durable {
+            0
+        } else {
+            limits.snapshots.hold_entries_max
+        };
         let ahead = log.last() - node.applied().min(log.last());
         // No snapshot can replace the entries before the first version of the service.
-        let early = if log.may_compact(node.applied()) { 0 } else { node.applied() as usize };
+        let early = if log.may_compact(node.applied()) {
+            0
+        } else {
+            node.applied() as usize
+        };
         let kept = limits.retention.entries_max.max(held).max(early);
         memory::within(id, "log entries", log.len(), kept + ahead as usize)?;
         // Two things may exceed the bound. Bodies return from a replaced part of the log, by as
@@ -923,11 +1180,22 @@ impl Checkers {
         let counters = node.counters();
         let returned = (counters.entries_replaced + counters.bodies_fetched) as usize;
         let unordered_max = limits.unordered.count_max + returned;
-        memory::within(id, "unordered bodies", node.unordered().len(), unordered_max)?;
+        memory::within(
+            id,
+            "unordered bodies",
+            node.unordered().len(),
+            unordered_max,
+        )?;
         memory::within(id, "requests to order", node.pending(), unordered_max)?;
         if returned == 0 {
-            memory::within(id, "bytes of unordered bodies", node.unordered().bytes(), limits.unordered.bytes_max)?;
+            memory::within(
+                id,
+                "bytes of unordered bodies",
+                node.unordered().bytes(),
+                limits.unordered.bytes_max,
+            )?;
         }
-        node.queues().try_for_each(|queue| memory::within(id, queue.what, queue.len, queue.max))
+        node.queues()
+            .try_for_each(|queue| memory::within(id, queue.what, queue.len, queue.max))
     }
 }

@@ -22,7 +22,15 @@ impl OneLeader {
     pub fn leads(&mut self, node: MemberId, term: Term) -> Result {
         let first = *self.leaders.entry(term).or_insert(node);
         bound(&mut self.leaders);
-        if first == node { Ok(()) } else { Err(Violation::TwoLeaders { term, first, second: node }) }
+        if first == node {
+            Ok(())
+        } else {
+            Err(Violation::TwoLeaders {
+                term,
+                first,
+                second: node,
+            })
+        }
     }
 }
 
@@ -43,7 +51,11 @@ mod tests {
     fn another_incarnation_is_a_second_leader() {
         let mut checker = OneLeader::default();
         assert_eq!(checker.leads(M2, 1), Ok(()));
-        let two = Violation::TwoLeaders { term: 1, first: M2, second: M2_AGAIN };
+        let two = Violation::TwoLeaders {
+            term: 1,
+            first: M2,
+            second: M2_AGAIN,
+        };
         assert_eq!(checker.leads(M2_AGAIN, 1), Err(two));
     }
 
@@ -51,6 +63,13 @@ mod tests {
     fn two_leaders_of_one_term_are_found() {
         let mut checker = OneLeader::default();
         assert_eq!(checker.leads(M1, 1), Ok(()));
-        assert_eq!(checker.leads(M2, 1), Err(Violation::TwoLeaders { term: 1, first: M1, second: M2 }));
+        assert_eq!(
+            checker.leads(M2, 1),
+            Err(Violation::TwoLeaders {
+                term: 1,
+                first: M1,
+                second: M2
+            })
+        );
     }
 }

@@ -38,7 +38,13 @@ pub struct Outcomes {
 impl Outcomes {
     /// Creates the checker for the client with this number.
     pub fn new(client: usize) -> Self {
-        Self { client, sent: BTreeMap::new(), arrived: None, answered: Vec::new(), cluster: 0 }
+        Self {
+            client,
+            sent: BTreeMap::new(),
+            arrived: None,
+            answered: Vec::new(),
+            cluster: 0,
+        }
     }
 
     /// Returns header and time of the first packet of an operation in flight.
@@ -72,14 +78,20 @@ impl Outcomes {
         ticket_of: impl Fn(&Header) -> Option<Ticket>,
     ) {
         for (reply, body) in bundles::operations(packet) {
-            let (of, is_whole) = (&reply.extensions, reply.first && reply.last && body.len() <= reply_max);
-            let is_usual = of.bundle.is_none() && of.digest.is_none() && of.status != Some(ReplyStatus::NotLeader);
+            let of = &reply.extensions;
+            let is_whole = reply.first && reply.last && body.len() <= reply_max;
+            let is_usual = of.bundle.is_none()
+                && of.digest.is_none()
+                && of.status != Some(ReplyStatus::NotLeader);
             let is_named = |(request, _): &(Header, _)| {
                 let asked = &request.extensions;
-                names(&reply, request) && of.cluster == asked.cluster && of.session.is_some() == asked.session.is_some()
+                names(&reply, request)
+                    && of.cluster == asked.cluster
+                    && of.session.is_some() == asked.session.is_some()
             };
             if reply.kind == MessageType::Response && is_whole && is_usual {
-                self.answered.extend(ticket_of(&reply).filter(|of| self.sent.get(of).is_some_and(is_named)));
+                self.answered
+                    .extend(ticket_of(&reply).filter(|of| self.sent.get(of).is_some_and(is_named)));
             }
         }
         self.arrived = Some((from, packet.clone()));
@@ -92,47 +104,92 @@ impl Outcomes {
     /// # Errors
     /// The operation was executed, but a replica at `position` need not have executed it.
     pub fn check_position(&self, completion: &Completion, position: Position) -> Result {
-        let Some((request, _)) = self.sent.get(&completion.ticket) else { return Ok(()) };
-        let is_executed = matches!(completion.outcome, Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::ReplyGone);
+        let Some((request, _)) = self.sent.get(&completion.ticket) else {
+            return Ok(());
+        };
+        let is_executed = matches!(
+            completion.outcome,
+            Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::ReplyGone
+        );
         if !is_executed || request.extensions.session.is_none() {
             return Ok(());
         }
 
-        let is_of_cluster = request.extensions.cluster.is_none_or(|cluster| cluster == position.cluster().0);
-        if is_of_cluster && completion.entry_index.is_none_or(|index| index <= position.index()) {
+        let is_of_cluster = request
+            .extensions
+            .cluster
+            .is_none_or(|cluster| cluster == position.cluster().0);
+        if is_of_cluster
+            && completion
+                .entry_index
+                .is_none_or(|index| index <= position.index())
+        {
             return Ok(());
         }
-        self.violation(format!("is at {position} after {:?} at entry {:?}", completion.ticket, completion.entry_index))
+        self.violation(format!(
+            "is at {position} after {:?} at entry {:?}",
+            completion.ticket, completion.entry_index
+        ))
     }
 
     /// Checks the completion of an operation.
     ///
     /// # Errors
     /// The packets of the operation do not justify its outcome.
-    pub fn ended(&mut self, Completion { ticket, outcome, entry_index, from, .. }: &Completion) -> Result {
+    pub fn ended(
+        &mut self,
+        Completion {
+            ticket,
+            outcome,
+            entry_index,
+            from,
+            ..
+        }: &Completion,
+    ) -> Result {
         let request = self.sent.remove(ticket).map(|(request, _)| request);
         let has_arrived = |kind, fits: &dyn Fn(Address, &Header, &[u8]) -> bool| {
-            let (Some(request), Some((source, packet))) = (&request, &self.arrived) else { return false };
-            bundles::operations(packet)
-                .any(|(answer, body)| answer.kind == kind && names(&answer, request) && fits(*source, &answer, body))
+            let (Some(request), Some((source, packet))) = (&request, &self.arrived) else {
+                return false;
+            };
+            bundles::operations(packet).any(|(answer, body)| {
+                answer.kind == kind && names(&answer, request) && fits(*source, &answer, body)
+            })
         };
         // Only the first packet of a reply has its status.
         let is_reply = |status, reply: Option<&Bytes>| {
-            has_arrived(MessageType::Response, &|source, Header { first, last, extensions, .. }, body| {
-                let has_body = |reply: &Bytes| (!first || reply.starts_with(body)) && (!last || reply.ends_with(body));
-                *from == Some(source)
-                    && (!first || extensions.status == status)
-                    && (extensions.session.is_none() || *entry_index == extensions.entry_index)
-                    && reply.is_none_or(|reply| has_body(reply) && (!first || !last || reply.len() == body.len()))
-            })
+            has_arrived(
+                MessageType::Response,
+                &|source,
+                  Header {
+                      first,
+                      last,
+                      extensions,
+                      ..
+                  },
+                  body| {
+                    let has_body = |reply: &Bytes| {
+                        (!first || reply.starts_with(body)) && (!last || reply.ends_with(body))
+                    };
+                    *from == Some(source)
+                        && (!first || extensions.status == status)
+                        && (extensions.session.is_none() || *entry_index == extensions.entry_index)
+                        && reply.is_none_or(|reply| {
+                            has_body(reply) && (!first || !last || reply.len() == body.len())
+                        })
+                },
+            )
         };
         let is_justified = match outcome {
             Outcome::Ok(reply) => is_reply(None, Some(reply)),
-            Outcome::ServiceError(reason) => is_reply(Some(ReplyStatus::ServiceError), Some(reason)),
+            Outcome::ServiceError(reason) => {
+                is_reply(Some(ReplyStatus::ServiceError), Some(reason))
+            }
             Outcome::Expired => is_reply(Some(ReplyStatus::Expired), None),
             Outcome::ReplyGone => is_reply(Some(ReplyStatus::ReplyGone), None),
             Outcome::TooLarge { .. } => is_reply(Some(ReplyStatus::TooLarge), None),
-            Outcome::NotExecuted(NotExecuted::Refused(_)) => is_reply(Some(ReplyStatus::Refused), None),
+            Outcome::NotExecuted(NotExecuted::Refused(_)) => {
+                is_reply(Some(ReplyStatus::Refused), None)
+            }
             Outcome::NotExecuted(NotExecuted::Dropped) => {
                 request.is_some_and(|request| request.extensions.session.is_none())
                     && has_arrived(MessageType::Drop, &|_, _, _| true)
@@ -143,7 +200,10 @@ impl Outcomes {
         if is_justified {
             return Ok(());
         }
-        self.violation(format!("ends {ticket:?} as {:.80}; its request is {request:?}", format!("{outcome:?}")))
+        self.violation(format!(
+            "ends {ticket:?} as {:.80}; its request is {request:?}",
+            format!("{outcome:?}")
+        ))
     }
 
     /// Checks a client of `cluster` that has no more outputs.
@@ -152,29 +212,52 @@ impl Outcomes {
     /// An operation is still in flight although it was answered, or belongs to another cluster.
     pub fn waits(&mut self, cluster: u64) -> Result {
         self.arrived = None;
-        let ignored = self.answered.drain(..).find(|ticket| self.sent.contains_key(ticket));
+        let ignored = self
+            .answered
+            .drain(..)
+            .find(|ticket| self.sent.contains_key(ticket));
         if let Some(ticket) = ignored {
             return self.violation(format!("ignores the reply to {ticket:?}"));
         }
-        let is_stale = |(request, _): &(Header, _)| request.extensions.cluster.is_some_and(|named| named != cluster);
-        if std::mem::replace(&mut self.cluster, cluster) != cluster && self.sent.values().any(is_stale) {
+        let is_stale = |(request, _): &(Header, _)| {
+            request
+                .extensions
+                .cluster
+                .is_some_and(|named| named != cluster)
+        };
+        if std::mem::replace(&mut self.cluster, cluster) != cluster
+            && self.sent.values().any(is_stale)
+        {
             return self.violation("keeps an operation of a cluster that was replaced".to_owned());
         }
         Ok(())
     }
 
     fn violation(&self, what: String) -> Result {
-        Err(Violation::OutcomeUnfounded { client: self.client, what })
+        Err(Violation::OutcomeUnfounded {
+            client: self.client,
+            what,
+        })
     }
 }
 
 /// Returns whether `packet` refers to `request`: it has the same rid, the same session and seq (or
 /// nonce), and names no other cluster.
 fn names(packet: &Header, request: &Header) -> bool {
-    let (said, asked) = (&packet.extensions, &request.extensions);
+    let said = &packet.extensions;
+    let asked = &request.extensions;
     let is_named = match asked.session {
-        Some(session) => said.session.is_some_and(|of| (of.client, of.seq) == (session.client, session.seq)),
-        None => asked.entry_index.is_none_or(|nonce| said.entry_index == Some(nonce)),
+        Some(session) => said
+            .session
+            .is_some_and(|of| (of.client, of.seq) == (session.client, session.seq)),
+        None => asked
+            .entry_index
+            .is_none_or(|nonce| said.entry_index == Some(nonce)),
     };
-    packet.rid == request.rid && is_named && said.cluster.zip(asked.cluster).is_none_or(|(said, asked)| said == asked)
+    packet.rid == request.rid
+        && is_named
+        && said
+            .cluster
+            .zip(asked.cluster)
+            .is_none_or(|(said, asked)| said == asked)
 }

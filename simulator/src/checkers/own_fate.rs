@@ -29,7 +29,12 @@ pub struct OwnFate {
 impl OwnFate {
     /// Creates the checker for the client with this number.
     pub fn new(client: usize) -> Self {
-        Self { client, open: BTreeMap::new(), deadlines: BTreeSet::new(), names: BTreeMap::new() }
+        Self {
+            client,
+            open: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+            names: BTreeMap::new(),
+        }
     }
 
     /// Records an operation that the client has accepted.
@@ -61,19 +66,32 @@ impl OwnFate {
     /// # Errors
     /// The packet has an operation that has ended or whose body has changed, or it mixes reads and
     /// writes.
-    pub fn sends(&mut self, packet: &[u8], ticket_of: impl Fn(&Header) -> Option<Ticket>) -> Result {
+    pub fn sends(
+        &mut self,
+        packet: &[u8],
+        ticket_of: impl Fn(&Header) -> Option<Ticket>,
+    ) -> Result {
         let mut first_kind = None;
         for (header, payload) in bundles::operations(packet) {
             // Pulls and inquiries have an entry index.
-            let is_copy =
-                header.kind == MessageType::Request && header.first && header.extensions.entry_index.is_none();
-            let session = header.extensions.session.filter(|of| is_copy && of.client != 0 && of.seq != 0);
-            let Some(name @ (session, seq)) = session.map(|of| (of.client, of.seq)) else { continue };
-            let ticket = ticket_of(&header).filter(|ticket| *self.names.entry(*ticket).or_insert(name) == name);
+            let is_copy = header.kind == MessageType::Request
+                && header.first
+                && header.extensions.entry_index.is_none();
+            let session = header
+                .extensions
+                .session
+                .filter(|of| is_copy && of.client != 0 && of.seq != 0);
+            let Some(name @ (session, seq)) = session.map(|of| (of.client, of.seq)) else {
+                continue;
+            };
+            let ticket = ticket_of(&header)
+                .filter(|ticket| *self.names.entry(*ticket).or_insert(name) == name);
             bound(&mut self.names);
             let what = match ticket.map(|ticket| self.open.get(&ticket)) {
                 None => "after its end",
-                Some(Some((_, body, _))) if !body.starts_with(payload) || header.last && body != payload => {
+                Some(Some((_, body, _)))
+                    if !body.starts_with(payload) || header.last && body != payload =>
+                {
                     "with another body"
                 }
                 Some(Some((class, ..))) if first_kind.get_or_insert(*class) != class => {
@@ -91,13 +109,22 @@ impl OwnFate {
     /// # Errors
     /// The deadline of an operation is before `at`.
     pub fn waits(&self, at: Instant) -> Result {
-        let Some((deadline, ticket)) = self.deadlines.first().filter(|(deadline, _)| *deadline < at) else {
+        let Some((deadline, ticket)) = self
+            .deadlines
+            .first()
+            .filter(|(deadline, _)| *deadline < at)
+        else {
             return Ok(());
         };
-        Err(self.violation(format!("waits until {at:?}, but the deadline of {ticket:?} is {deadline:?}")))
+        Err(self.violation(format!(
+            "waits until {at:?}, but the deadline of {ticket:?} is {deadline:?}"
+        )))
     }
 
     fn violation(&self, what: String) -> Violation {
-        Violation::FateShared { client: self.client, what }
+        Violation::FateShared {
+            client: self.client,
+            what,
+        }
     }
 }

@@ -15,7 +15,13 @@ use super::violation::{Result, Violation};
 ///
 /// # Errors
 /// The message promises a vote that the node would forget in a crash.
-pub fn voted(me: MemberId, safe: HardState, term: Term, to: Option<NodeId>, message: &Message) -> Result {
+pub fn voted(
+    me: MemberId,
+    safe: HardState,
+    term: Term,
+    to: Option<NodeId>,
+    message: &Message,
+) -> Result {
     let vote = match message {
         Message::Vote(vote) if !vote.pre => Some(me.node()),
         Message::VoteReply(reply) if !reply.pre && !reply.reject => to,
@@ -24,7 +30,13 @@ pub fn voted(me: MemberId, safe: HardState, term: Term, to: Option<NodeId>, mess
     if safe.term > term || safe.term == term && safe.vote.map(MemberId::node) == vote {
         Ok(())
     } else {
-        Err(Violation::VoteNotPersisted { node: me.node(), term, vote, safe_term: safe.term, safe_vote: safe.vote })
+        Err(Violation::VoteNotPersisted {
+            node: me.node(),
+            term,
+            vote,
+            safe_term: safe.term,
+            safe_vote: safe.vote,
+        })
     }
 }
 
@@ -34,7 +46,11 @@ pub fn voted(me: MemberId, safe: HardState, term: Term, to: Option<NodeId>, mess
 /// # Errors
 /// After a crash the node would follow leaders of earlier terms again.
 pub fn acknowledged(node: NodeId, term: Term, matched: LogIndex, safe: Term) -> Result {
-    if matched == 0 || safe >= term { Ok(()) } else { Err(Violation::TermNotPersisted { node, term, safe }) }
+    if matched == 0 || safe >= term {
+        Ok(())
+    } else {
+        Err(Violation::TermNotPersisted { node, term, safe })
+    }
 }
 
 /// Checks that a node has persisted the entry at `index` before it counts or acknowledges it.
@@ -48,7 +64,12 @@ pub fn counted(node: NodeId, index: LogIndex, term: Option<Term>, safe: Option<T
     if index == 0 || term.is_none() || term == safe {
         Ok(())
     } else {
-        Err(Violation::EntryNotPersisted { node, index, term, safe })
+        Err(Violation::EntryNotPersisted {
+            node,
+            index,
+            term,
+            safe,
+        })
     }
 }
 
@@ -60,7 +81,11 @@ pub fn counted(node: NodeId, index: LogIndex, term: Option<Term>, safe: Option<T
 /// snapshot. If the snapshot is damaged then, the node votes without them
 /// (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 pub fn installed(node: NodeId, Installed { index, term }: Installed, safe: &Terms) -> Result {
-    if index < safe.base().0 { Ok(()) } else { counted(node, index, Some(term), safe.term_at(index)) }
+    if index < safe.base().0 {
+        Ok(())
+    } else {
+        counted(node, index, Some(term), safe.term_at(index))
+    }
 }
 
 #[cfg(test)]
@@ -72,41 +97,95 @@ mod tests {
 
     const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
     const N2: MemberId = MemberId::new(NodeId(2), Incarnation(1));
-    const GRANTED: Message =
-        Message::VoteReply(VoteReply { pre: false, reject: false, commit: 0, commit_term: 0, boot_id: 1, process: 1 });
+    const GRANTED: Message = Message::VoteReply(VoteReply {
+        pre: false,
+        reject: false,
+        commit: 0,
+        commit_term: 0,
+        boot_id: 1,
+        process: 1,
+    });
 
     fn request(pre: bool) -> Message {
-        Message::Vote(Vote { pre, transfer: false, last: 0, last_term: 0, commit: 0, commit_term: 0 })
+        Message::Vote(Vote {
+            pre,
+            transfer: false,
+            last: 0,
+            last_term: 0,
+            commit: 0,
+            commit_term: 0,
+        })
     }
 
     #[test]
     fn a_persisted_vote_may_be_sent() {
-        let safe = HardState { term: 3, vote: Some(N2) };
+        let safe = HardState {
+            term: 3,
+            vote: Some(N2),
+        };
         assert_eq!(voted(N1, safe, 3, Some(N2.node()), &GRANTED), Ok(()));
-        assert_eq!(voted(N1, safe, 2, Some(N1.node()), &GRANTED), Ok(()), "a vote of an earlier term");
-        assert_eq!(voted(N1, safe, 9, None, &request(true)), Ok(()), "a pre-vote promises nothing");
+        assert_eq!(
+            voted(N1, safe, 2, Some(N1.node()), &GRANTED),
+            Ok(()),
+            "a vote of an earlier term"
+        );
+        assert_eq!(
+            voted(N1, safe, 9, None, &request(true)),
+            Ok(()),
+            "a pre-vote promises nothing"
+        );
         assert_eq!(voted(N2, safe, 3, Some(N1.node()), &request(false)), Ok(()));
     }
 
     #[test]
     fn a_vote_that_is_not_persisted_is_found() {
-        for safe in [HardState { term: 2, vote: Some(N2) }, HardState { term: 3, vote: None }] {
-            assert!(matches!(voted(N1, safe, 3, Some(N2.node()), &GRANTED), Err(Violation::VoteNotPersisted { .. })));
+        for safe in [
+            HardState {
+                term: 2,
+                vote: Some(N2),
+            },
+            HardState {
+                term: 3,
+                vote: None,
+            },
+        ] {
+            assert!(matches!(
+                voted(N1, safe, 3, Some(N2.node()), &GRANTED),
+                Err(Violation::VoteNotPersisted { .. })
+            ));
             assert!(matches!(
                 voted(N2, safe, 3, Some(N1.node()), &request(false)),
                 Err(Violation::VoteNotPersisted { .. })
             ));
         }
-        let other = HardState { term: 3, vote: Some(N1) };
-        assert!(matches!(voted(N1, other, 3, Some(N2.node()), &GRANTED), Err(Violation::VoteNotPersisted { .. })));
+        let other = HardState {
+            term: 3,
+            vote: Some(N1),
+        };
+        assert!(matches!(
+            voted(N1, other, 3, Some(N2.node()), &GRANTED),
+            Err(Violation::VoteNotPersisted { .. })
+        ));
     }
 
     #[test]
     fn an_acknowledgement_in_a_term_that_is_not_persisted_is_found() {
         assert_eq!(acknowledged(NodeId(1), 3, 7, 3), Ok(()));
-        assert_eq!(acknowledged(NodeId(1), 3, 7, 4), Ok(()), "an acknowledgement of an earlier term");
-        assert_eq!(acknowledged(NodeId(1), 3, 0, 2), Ok(()), "acknowledging nothing promises nothing");
-        let forgotten = Violation::TermNotPersisted { node: NodeId(1), term: 3, safe: 2 };
+        assert_eq!(
+            acknowledged(NodeId(1), 3, 7, 4),
+            Ok(()),
+            "an acknowledgement of an earlier term"
+        );
+        assert_eq!(
+            acknowledged(NodeId(1), 3, 0, 2),
+            Ok(()),
+            "acknowledging nothing promises nothing"
+        );
+        let forgotten = Violation::TermNotPersisted {
+            node: NodeId(1),
+            term: 3,
+            safe: 2,
+        };
         assert_eq!(acknowledged(NodeId(1), 3, 7, 2), Err(forgotten));
     }
 
@@ -115,7 +194,12 @@ mod tests {
         assert_eq!(counted(NodeId(1), 7, Some(2), Some(2)), Ok(()));
         assert_eq!(counted(NodeId(1), 0, Some(0), None), Ok(()));
         for safe in [None, Some(1)] {
-            let lost = Violation::EntryNotPersisted { node: NodeId(1), index: 7, term: Some(2), safe };
+            let lost = Violation::EntryNotPersisted {
+                node: NodeId(1),
+                index: 7,
+                term: Some(2),
+                safe,
+            };
             assert_eq!(counted(NodeId(1), 7, Some(2), safe), Err(lost));
         }
     }

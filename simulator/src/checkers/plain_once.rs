@@ -59,18 +59,35 @@ impl PlainOnce {
         if entry.kind != EntryKind::Request || entry.request.session.is_some() {
             return Ok(());
         }
-        let (identity, time) = (entry.request.identity, entry.time);
+        let identity = entry.request.identity;
+        let time = entry.time;
         let requests = self.requests.entry(entry.request.client.ip()).or_default();
         *requests += 1;
         let number = *requests;
-        let before = if entry.read_only { None } else { self.last.insert(identity, Executed { index, time, number }) };
+        let before = if entry.read_only {
+            None
+        } else {
+            self.last.insert(
+                identity,
+                Executed {
+                    index,
+                    time,
+                    number,
+                },
+            )
+        };
         bound(&mut self.last);
         bound(&mut self.requests);
         let is_remembered = |before: &Executed| {
-            time.since(before.time) < self.remembered_for && number.saturating_sub(before.number) < self.newer_max
+            time.since(before.time) < self.remembered_for
+                && number.saturating_sub(before.number) < self.newer_max
         };
         match before.filter(is_remembered) {
-            Some(before) => Err(Violation::SessionlessExecutedTwice { identity, first: before.index, second: index }),
+            Some(before) => Err(Violation::SessionlessExecutedTwice {
+                identity,
+                first: before.index,
+                second: index,
+            }),
             None => Ok(()),
         }
     }
@@ -81,14 +98,20 @@ mod tests {
     use super::super::samples::write;
     use super::*;
 
-    const LIMITS: SessionlessDedupLimits =
-        SessionlessDedupLimits { age_max: Duration::from_nanos(20), newer_max: 6, count_max: 100 };
+    const LIMITS: SessionlessDedupLimits = SessionlessDedupLimits {
+        age_max: Duration::from_nanos(20),
+        newer_max: 6,
+        count_max: 100,
+    };
 
     fn plain(identity: u128, time: u64) -> Entry {
         let mut entry = write(1);
         entry.request.session = None;
         entry.request.identity = Digest(identity);
-        Entry { time: Instant::from_nanos(time), ..entry }
+        Entry {
+            time: Instant::from_nanos(time),
+            ..entry
+        }
     }
 
     #[test]
@@ -99,7 +122,11 @@ mod tests {
         assert_eq!(checker.applied(1, &plain(1, 0)), Ok(()), "another node");
         assert_eq!(checker.applied(3, &plain(1, 10)), Ok(()), "forgotten");
         assert_eq!(checker.applied(4, &write(1)), Ok(()));
-        assert_eq!(checker.applied(5, &write(1)), Ok(()), "requests with a session belong to another checker");
+        assert_eq!(
+            checker.applied(5, &write(1)),
+            Ok(()),
+            "requests with a session belong to another checker"
+        );
     }
 
     #[test]
@@ -107,7 +134,10 @@ mod tests {
         for newer in [1, 2] {
             let mut checker = PlainOnce::new(LIMITS);
             for number in 0..=newer {
-                assert_eq!(checker.applied(number + 1, &plain(number.into(), 0)), Ok(()));
+                assert_eq!(
+                    checker.applied(number + 1, &plain(number.into(), 0)),
+                    Ok(())
+                );
             }
             let again = checker.applied(newer + 2, &plain(0, 0));
             assert_eq!(again.is_ok(), newer == 2, "{again:?}");
@@ -118,7 +148,11 @@ mod tests {
     fn a_second_execution_is_found() {
         let mut checker = PlainOnce::new(LIMITS);
         assert_eq!(checker.applied(1, &plain(1, 0)), Ok(()));
-        let twice = Violation::SessionlessExecutedTwice { identity: Digest(1), first: 1, second: 3 };
+        let twice = Violation::SessionlessExecutedTwice {
+            identity: Digest(1),
+            first: 1,
+            second: 3,
+        };
         assert_eq!(checker.applied(3, &plain(1, 9)), Err(twice));
     }
 }

@@ -41,7 +41,9 @@ impl PreVote {
         memberships: impl Iterator<Item = &'a Membership>,
     ) {
         let terms = self.campaigned.entry(node).or_default();
-        terms.entry(term).or_insert_with(|| memberships.cloned().collect());
+        terms
+            .entry(term)
+            .or_insert_with(|| memberships.cloned().collect());
         while terms.len() > TERMS_MAX {
             terms.pop_first();
         }
@@ -67,18 +69,32 @@ impl PreVote {
         term: Term,
         memberships: impl Iterator<Item = &'a Membership>,
     ) -> Result {
-        let mut granted =
-            self.granted.get(&node.node()).and_then(|terms| terms.get(&term)).cloned().unwrap_or_default();
+        let mut granted = self
+            .granted
+            .get(&node.node())
+            .and_then(|terms| terms.get(&term))
+            .cloned()
+            .unwrap_or_default();
         granted.insert(node);
         let elects = |membership: &Membership| {
-            membership.voters().any(|voter| voter == node) && is_quorum(membership, |id| granted.contains(&id))
+            membership.voters().any(|voter| voter == node)
+                && is_quorum(membership, |id| granted.contains(&id))
         };
-        let mut campaigned = self.campaigned.get(&node.node()).and_then(|terms| terms.get(&term)).into_iter().flatten();
+        let mut campaigned = self
+            .campaigned
+            .get(&node.node())
+            .and_then(|terms| terms.get(&term))
+            .into_iter()
+            .flatten();
         let mut memberships = memberships;
         if memberships.any(elects) || campaigned.any(elects) {
             return Ok(());
         }
-        Err(Violation::MissingPreVotes { node, term, granted: granted.into_iter().collect() })
+        Err(Violation::MissingPreVotes {
+            node,
+            term,
+            granted: granted.into_iter().collect(),
+        })
     }
 }
 
@@ -89,7 +105,12 @@ mod tests {
     use super::super::samples::{M1, M2, M2_AGAIN, M3, N1, group, with_learner};
     use super::*;
 
-    fn requests_votes(checker: &PreVote, node: MemberId, term: Term, membership: &Membership) -> Result {
+    fn requests_votes(
+        checker: &PreVote,
+        node: MemberId,
+        term: Term,
+        membership: &Membership,
+    ) -> Result {
         checker.requests_votes(node, term, slice::from_ref(membership).iter())
     }
 
@@ -98,9 +119,16 @@ mod tests {
         let mut checker = PreVote::default();
         checker.granted(N1, 4, M2);
         assert_eq!(requests_votes(&checker, M1, 4, &group(3)), Ok(()));
-        assert_eq!(requests_votes(&PreVote::default(), M1, 1, &group(1)), Ok(()));
+        assert_eq!(
+            requests_votes(&PreVote::default(), M1, 1, &group(1)),
+            Ok(())
+        );
         let both = [group(5), group(3)];
-        assert_eq!(checker.requests_votes(M1, 4, both.iter()), Ok(()), "one of the possible memberships is enough");
+        assert_eq!(
+            checker.requests_votes(M1, 4, both.iter()),
+            Ok(()),
+            "one of the possible memberships is enough"
+        );
     }
 
     #[test]
@@ -110,33 +138,60 @@ mod tests {
         checker.becomes_candidate(N1, 4, [group(3)].iter());
         checker.becomes_candidate(N1, 4, [group(5)].iter());
         assert_eq!(requests_votes(&checker, M1, 4, &group(5)), Ok(()));
-        assert!(requests_votes(&checker, M1, 5, &group(5)).is_err(), "another term");
+        assert!(
+            requests_votes(&checker, M1, 5, &group(5)).is_err(),
+            "another term"
+        );
     }
 
     #[test]
     fn too_few_pre_votes_and_those_of_another_term_or_process_are_found() {
         let mut checker = PreVote::default();
         checker.granted(N1, 3, M2);
-        let not_asked = |granted| Err(Violation::MissingPreVotes { node: M1, term: 4, granted });
-        assert_eq!(requests_votes(&checker, M1, 4, &group(3)), not_asked(vec![M1]));
+        let not_asked = |granted| {
+            Err(Violation::MissingPreVotes {
+                node: M1,
+                term: 4,
+                granted,
+            })
+        };
+        assert_eq!(
+            requests_votes(&checker, M1, 4, &group(3)),
+            not_asked(vec![M1])
+        );
         checker.granted(N1, 4, M2);
         checker.started(N1);
-        assert_eq!(requests_votes(&checker, M1, 4, &group(3)), not_asked(vec![M1]));
+        assert_eq!(
+            requests_votes(&checker, M1, 4, &group(3)),
+            not_asked(vec![M1])
+        );
         let mut checker = PreVote::default();
         checker.granted(N1, 4, M2);
         checker.granted(N1, 4, M2);
-        assert_eq!(requests_votes(&checker, M1, 4, &group(5)), not_asked(vec![M1, M2]));
+        assert_eq!(
+            requests_votes(&checker, M1, 4, &group(5)),
+            not_asked(vec![M1, M2])
+        );
     }
 
     #[test]
     fn pre_votes_of_non_voters_and_candidates_without_a_vote_are_found() {
         let mut checker = PreVote::default();
         checker.granted(N1, 4, M3);
-        assert!(requests_votes(&checker, M1, 4, &with_learner(2, 3)).is_err(), "a pre-vote of a learner");
+        assert!(
+            requests_votes(&checker, M1, 4, &with_learner(2, 3)).is_err(),
+            "a pre-vote of a learner"
+        );
         checker.granted(N1, 4, M2_AGAIN);
-        assert!(requests_votes(&checker, M1, 4, &group(2)).is_err(), "a pre-vote of another incarnation");
+        assert!(
+            requests_votes(&checker, M1, 4, &group(2)).is_err(),
+            "a pre-vote of another incarnation"
+        );
         checker.granted(NodeId(3), 4, M1);
         checker.granted(NodeId(3), 4, M2);
-        assert!(requests_votes(&checker, M3, 4, &with_learner(2, 3)).is_err(), "a learner requests votes");
+        assert!(
+            requests_votes(&checker, M3, 4, &with_learner(2, 3)).is_err(),
+            "a learner requests votes"
+        );
     }
 }

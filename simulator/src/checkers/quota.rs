@@ -8,8 +8,15 @@ use hovercraft_core::applier::{Applier, Committed, Effect};
 use super::violation::{Result, Violation};
 
 /// Checks an operation that a node has applied.
-pub(super) fn applied(node: &Node, operation: &Committed, effect: Effect, applier: &Applier) -> Result {
-    let Committed { index, entry, body, .. } = operation;
+pub(super) fn applied(
+    node: &Node,
+    operation: &Committed,
+    effect: Effect,
+    applier: &Applier,
+) -> Result {
+    let Committed {
+        index, entry, body, ..
+    } = operation;
     if !entry.request.is_over_quota {
         return Ok(());
     }
@@ -18,11 +25,14 @@ pub(super) fn applied(node: &Node, operation: &Committed, effect: Effect, applie
     let raft = node.consensus();
     let has_ordered = raft.is_leader() && raft.log().term_at(*index) == Some(raft.term());
     let is_refused = entry.request.is_refused;
-    let is_allowed = entry.read_only || applier.service().quota_filter()(applier.settings().service_version(), body);
+    let is_allowed = entry.read_only
+        || applier.service().quota_filter()(applier.settings().service_version(), body);
     let rule = if is_refused && effect == Effect::Wrote {
-        "no replica executes a write that the leader has refused (docs/internals/protocol/upgrades.md#quota)"
+        "no replica executes a write that the leader has refused \
+         (docs/internals/protocol/upgrades.md#quota)"
     } else if has_ordered && is_refused == is_allowed {
-        "the quota refuses exactly the writes that the service does not allow (docs/internals/protocol/upgrades.md#quota)"
+        "the quota refuses exactly the writes that the service does not allow \
+         (docs/internals/protocol/upgrades.md#quota)"
     } else {
         return Ok(());
     };

@@ -22,7 +22,11 @@ pub struct ReadOnly {
 /// The flag contradicts the service.
 pub fn marked(node: NodeId, index: LogIndex, entry: &Entry, class: Class) -> Result {
     let is_read = entry.kind == EntryKind::Request && class == Class::Read;
-    if entry.read_only == is_read { Ok(()) } else { Err(Violation::ReadOnlyFlagWrong { node, index, class }) }
+    if entry.read_only == is_read {
+        Ok(())
+    } else {
+        Err(Violation::ReadOnlyFlagWrong { node, index, class })
+    }
 }
 
 impl ReadOnly {
@@ -48,14 +52,24 @@ impl ReadOnly {
         let replier = entry.replier;
         // The replier may skip the read: after a restart a node answers no old request.
         if effect == Effect::Queried && replier != node {
-            return Err(Violation::ReadOnWrongNode { node, index, replier });
+            return Err(Violation::ReadOnWrongNode {
+                node,
+                index,
+                replier,
+            });
         }
         let Some(hash) = hash else { return Ok(()) };
         let before = self.hashes.insert(node, hash).unwrap_or(hash);
         if effect == Effect::Wrote || before == hash {
             return Ok(());
         }
-        Err(Violation::ReadChangesState { node, index, effect, before, after: hash })
+        Err(Violation::ReadChangesState {
+            node,
+            index,
+            effect,
+            before,
+            after: hash,
+        })
     }
 }
 
@@ -65,14 +79,20 @@ mod tests {
     use super::*;
 
     fn read() -> Entry {
-        Entry { read_only: true, ..write(1) }
+        Entry {
+            read_only: true,
+            ..write(1)
+        }
     }
 
     #[test]
     fn entries_marked_as_the_service_classifies_them_are_accepted() {
         assert_eq!(marked(N1, 1, &read(), Class::Read), Ok(()));
         assert_eq!(marked(N1, 1, &write(1), Class::Write), Ok(()));
-        let open = Entry { kind: EntryKind::SessionOpen, ..write(1) };
+        let open = Entry {
+            kind: EntryKind::SessionOpen,
+            ..write(1)
+        };
         assert_eq!(
             marked(N1, 1, &open, Class::Read),
             Ok(()),
@@ -83,10 +103,25 @@ mod tests {
 
     #[test]
     fn a_read_marked_as_a_write_and_the_reverse_are_found() {
-        let mismarked = |class| Err(Violation::ReadOnlyFlagWrong { node: N1, index: 7, class });
-        assert_eq!(marked(N1, 7, &write(1), Class::Read), mismarked(Class::Read));
-        assert_eq!(marked(N1, 7, &read(), Class::Write), mismarked(Class::Write));
-        let open = Entry { kind: EntryKind::SessionOpen, ..read() };
+        let mismarked = |class| {
+            Err(Violation::ReadOnlyFlagWrong {
+                node: N1,
+                index: 7,
+                class,
+            })
+        };
+        assert_eq!(
+            marked(N1, 7, &write(1), Class::Read),
+            mismarked(Class::Read)
+        );
+        assert_eq!(
+            marked(N1, 7, &read(), Class::Write),
+            mismarked(Class::Write)
+        );
+        let open = Entry {
+            kind: EntryKind::SessionOpen,
+            ..read()
+        };
         assert_eq!(marked(N1, 7, &open, Class::Read), mismarked(Class::Read));
     }
 
@@ -94,39 +129,84 @@ mod tests {
     fn writes_may_change_the_state_and_reads_run_on_their_replier() {
         let mut checker = ReadOnly::default();
         for (node, effect) in [(N1, Effect::Queried), (N2, Effect::ReadElsewhere)] {
-            assert_eq!(checker.applied(node, 1, &write(1), Effect::Wrote, Some(10)), Ok(()));
+            assert_eq!(
+                checker.applied(node, 1, &write(1), Effect::Wrote, Some(10)),
+                Ok(())
+            );
             assert_eq!(checker.applied(node, 2, &read(), effect, Some(10)), Ok(()));
-            assert_eq!(checker.applied(node, 3, &write(1), Effect::Duplicate, Some(10)), Ok(()));
-            assert_eq!(checker.applied(node, 4, &write(2), Effect::Wrote, Some(20)), Ok(()));
-            assert_eq!(checker.applied(node, 5, &read(), effect, None), Ok(()), "a service without a hash");
+            assert_eq!(
+                checker.applied(node, 3, &write(1), Effect::Duplicate, Some(10)),
+                Ok(())
+            );
+            assert_eq!(
+                checker.applied(node, 4, &write(2), Effect::Wrote, Some(20)),
+                Ok(())
+            );
+            assert_eq!(
+                checker.applied(node, 5, &read(), effect, None),
+                Ok(()),
+                "a service without a hash"
+            );
         }
         checker.started(N1);
-        assert_eq!(checker.applied(N1, 1, &Entry::term_start(), Effect::TermStart, Some(0)), Ok(()));
+        assert_eq!(
+            checker.applied(N1, 1, &Entry::term_start(), Effect::TermStart, Some(0)),
+            Ok(())
+        );
     }
 
     #[test]
     fn a_read_that_changes_the_state_is_found() {
         let mut checker = ReadOnly::default();
-        assert_eq!(checker.applied(N1, 1, &write(1), Effect::Wrote, Some(10)), Ok(()));
-        let changes =
-            Violation::ReadChangesState { node: N1, index: 2, effect: Effect::Queried, before: 10, after: 11 };
-        assert_eq!(checker.applied(N1, 2, &read(), Effect::Queried, Some(11)), Err(changes));
+        assert_eq!(
+            checker.applied(N1, 1, &write(1), Effect::Wrote, Some(10)),
+            Ok(())
+        );
+        let changes = Violation::ReadChangesState {
+            node: N1,
+            index: 2,
+            effect: Effect::Queried,
+            before: 10,
+            after: 11,
+        };
+        assert_eq!(
+            checker.applied(N1, 2, &read(), Effect::Queried, Some(11)),
+            Err(changes)
+        );
     }
 
     #[test]
     fn a_duplicate_that_changes_the_state_is_found() {
         let mut checker = ReadOnly::default();
-        assert_eq!(checker.applied(N1, 1, &write(1), Effect::Wrote, Some(10)), Ok(()));
-        let changes =
-            Violation::ReadChangesState { node: N1, index: 2, effect: Effect::Duplicate, before: 10, after: 20 };
-        assert_eq!(checker.applied(N1, 2, &write(1), Effect::Duplicate, Some(20)), Err(changes));
+        assert_eq!(
+            checker.applied(N1, 1, &write(1), Effect::Wrote, Some(10)),
+            Ok(())
+        );
+        let changes = Violation::ReadChangesState {
+            node: N1,
+            index: 2,
+            effect: Effect::Duplicate,
+            before: 10,
+            after: 20,
+        };
+        assert_eq!(
+            checker.applied(N1, 2, &write(1), Effect::Duplicate, Some(20)),
+            Err(changes)
+        );
     }
 
     #[test]
     fn a_read_on_a_node_that_is_not_its_replier_is_found() {
         let mut checker = ReadOnly::default();
-        let misplaced = Violation::ReadOnWrongNode { node: N2, index: 1, replier: N1 };
-        assert_eq!(checker.applied(N2, 1, &read(), Effect::Queried, None), Err(misplaced));
+        let misplaced = Violation::ReadOnWrongNode {
+            node: N2,
+            index: 1,
+            replier: N1,
+        };
+        assert_eq!(
+            checker.applied(N2, 1, &read(), Effect::Queried, None),
+            Err(misplaced)
+        );
         assert_eq!(
             checker.applied(N1, 1, &read(), Effect::ReadElsewhere, None),
             Ok(()),

@@ -23,7 +23,10 @@ pub struct Recent<K, V, const MAX: usize> {
 
 impl<K, V, const MAX: usize> Default for Recent<K, V, MAX> {
     fn default() -> Self {
-        Self { known: BTreeMap::new(), oldest_first: VecDeque::new() }
+        Self {
+            known: BTreeMap::new(),
+            oldest_first: VecDeque::new(),
+        }
     }
 }
 
@@ -62,9 +65,16 @@ mod tests {
         for (key, value) in [(9, 'a'), (1, 'b'), (5, 'c'), (9, 'x')] {
             recent.get_or_insert_with(key, || value);
         }
-        assert_eq!(*recent.get_or_insert_with(9, || 'y'), 'a', "the first value stays");
+        assert_eq!(
+            *recent.get_or_insert_with(9, || 'y'),
+            'a',
+            "the first value stays"
+        );
         recent.get_or_insert_with(2, || 'd');
-        assert!(!recent.contains(&9), "the oldest key is removed, not the smallest");
+        assert!(
+            !recent.contains(&9),
+            "the oldest key is removed, not the smallest"
+        );
         assert!([1, 5, 2].iter().all(|key| recent.contains(key)));
         assert_eq!(recent.known.len(), 3);
     }

@@ -42,13 +42,18 @@ impl ReplierQueue {
     pub fn leads(&mut self, leader: NodeId, term: Term) {
         let leading = self.leaders.entry(leader).or_default();
         if leading.term != term {
-            *leading = Leading { term, ..Leading::default() };
+            *leading = Leading {
+                term,
+                ..Leading::default()
+            };
         }
     }
 
     /// Returns the last index of the leader's log that was scanned in its term, or 0.
     pub fn looked_at(&self, leader: NodeId) -> LogIndex {
-        self.leaders.get(&leader).map_or(0, |leading| leading.looked_at)
+        self.leaders
+            .get(&leader)
+            .map_or(0, |leading| leading.looked_at)
     }
 
     /// Returns the index of the first request that the leader proposed in its term, or 0.
@@ -65,7 +70,11 @@ impl ReplierQueue {
             if leading.first == 0 {
                 leading.first = index;
             }
-            leading.owed.entry(replier).or_default().extend((0..operations).map(|_| index));
+            leading
+                .owed
+                .entry(replier)
+                .or_default()
+                .extend((0..operations).map(|_| index));
         }
     }
 
@@ -89,15 +98,25 @@ impl ReplierQueue {
     /// # Errors
     /// One of the queues is too long.
     pub fn check(&mut self, leader: NodeId, limit: usize) -> Result {
-        let Some(leading) = self.leaders.get_mut(&leader) else { return Ok(()) };
+        let Some(leading) = self.leaders.get_mut(&leader) else {
+            return Ok(());
+        };
         for (&replier, owed) in &mut leading.owed {
             let reported = self.reported.get(&(leader, replier)).copied().unwrap_or(0);
             while owed.front().is_some_and(|index| *index <= reported) {
                 owed.pop_front();
             }
-            let owed = owed.back().map_or(0, |newest| owed.partition_point(|index| index < newest) + 1);
+            let owed = owed
+                .back()
+                .map_or(0, |newest| owed.partition_point(|index| index < newest) + 1);
             if owed > limit {
-                return Err(Violation::QueueTooLong { leader, term: leading.term, replier, owed, limit });
+                return Err(Violation::QueueTooLong {
+                    leader,
+                    term: leading.term,
+                    replier,
+                    owed,
+                    limit,
+                });
             }
         }
         Ok(())
@@ -145,7 +164,10 @@ mod tests {
         checker.announced(N1, 7, Some((N2, 1)));
         assert_eq!(checker.check(N1, 1), Ok(()));
         checker.retain_repliers(N1, |_| true);
-        assert!(checker.check(N1, 0).is_err(), "a replier that stays keeps its queue");
+        assert!(
+            checker.check(N1, 0).is_err(),
+            "a replier that stays keeps its queue"
+        );
     }
 
     #[test]
@@ -161,7 +183,13 @@ mod tests {
     fn one_entry_past_the_limit_is_found() {
         let mut checker = two_owed();
         checker.announced(N1, 7, Some((N2, 1)));
-        let long = Violation::QueueTooLong { leader: N1, term: 3, replier: N2, owed: 3, limit: 2 };
+        let long = Violation::QueueTooLong {
+            leader: N1,
+            term: 3,
+            replier: N2,
+            owed: 3,
+            limit: 2,
+        };
         assert_eq!(checker.check(N1, 2), Err(long));
     }
 }

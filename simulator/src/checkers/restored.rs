@@ -41,7 +41,13 @@ pub struct Restored {
 impl Restored {
     /// Creates the copy for an applier with this service and this configuration.
     pub fn new(service: Box<dyn Machine>, config: ApplierConfig, rng: SmallRng) -> Self {
-        Self { node: config.me, copy: Applier::new(service, config), rng, since: None, is_due: false }
+        Self {
+            node: config.me,
+            copy: Applier::new(service, config),
+            rng,
+            since: None,
+            is_due: false,
+        }
     }
 
     /// Stops following the original, whose state is replaced or no longer follows from the log.
@@ -62,8 +68,12 @@ impl Restored {
         self.copy.flush(&mut |_, _| ());
         let snapshot = original.snapshot();
         self.since = Some(original.applied());
-        self.copy.restore(&mut &snapshot[..]).map_err(|error| self.violation(error.to_string()))?;
-        _ = self.copy.handle(Work::Epoch(original.membership_epoch()), &mut |_, _| ());
+        self.copy
+            .restore(&mut &snapshot[..])
+            .map_err(|error| self.violation(error.to_string()))?;
+        _ = self
+            .copy
+            .handle(Work::Epoch(original.membership_epoch()), &mut |_, _| ());
         self_check::applier(self.node, &self.copy)?;
         self.compare(original, &snapshot)
     }
@@ -73,7 +83,13 @@ impl Restored {
     ///
     /// # Errors
     /// The copy gets a different result.
-    pub fn follow(&mut self, work: &Work, effect: Effect, packets: &[(Address, Bytes)], original: &Applier) -> Result {
+    pub fn follow(
+        &mut self,
+        work: &Work,
+        effect: Effect,
+        packets: &[(Address, Bytes)],
+        original: &Applier,
+    ) -> Result {
         self.is_due = false;
         // The address belongs to the process and not to its state. So the original still has it
         // when it executes the entry again after a panic.
@@ -87,17 +103,24 @@ impl Restored {
             return Ok(());
         };
         // These depend on what this process has sent before, which no snapshot contains.
-        if matches!(work, Work::Pull { .. } | Work::Probe { .. } | Work::Retransmit { .. }) {
+        if matches!(
+            work,
+            Work::Pull { .. } | Work::Probe { .. } | Work::Retransmit { .. }
+        ) {
             return Ok(());
         }
         if matches!(work, Work::LocalRead { .. }) {
             return Ok(());
         }
         let mut sent = Vec::new();
-        let found = self.copy.handle(work.clone(), &mut |to, packet| sent.push((to, packet)));
+        let found = self
+            .copy
+            .handle(work.clone(), &mut |to, packet| sent.push((to, packet)));
         if found != Ok(effect) || sent != packets {
             let index = original.applied();
-            return Err(self.violation(format!("at index {index} it has {found:?} and {sent:?}, not {packets:?}")));
+            return Err(self.violation(format!(
+                "at index {index} it has {found:?} and {sent:?}, not {packets:?}"
+            )));
         }
         if is_entry && original.applied() >= since + FOLLOWED {
             self.compare(original, &original.snapshot())?;
@@ -113,17 +136,33 @@ impl Restored {
     /// The copy sends different replies, or cannot be restored.
     pub fn flush(&mut self, replies: &[(Address, Bytes)], original: &Applier) -> Result {
         let mut sent = Vec::new();
-        self.copy.flush(&mut |to, packet| sent.extend(bundles::has_replies(&packet).then_some((to, packet))));
+        self.copy.flush(&mut |to, packet| {
+            sent.extend(bundles::has_replies(&packet).then_some((to, packet)))
+        });
         if self.since.is_some() && sent != replies {
-            return Err(self.violation(format!("at index {} it sends {sent:?}, not {replies:?}", original.applied())));
+            return Err(self.violation(format!(
+                "at index {} it sends {sent:?}, not {replies:?}",
+                original.applied()
+            )));
         }
-        if std::mem::take(&mut self.is_due) { self.restore(original) } else { Ok(()) }
+        if std::mem::take(&mut self.is_due) {
+            self.restore(original)
+        } else {
+            Ok(())
+        }
     }
 
     /// Compares the state of the copy with that of the original. `snapshot` is a current snapshot
     /// of the original.
     fn compare(&self, original: &Applier, snapshot: &[u8]) -> Result {
-        let facts = |of: &Applier| (of.state_hash(), of.messages(), of.sessions().len(), of.sessions().cached_bytes());
+        let facts = |of: &Applier| {
+            (
+                of.state_hash(),
+                of.messages(),
+                of.sessions().len(),
+                of.sessions().cached_bytes(),
+            )
+        };
         let is_equal = facts(&self.copy) == facts(original)
             && self.copy.timers() == original.timers()
             && self.copy.settings() == original.settings()
@@ -136,6 +175,10 @@ impl Restored {
     }
 
     fn violation(&self, what: String) -> Violation {
-        Violation::RestoredDiffers { node: self.node, index: self.since.unwrap_or_default(), what }
+        Violation::RestoredDiffers {
+            node: self.node,
+            index: self.since.unwrap_or_default(),
+            what,
+        }
     }
 }

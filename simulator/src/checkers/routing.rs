@@ -58,22 +58,47 @@ impl Routing {
     /// Creates the records for a new process, which knows no worker.
     pub fn new(config: &RouterConfig) -> Self {
         let (workers, replaced, passed, seen) = Default::default();
-        Self { config: config.clone(), workers, replaced, passed, seen, copies: 0 }
+        Self {
+            config: config.clone(),
+            workers,
+            replaced,
+            passed,
+            seen,
+            copies: 0,
+        }
     }
 
     /// Records FEEDBACK that a worker sends to the router.
     pub fn receive_feedback(&mut self, now: Instant, from: Address, packet: &[u8]) {
-        let Ok(packet) = Packet::new_checked(packet) else { return };
+        let Ok(packet) = Packet::new_checked(packet) else {
+            return;
+        };
         let answered = Answered::of(&packet);
-        let (MessageType::Feedback, Ok(answered)) = (packet.kind(), answered) else { return };
-        let present = self.workers.get(&from).filter(|worker| !worker.is_evicted).map(|worker| worker.epoch);
-        let is_late = |epoch| present.is_some_and(|present| present != epoch) && self.replaced.contains(&(from, epoch));
+        let (MessageType::Feedback, Ok(answered)) = (packet.kind(), answered) else {
+            return;
+        };
+        let present = self
+            .workers
+            .get(&from)
+            .filter(|worker| !worker.is_evicted)
+            .map(|worker| worker.epoch);
+        let is_late = |epoch| {
+            present.is_some_and(|present| present != epoch)
+                && self.replaced.contains(&(from, epoch))
+        };
         if let Some(answered) = answered.filter(|answered| answered.registers) {
             // Such a registration is no sign of life either.
             if is_late(answered.epoch) {
                 return;
             }
-            let known = self.workers.insert(from, Worker { epoch: answered.epoch, heard: now, is_evicted: false });
+            let known = self.workers.insert(
+                from,
+                Worker {
+                    epoch: answered.epoch,
+                    heard: now,
+                    is_evicted: false,
+                },
+            );
             if known.is_none_or(|known| known.epoch != answered.epoch) {
                 self.replaced.extend(present.map(|epoch| (from, epoch)));
                 self.forget(from);
@@ -83,7 +108,9 @@ impl Routing {
             worker.heard = now;
         }
         for item in packet.payload().chunks(Feedback::LEN) {
-            let Ok(Feedback { rid, client }) = Feedback::parse(item) else { continue };
+            let Ok(Feedback { rid, client }) = Feedback::parse(item) else {
+                continue;
+            };
             let rpc = RpcId { client, rid };
             if self.passed.get(&rpc).is_some_and(|(at, _)| *at == from) {
                 self.passed.remove(&rpc);
@@ -104,32 +131,57 @@ impl Routing {
         let deadline = self.config.credit_deadline;
         // Another worker may receive the requests of an evicted one.
         let there = |at: Address| router.workers().any(|(worker, _)| worker == at);
-        self.passed.retain(|_, (at, since)| now < *since + deadline && there(*at));
-        self.workers.iter_mut().for_each(|(at, worker)| worker.is_evicted = !there(*at));
+        self.passed
+            .retain(|_, (at, since)| now < *since + deadline && there(*at));
+        self.workers
+            .iter_mut()
+            .for_each(|(at, worker)| worker.is_evicted = !there(*at));
         let copies = router.counters().packets_of_known_requests;
         let is_copy = std::mem::replace(&mut self.copies, copies) != copies;
         for (to, packet) in said {
             let To::One(to) = to else { continue };
-            let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet)) else {
+            let Ok(header) =
+                Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet))
+            else {
                 continue;
             };
             match (header.kind, header.extensions.forwarded) {
                 (MessageType::Request, Some(forwarded)) => {
-                    self.passes(now, *to, RpcId { client: forwarded.client, rid: header.rid }, is_copy)?;
+                    self.passes(
+                        now,
+                        *to,
+                        RpcId {
+                            client: forwarded.client,
+                            rid: header.rid,
+                        },
+                        is_copy,
+                    )?;
                 }
                 (MessageType::Drop, _) => {
-                    let rpc = RpcId { client: *to, rid: header.rid };
+                    let rpc = RpcId {
+                        client: *to,
+                        rid: header.rid,
+                    };
                     if let Some((worker, _)) = self.passed.get(&rpc) {
-                        return Err(Violation::ForwardedRequestRefused { rpc, worker: *worker });
+                        return Err(Violation::ForwardedRequestRefused {
+                            rpc,
+                            worker: *worker,
+                        });
                     }
                 }
                 _ => {}
             }
         }
-        let free = |unanswered| self.config.choice != Choice::Jbsq || unanswered < self.config.bound;
+        let free =
+            |unanswered| self.config.choice != Choice::Jbsq || unanswered < self.config.bound;
         let idle = router.workers().find(|(_, unanswered)| free(*unanswered));
-        match idle.filter(|_| router.waiting() > 0 && router.in_flight() < self.config.in_flight_max) {
-            Some((worker, _)) => Err(Violation::WaitsDespiteFreeWorker { worker, waiting: router.waiting() }),
+        match idle
+            .filter(|_| router.waiting() > 0 && router.in_flight() < self.config.in_flight_max)
+        {
+            Some((worker, _)) => Err(Violation::WaitsDespiteFreeWorker {
+                worker,
+                waiting: router.waiting(),
+            }),
             None => Ok(()),
         }
     }
@@ -140,10 +192,18 @@ impl Routing {
     /// The router lacks a worker that has registered, and that has neither left nor been silent.
     pub fn check_workers(&mut self, now: Instant, router: &Router) -> Result {
         let is_known = |at: &Address| router.workers().any(|(worker, _)| worker == *at);
-        let is_permitted = |at: &Address| self.config.permitted.as_ref().is_none_or(|all| all.contains(at));
-        let mut live = self.workers.iter().filter(|(_, worker)| now < worker.heard + self.config.silence);
-        if let Some((&worker, _)) =
-            live.find(|&(at, _)| is_permitted(at) && !is_known(at) && self.config.servers.is_empty())
+        let is_permitted = |at: &Address| {
+            self.config
+                .permitted
+                .as_ref()
+                .is_none_or(|all| all.contains(at))
+        };
+        let mut live = self
+            .workers
+            .iter()
+            .filter(|(_, worker)| now < worker.heard + self.config.silence);
+        if let Some((&worker, _)) = live
+            .find(|&(at, _)| is_permitted(at) && !is_known(at) && self.config.servers.is_empty())
         {
             return Err(Violation::WorkerForgotten { worker });
         }
@@ -152,7 +212,10 @@ impl Routing {
     }
 
     fn passes(&mut self, now: Instant, to: Address, rpc: RpcId, is_copy: bool) -> Result {
-        let there = self.workers.get(&to).is_some_and(|worker| now < worker.heard + self.config.silence + MARGIN);
+        let there = self
+            .workers
+            .get(&to)
+            .is_some_and(|worker| now < worker.heard + self.config.silence + MARGIN);
         if !there {
             return Err(Violation::RoutedToUnavailableWorker { rpc, worker: to });
         }
@@ -160,7 +223,11 @@ impl Routing {
             return if first == to {
                 Ok(())
             } else {
-                Err(Violation::RequestSplitAcrossWorkers { rpc, first, second: to })
+                Err(Violation::RequestSplitAcrossWorkers {
+                    rpc,
+                    first,
+                    second: to,
+                })
             };
         }
         let was_seen = !self.seen.insert((to, rpc));
@@ -170,7 +237,11 @@ impl Routing {
         self.passed.insert(rpc, (to, now));
         let unanswered = self.passed.values().filter(|(at, _)| *at == to).count();
         if self.config.choice == Choice::Jbsq && unanswered > self.config.bound {
-            return Err(Violation::WorkerOverloaded { worker: to, unanswered, bound: self.config.bound });
+            return Err(Violation::WorkerOverloaded {
+                worker: to,
+                unanswered,
+                bound: self.config.bound,
+            });
         }
         Ok(())
     }
@@ -205,26 +276,44 @@ mod tests {
 
     fn request(rid: u16) -> Bytes {
         let extensions = Extensions::default();
-        let head = MessageHead { kind: MessageType::Request, policy: Policy::LoadBalanced, rid, extensions };
+        let head = MessageHead {
+            kind: MessageType::Request,
+            policy: Policy::LoadBalanced,
+            rid,
+            extensions,
+        };
         head.packets(b"x", 1472).unwrap().remove(0)
     }
 
     fn forwarded(rid: u16) -> Bytes {
         let request = request(rid);
         let packet = Packet::new_checked(&request[..]).unwrap();
-        Forwarder::new().forward(&packet, &Header::parse(&packet).unwrap(), CLIENT).unwrap()
+        Forwarder::new()
+            .forward(&packet, &Header::parse(&packet).unwrap(), CLIENT)
+            .unwrap()
     }
 
     /// Returns the records and the router for workers with a bound of one request.
     fn records() -> (Routing, Router) {
-        let config = RouterConfig { bound: 1, ..RouterConfig::default() };
+        let config = RouterConfig {
+            bound: 1,
+            ..RouterConfig::default()
+        };
         let mut records = Routing::new(&config);
         for id in [1, 2] {
-            records.receive_feedback(at(0), worker(id), &Outbox::new(id.into()).registration(false));
+            records.receive_feedback(
+                at(0),
+                worker(id),
+                &Outbox::new(id.into()).registration(false),
+            );
         }
         let mut router = Router::new(config, 1);
         for id in [1, 2, 3] {
-            router.handle_packet(at(0), worker(id), &Outbox::new(id.into()).registration(false));
+            router.handle_packet(
+                at(0),
+                worker(id),
+                &Outbox::new(id.into()).registration(false),
+            );
         }
         (records, router)
     }
@@ -237,10 +326,25 @@ mod tests {
     fn each_worker_gets_one_request_with_all_its_packets() {
         let (mut records, router) = records();
         assert_eq!(passes(&mut records, &router, at(1), 1, 1), Ok(()));
-        assert_eq!(passes(&mut records, &router, at(1), 1, 1), Ok(()), "another packet of the same request");
-        assert!(matches!(passes(&mut records, &router, at(1), 1, 2), Err(Violation::RequestSplitAcrossWorkers { .. })));
-        assert!(matches!(passes(&mut records, &router, at(1), 2, 1), Err(Violation::WorkerOverloaded { .. })));
-        let answered = |rid| write_feedback(&Feedback { rid, client: CLIENT });
+        assert_eq!(
+            passes(&mut records, &router, at(1), 1, 1),
+            Ok(()),
+            "another packet of the same request"
+        );
+        assert!(matches!(
+            passes(&mut records, &router, at(1), 1, 2),
+            Err(Violation::RequestSplitAcrossWorkers { .. })
+        ));
+        assert!(matches!(
+            passes(&mut records, &router, at(1), 2, 1),
+            Err(Violation::WorkerOverloaded { .. })
+        ));
+        let answered = |rid| {
+            write_feedback(&Feedback {
+                rid,
+                client: CLIENT,
+            })
+        };
         let (mut records, router) = self::records();
         assert_eq!(passes(&mut records, &router, at(1), 1, 1), Ok(()));
         records.receive_feedback(at(1), worker(2), &answered(1));
@@ -251,13 +355,22 @@ mod tests {
         );
         records.receive_feedback(at(1), worker(1), &answered(1));
         assert_eq!(passes(&mut records, &router, at(1), 2, 1), Ok(()));
-        assert_eq!(passes(&mut records, &router, at(1001), 3, 1), Ok(()), "the credit deadline has passed");
+        assert_eq!(
+            passes(&mut records, &router, at(1001), 3, 1),
+            Ok(()),
+            "the credit deadline has passed"
+        );
     }
 
     #[test]
     fn a_copy_after_the_deadline_is_no_new_request_for_a_router_that_was_paused() {
-        let config = RouterConfig { bound: 1, credit_deadline: Duration::from_millis(20), ..RouterConfig::default() };
-        let (mut records, mut router) = (Routing::new(&config), Router::new(config, 1));
+        let config = RouterConfig {
+            bound: 1,
+            credit_deadline: Duration::from_millis(20),
+            ..RouterConfig::default()
+        };
+        let mut records = Routing::new(&config);
+        let mut router = Router::new(config, 1);
         let registration = Outbox::new(1).registration(false);
         records.receive_feedback(at(0), worker(1), &registration);
         router.handle_packet(at(0), worker(1), &registration);
@@ -267,19 +380,29 @@ mod tests {
                 Some(rid) => router.handle_packet(at(ms), CLIENT, &request(rid)),
                 None => router.handle_timeout(at(ms)),
             }
-            let said = std::iter::from_fn(|| router.poll_transmit()).map(|sent| (To::One(sent.to), sent.packet));
+            let said = std::iter::from_fn(|| router.poll_transmit())
+                .map(|sent| (To::One(sent.to), sent.packet));
             let said: Vec<_> = said.collect();
             records.check(at(ms), &router, &said).map(|()| said.len())
         };
-        assert_eq!([(0, Some(1)), (30, Some(1)), (30, Some(2)), (30, None)].map(step), [1, 1, 0, 1].map(Ok));
+        assert_eq!(
+            [(0, Some(1)), (30, Some(1)), (30, Some(2)), (30, None)].map(step),
+            [1, 1, 0, 1].map(Ok)
+        );
     }
 
     #[test]
     fn requests_go_to_live_workers_only() {
         let (mut records, router) = records();
-        assert!(matches!(passes(&mut records, &router, at(1), 1, 3), Err(Violation::RoutedToUnavailableWorker { .. })));
+        assert!(matches!(
+            passes(&mut records, &router, at(1), 1, 3),
+            Err(Violation::RoutedToUnavailableWorker { .. })
+        ));
         records.receive_feedback(at(1), worker(1), &Outbox::new(1).registration(true));
-        assert!(matches!(passes(&mut records, &router, at(1), 1, 1), Err(Violation::RoutedToUnavailableWorker { .. })));
+        assert!(matches!(
+            passes(&mut records, &router, at(1), 1, 1),
+            Err(Violation::RoutedToUnavailableWorker { .. })
+        ));
         assert!(matches!(
             passes(&mut records, &router, at(2000), 1, 2),
             Err(Violation::RoutedToUnavailableWorker { .. })
@@ -291,8 +414,15 @@ mod tests {
         let (mut records, _) = records();
         let mut router = Router::new(RouterConfig::default(), 1);
         router.handle_packet(at(0), CLIENT, &request(1));
-        assert_eq!(records.check(at(0), &router, &[]), Ok(()), "there is no worker");
+        assert_eq!(
+            records.check(at(0), &router, &[]),
+            Ok(()),
+            "there is no worker"
+        );
         router.handle_packet(at(0), worker(1), &Outbox::new(1).registration(false));
-        assert_eq!((router.waiting(), records.check(at(0), &router, &[])), (0, Ok(())));
+        assert_eq!(
+            (router.waiting(), records.check(at(0), &router, &[])),
+            (0, Ok(()))
+        );
     }
 }

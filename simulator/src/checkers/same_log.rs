@@ -38,22 +38,49 @@ impl SameLog {
     /// # Errors
     /// The entry is not the next one, or differs from the one that another node executed at this
     /// index.
-    pub fn applied(&mut self, node: NodeId, (index, part): (LogIndex, Part), entry: &Entry) -> Result {
+    pub fn applied(
+        &mut self,
+        node: NodeId,
+        (index, part): (LogIndex, Part),
+        entry: &Entry,
+    ) -> Result {
         let place = (index, part.position);
-        let next = if part.is_last { (index + 1, 0) } else { (index, part.position + 1) };
+        let next = if part.is_last {
+            (index + 1, 0)
+        } else {
+            (index, part.position + 1)
+        };
         let expected = self.next.insert(node, next).unwrap_or((1, 0));
         if place != expected {
-            return Err(Violation::OutOfOrder { node, index, previous: expected.0 - u64::from(expected.1 == 0) });
+            return Err(Violation::OutOfOrder {
+                node,
+                index,
+                previous: expected.0 - u64::from(expected.1 == 0),
+            });
         }
         let known = *self.entries.entry(place).or_insert(*entry);
         bound(&mut self.entries);
         if known == *entry {
             return Ok(());
         }
-        if (Entry { replier: entry.replier, ..known }) == *entry {
-            return Err(Violation::RepliersDiffer { node, index, found: entry.replier, known: known.replier });
+        if (Entry {
+            replier: entry.replier,
+            ..known
+        }) == *entry
+        {
+            return Err(Violation::RepliersDiffer {
+                node,
+                index,
+                found: entry.replier,
+                known: known.replier,
+            });
         }
-        Err(Violation::EntriesDiffer { node, index, found: Box::new(*entry), known: Box::new(known) })
+        Err(Violation::EntriesDiffer {
+            node,
+            index,
+            found: Box::new(*entry),
+            known: Box::new(known),
+        })
     }
 }
 
@@ -97,8 +124,23 @@ mod tests {
     fn a_different_replier_is_found() {
         let mut checker = SameLog::default();
         assert_eq!(checker.applied(N1, (1, Part::WHOLE), &write(1)), Ok(()));
-        let differ = Violation::RepliersDiffer { node: N2, index: 1, found: N2, known: N1 };
-        assert_eq!(checker.applied(N2, (1, Part::WHOLE), &Entry { replier: N2, ..write(1) }), Err(differ));
+        let differ = Violation::RepliersDiffer {
+            node: N2,
+            index: 1,
+            found: N2,
+            known: N1,
+        };
+        assert_eq!(
+            checker.applied(
+                N2,
+                (1, Part::WHOLE),
+                &Entry {
+                    replier: N2,
+                    ..write(1)
+                }
+            ),
+            Err(differ)
+        );
     }
 
     #[test]
@@ -106,8 +148,15 @@ mod tests {
         for index in [1, 3] {
             let mut checker = SameLog::default();
             assert_eq!(checker.applied(N1, (1, Part::WHOLE), &write(1)), Ok(()));
-            let wrong = Violation::OutOfOrder { node: N1, index, previous: 1 };
-            assert_eq!(checker.applied(N1, (index, Part::WHOLE), &write(index)), Err(wrong));
+            let wrong = Violation::OutOfOrder {
+                node: N1,
+                index,
+                previous: 1,
+            };
+            assert_eq!(
+                checker.applied(N1, (index, Part::WHOLE), &write(index)),
+                Err(wrong)
+            );
         }
     }
 }

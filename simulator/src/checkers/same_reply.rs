@@ -42,7 +42,8 @@ impl SameReply {
     /// Records an entry that any node executes.
     pub fn ordered(&mut self, entry: &Entry) {
         if let (true, Some(session)) = (entry.read_only, entry.request.session) {
-            self.reads.get_or_insert_with((session.client, session.seq), || ());
+            self.reads
+                .get_or_insert_with((session.client, session.seq), || ());
         }
     }
 
@@ -50,7 +51,8 @@ impl SameReply {
     /// have two different replies.
     pub fn precedes_others(&mut self, index: LogIndex, entry: &Entry) {
         if let (true, Some(session)) = (entry.read_only, entry.request.session) {
-            self.inner_reads.get_or_insert_with((session.client, session.seq, Some(index)), || None);
+            self.inner_reads
+                .get_or_insert_with((session.client, session.seq, Some(index)), || None);
         }
     }
 
@@ -60,34 +62,51 @@ impl SameReply {
     /// The reply to a write differs from an earlier one, or the reply to a read from an earlier one
     /// for the same entry.
     pub fn answered(&mut self, node: NodeId, packet: &Bytes) -> Result {
-        bundles::operations(packet).try_for_each(|(header, payload)| self.replies(node, &header, payload))
+        bundles::operations(packet)
+            .try_for_each(|(header, payload)| self.replies(node, &header, payload))
     }
 
     fn replies(&mut self, node: NodeId, header: &Header, payload: &[u8]) -> Result {
         // A refusal is the reply of its operation too, so no other copy may be executed.
-        let is_reply =
-            matches!(header.extensions.status, None | Some(ReplyStatus::ServiceError | ReplyStatus::Refused));
+        let is_reply = matches!(
+            header.extensions.status,
+            None | Some(ReplyStatus::ServiceError | ReplyStatus::Refused)
+        );
         let whole = header.first && header.last;
-        let Some(session) = header.extensions.session else { return Ok(()) };
+        let Some(session) = header.extensions.session else {
+            return Ok(());
+        };
         // Replies to session updates say nothing about a write.
         let is_update = session.client != 0 && session.seq == 0;
         if header.kind != MessageType::Response || !is_reply || !whole || is_update {
             return Ok(());
         }
-        let (client, seq, index) = (session.client, session.seq, header.extensions.entry_index);
+        let client = session.client;
+        let seq = session.seq;
+        let index = header.extensions.entry_index;
         let is_read = self.reads.contains(&(client, seq));
         // Only the first reply to a request for a session explains what is wrong with the client.
         let body = if index == Some(client) { &[] } else { payload };
         let key = (client, seq, index.filter(|_| is_read));
         let is_refusal = header.extensions.status == Some(ReplyStatus::Refused);
-        let first = self.replies.get_or_insert_with(key, || Reply { by: node, index, body: body.to_vec(), is_refusal });
+        let first = self.replies.get_or_insert_with(key, || Reply {
+            by: node,
+            index,
+            body: body.to_vec(),
+            is_refusal,
+        });
         // A refusal that has left the cache names neither its entry nor its reason.
-        let is_evicted = is_refusal && first.is_refusal && (index.is_none() || first.index.is_none());
+        let is_evicted =
+            is_refusal && first.is_refusal && (index.is_none() || first.index.is_none());
         if is_evicted || (first.index, &first.body[..]) == (index, body) {
             return Ok(());
         }
         if self.inner_reads.contains(&key)
-            && self.inner_reads.get_or_insert_with(key, || None).get_or_insert_with(|| body.to_vec()) == body
+            && self
+                .inner_reads
+                .get_or_insert_with(key, || None)
+                .get_or_insert_with(|| body.to_vec())
+                == body
         {
             return Ok(());
         }
@@ -116,11 +135,28 @@ mod tests {
     }
 
     fn answer_at(index: LogIndex, seq: u64, status: Option<ReplyStatus>, body: &[u8]) -> Bytes {
-        let session = Some(Session { client: 5, seq, first_unacked: 0 });
+        let session = Some(Session {
+            client: 5,
+            seq,
+            first_unacked: 0,
+        });
         let entry_index = (status != Some(ReplyStatus::ReplyGone)).then_some(index);
-        let extensions = Extensions { session, entry_index, status, ..Extensions::default() };
+        let extensions = Extensions {
+            session,
+            entry_index,
+            status,
+            ..Extensions::default()
+        };
         let kind = MessageType::Response;
-        let header = Header { kind, policy: Policy::Fixed, first: true, last: true, rid: 1, order: 1, extensions };
+        let header = Header {
+            kind,
+            policy: Policy::Fixed,
+            first: true,
+            last: true,
+            rid: 1,
+            order: 1,
+            extensions,
+        };
         let mut packet = vec![0; header.header_len()];
         header.emit(&mut packet);
         packet.extend_from_slice(body);
@@ -133,15 +169,24 @@ mod tests {
         for node in [N1, N2] {
             assert_eq!(checker.answered(node, &answer(1, None, b"x")), Ok(()));
             assert_eq!(checker.answered(node, &answer(2, None, b"y")), Ok(()));
-            assert_eq!(checker.answered(node, &answer(1, Some(ReplyStatus::ReplyGone), b"")), Ok(()));
-            assert_eq!(checker.answered(node, &Bytes::from_static(b"garbage")), Ok(()));
+            assert_eq!(
+                checker.answered(node, &answer(1, Some(ReplyStatus::ReplyGone), b"")),
+                Ok(())
+            );
+            assert_eq!(
+                checker.answered(node, &Bytes::from_static(b"garbage")),
+                Ok(())
+            );
         }
     }
 
     #[test]
     fn answers_to_a_read_may_differ_at_different_entries() {
         let mut checker = SameReply::default();
-        checker.ordered(&Entry { read_only: true, ..write(1) });
+        checker.ordered(&Entry {
+            read_only: true,
+            ..write(1)
+        });
         assert_eq!(checker.answered(N1, &answer_at(11, 1, None, b"x")), Ok(()));
         assert_eq!(checker.answered(N2, &answer_at(12, 1, None, b"y")), Ok(()));
         assert_eq!(checker.answered(N2, &answer_at(11, 1, None, b"x")), Ok(()));
@@ -150,19 +195,34 @@ mod tests {
     #[test]
     fn different_answers_to_a_read_at_one_entry_are_found() {
         let mut checker = SameReply::default();
-        checker.ordered(&Entry { read_only: true, ..write(1) });
+        checker.ordered(&Entry {
+            read_only: true,
+            ..write(1)
+        });
         assert_eq!(checker.answered(N1, &answer_at(11, 1, None, b"x")), Ok(()));
         let differ = checker.answered(N2, &answer_at(11, 1, None, b"y"));
-        assert!(matches!(differ, Err(Violation::RepliesDiffer { first: N1, second: N2, second_index: 11, .. })));
+        assert!(matches!(
+            differ,
+            Err(Violation::RepliesDiffer {
+                first: N1,
+                second: N2,
+                second_index: 11,
+                ..
+            })
+        ));
     }
 
     #[test]
     fn a_read_in_the_middle_of_a_bundle_has_two_replies_at_most() {
-        let (mut checker, read) = (SameReply::default(), Entry { read_only: true, ..write(1) });
+        let mut checker = SameReply::default();
+        let read = Entry {
+            read_only: true,
+            ..write(1)
+        };
         checker.ordered(&read);
         checker.precedes_others(11, &read);
-        let accepted =
-            [b"x", b"y", b"x", b"y", b"z"].map(|body| checker.answered(N1, &answer_at(11, 1, None, body)).is_ok());
+        let accepted = [b"x", b"y", b"x", b"y", b"z"]
+            .map(|body| checker.answered(N1, &answer_at(11, 1, None, body)).is_ok());
         assert_eq!(accepted, [true, true, true, true, false]);
     }
 
@@ -172,7 +232,14 @@ mod tests {
         checker.ordered(&write(1));
         assert_eq!(checker.answered(N1, &answer_at(11, 1, None, b"x")), Ok(()));
         let differ = checker.answered(N2, &answer_at(12, 1, None, b"x"));
-        assert!(matches!(differ, Err(Violation::RepliesDiffer { first_index: 11, second_index: 12, .. })));
+        assert!(matches!(
+            differ,
+            Err(Violation::RepliesDiffer {
+                first_index: 11,
+                second_index: 12,
+                ..
+            })
+        ));
     }
 
     #[test]
@@ -181,6 +248,15 @@ mod tests {
         checker.ordered(&write(1));
         assert_eq!(checker.answered(N1, &answer(1, None, b"x")), Ok(()));
         let differ = checker.answered(N2, &answer(1, None, b"y"));
-        assert!(matches!(differ, Err(Violation::RepliesDiffer { client: 5, seq: 1, first: N1, second: N2, .. })));
+        assert!(matches!(
+            differ,
+            Err(Violation::RepliesDiffer {
+                client: 5,
+                seq: 1,
+                first: N1,
+                second: N2,
+                ..
+            })
+        ));
     }
 }

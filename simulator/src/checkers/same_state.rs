@@ -30,13 +30,27 @@ impl SameState {
     ///
     /// # Errors
     /// Another node had a different hash at this index.
-    pub fn applied(&mut self, (node, program): (NodeId, u32), index: LogIndex, hash: u64) -> Result {
+    pub fn applied(
+        &mut self,
+        (node, program): (NodeId, u32),
+        index: LogIndex,
+        hash: u64,
+    ) -> Result {
         if self.exempt.contains(&node) {
             return Ok(());
         }
         let known = *self.hashes.entry((index, program)).or_insert(hash);
         bound(&mut self.hashes);
-        if known == hash { Ok(()) } else { Err(Violation::StatesDiffer { node, index, found: hash, known }) }
+        if known == hash {
+            Ok(())
+        } else {
+            Err(Violation::StatesDiffer {
+                node,
+                index,
+                found: hash,
+                known,
+            })
+        }
     }
 
     /// Records that the state of a node is damaged by a fault, on this node or on the source of a
@@ -47,7 +61,11 @@ impl SameState {
 
     /// Records whether a node without further outputs knows that it has diverged.
     pub fn settled(&mut self, node: NodeId, is_diverged: bool) {
-        _ = if is_diverged { self.quarantined.insert(node) } else { self.quarantined.remove(&node) };
+        _ = if is_diverged {
+            self.quarantined.insert(node)
+        } else {
+            self.quarantined.remove(&node)
+        };
     }
 
     /// Checks a node that gives work to its applier while it knows that its state has diverged.
@@ -55,7 +73,11 @@ impl SameState {
     /// # Errors
     /// The node already knew of the divergence before it scheduled the work.
     pub fn works_diverged(&self, node: NodeId) -> Result {
-        if self.quarantined.contains(&node) { Err(Violation::DivergedWorks { node }) } else { Ok(()) }
+        if self.quarantined.contains(&node) {
+            Err(Violation::DivergedWorks { node })
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks that a node has a reason to consider its own state at `index` wrong
@@ -65,16 +87,23 @@ impl SameState {
     /// It has none: no scenario has damaged a state, and faults have spared this node and damaged
     /// at most one other. Nor has an operator told this node to take that damaged state.
     pub fn distrusts(&self, node: NodeId, index: LogIndex) -> Result {
-        let may_differ = !self.exempt.is_empty() || self.damaged.contains(&node) || self.damaged.len() > 1;
+        let may_differ =
+            !self.exempt.is_empty() || self.damaged.contains(&node) || self.damaged.len() > 1;
         let may_differ = may_differ || !self.damaged.is_empty() && self.deferring.contains(&node);
-        if may_differ { Ok(()) } else { Err(Violation::StateDistrusted { node, index }) }
+        if may_differ {
+            Ok(())
+        } else {
+            Err(Violation::StateDistrusted { node, index })
+        }
     }
 }
 
 /// Returns the hash by which states are compared. If the service has none, it covers at least the
 /// session table.
 pub(super) fn hash_of(applier: &Applier) -> u64 {
-    applier.state_hash().unwrap_or_else(|| applier.sessions().hash())
+    applier
+        .state_hash()
+        .unwrap_or_else(|| applier.sessions().hash())
 }
 
 #[cfg(test)]
@@ -93,7 +122,10 @@ mod tests {
     #[test]
     fn a_node_may_distrust_its_state_only_if_a_scenario_has_damaged_one() {
         let mut checker = SameState::default();
-        assert_eq!(checker.distrusts(N1, 5), Err(Violation::StateDistrusted { node: N1, index: 5 }));
+        assert_eq!(
+            checker.distrusts(N1, 5),
+            Err(Violation::StateDistrusted { node: N1, index: 5 })
+        );
         checker.exempt.insert(N2);
         assert_eq!(checker.distrusts(N1, 5), Ok(()));
     }
@@ -102,8 +134,17 @@ mod tests {
     fn a_different_state_is_found() {
         let mut checker = SameState::default();
         assert_eq!(checker.applied((N1, 1), 1, 10), Ok(()));
-        let differ = Violation::StatesDiffer { node: N2, index: 1, found: 11, known: 10 };
+        let differ = Violation::StatesDiffer {
+            node: N2,
+            index: 1,
+            found: 11,
+            known: 10,
+        };
         assert_eq!(checker.applied((N2, 1), 1, 11), Err(differ));
-        assert_eq!(checker.applied((N2, 2), 1, 11), Ok(()), "a program of another version");
+        assert_eq!(
+            checker.applied((N2, 2), 1, 11),
+            Ok(()),
+            "a program of another version"
+        );
     }
 }

@@ -37,13 +37,32 @@ pub(super) fn with_joining(voters: u16, joining: u16) -> Membership {
 
 fn with(voters: u16, id: u16, role: MemberRole) -> Membership {
     let mut membership = group(voters);
-    membership.members.insert(first(id), Member { role, addresses: addresses(id) });
+    membership.members.insert(
+        first(id),
+        Member {
+            role,
+            addresses: addresses(id),
+        },
+    );
     membership
 }
 
 /// Returns a write of session 5.
 pub(super) fn write(seq: u64) -> Entry {
-    let session = Some(Session { client: 5, seq, first_unacked: 0 });
-    let request = RequestHead { session, identity: Digest(seq.into()), ..RequestHead::NONE };
-    Entry { kind: EntryKind::Request, replier: N1, request, ..Entry::term_start() }
+    let session = Some(Session {
+        client: 5,
+        seq,
+        first_unacked: 0,
+    });
+    let request = RequestHead {
+        session,
+        identity: Digest(seq.into()),
+        ..RequestHead::NONE
+    };
+    Entry {
+        kind: EntryKind::Request,
+        replier: N1,
+        request,
+        ..Entry::term_start()
+    }
 }

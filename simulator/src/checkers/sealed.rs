@@ -128,7 +128,9 @@ impl SealedPackets {
     /// A replacement of keys has locked the sender out too early.
     pub fn lacks_key(&self, id: ProtectorId, wire: &[u8]) -> Result {
         let ProtectorRecord { party, steps, .. } = self.protectors[id.0];
-        let Some((name, packet)) = PacketName::of(wire).and_then(|name| Some((name, self.packets.get(&name)?))) else {
+        let Some((name, packet)) =
+            PacketName::of(wire).and_then(|name| Some((name, self.packets.get(&name)?)))
+        else {
             return Ok(());
         };
         // A client has one key, and so has a node that asks to be added.
@@ -138,7 +140,10 @@ impl SealedPackets {
             Party::Client(_) | Party::Raw => false,
         };
         if steps > 0 && is_for_it && (steps / 3..=steps.div_ceil(3)).contains(&packet.secret) {
-            let what = format!("lacks the key of a packet of {}, after step {steps} of a replacement", packet.sender);
+            let what = format!(
+                "lacks the key of a packet of {}, after step {steps} of a replacement",
+                packet.sender
+            );
             return Err(Violation::SealBroken { party, what });
         }
         Ok(())
@@ -160,12 +165,25 @@ impl SealedPackets {
     ) -> Result {
         let protector = &mut self.protectors[protector.0];
         protector.latest = protector.latest.max(now);
-        let (sender, salt_time_max, position) = (protector.party, protector.latest, self.packets.len());
-        let broken = |what: &str| Err(Violation::SealBroken { party: sender, what: what.to_owned() });
-        let Some(name) = PacketName::of(wire) else { return broken("sends a packet without a seal") };
-        let is_readable =
-            |plain: &[u8]| plain.len() >= TELLING_LEN && wire[..wire.len() - SEAL_TAG_LEN].ends_with(plain);
-        if plain.and_then(|plain| plain.get(usize::from(*plain.get(1)?)..)).is_some_and(is_readable) {
+        let sender = protector.party;
+        let salt_time_max = protector.latest;
+        let position = self.packets.len();
+        let broken = |what: &str| {
+            Err(Violation::SealBroken {
+                party: sender,
+                what: what.to_owned(),
+            })
+        };
+        let Some(name) = PacketName::of(wire) else {
+            return broken("sends a packet without a seal");
+        };
+        let is_readable = |plain: &[u8]| {
+            plain.len() >= TELLING_LEN && wire[..wire.len() - SEAL_TAG_LEN].ends_with(plain)
+        };
+        if plain
+            .and_then(|plain| plain.get(usize::from(*plain.get(1)?)..))
+            .is_some_and(is_readable)
+        {
             return broken("sends a body that is not encrypted");
         }
         let secret = (protector.steps + 1) / 3;
@@ -188,7 +206,8 @@ impl SealedPackets {
     /// client, its address token counts as issued for `to`.
     pub fn addressed(&mut self, wire: &[u8], to: Address) {
         if PacketName::of(wire).is_some_and(|name| name.has(&[Purpose::Reply])) {
-            self.tokens.extend(token_of(wire).map(|token| (token, to.ip())));
+            self.tokens
+                .extend(token_of(wire).map(|token| (token, to.ip())));
         }
     }
 
@@ -199,8 +218,14 @@ impl SealedPackets {
     /// The protector should have rejected the packet.
     pub fn passed(&mut self, id: ProtectorId, from: Address, wire: &[u8]) -> Result {
         let protector = &self.protectors[id.0];
-        let broken = |what| Err(Violation::SealBroken { party: protector.party, what });
-        let Some((name, packet)) = PacketName::of(wire).and_then(|name| Some((name, self.packets.get_mut(&name)?)))
+        let broken = |what| {
+            Err(Violation::SealBroken {
+                party: protector.party,
+                what,
+            })
+        };
+        let Some((name, packet)) =
+            PacketName::of(wire).and_then(|name| Some((name, self.packets.get_mut(&name)?)))
         else {
             return broken("accepts a packet that no protector has sealed".to_owned());
         };
@@ -211,7 +236,9 @@ impl SealedPackets {
             return broken(format!("accepts a packet of {sender} that was altered"));
         }
         if packet.secret < protector.steps / 3 {
-            return broken(format!("accepts a packet of {sender} under a key that was dropped"));
+            return broken(format!(
+                "accepts a packet of {sender} under a key that was dropped"
+            ));
         }
         // The cores recognise old replies and old FEEDBACK by their names (rules 9 and 15).
         if name.has(&[Purpose::Reply, Purpose::Refusal, Purpose::Feedback]) {
@@ -222,23 +249,32 @@ impl SealedPackets {
         }
         packet.passed_by.push(id);
         // A packet from a clock that is ahead can be delivered again when its time has come.
-        if packet.position < protector.packets_before && packet.salt_time_max <= protector.started + CLOCK_TOLERANCE {
-            return broken(format!("accepts a packet that {sender} has sealed before the start of this protector"));
+        if packet.position < protector.packets_before
+            && packet.salt_time_max <= protector.started + CLOCK_TOLERANCE
+        {
+            return broken(format!(
+                "accepts a packet that {sender} has sealed before the start of this protector"
+            ));
         }
-        let has_token_for = |at: Address| token_of(wire).is_some_and(|token| self.tokens.contains(&(token, at.ip())));
+        let has_token_for = |at: Address| {
+            token_of(wire).is_some_and(|token| self.tokens.contains(&(token, at.ip())))
+        };
         if let (Party::Node(_), Party::Client(number)) = (protector.party, sender)
-            && let Some(at) = answered_at(wire, from).filter(|at| at.ip() != client_address(number).ip())
+            && let Some(at) =
+                answered_at(wire, from).filter(|at| at.ip() != client_address(number).ip())
             && (!has_token_for(at) || has_token_for(client_address(number)))
         {
-            return broken(format!("accepts a request of {sender} whose reply goes to {at}"));
+            return broken(format!(
+                "accepts a request of {sender} whose reply goes to {at}"
+            ));
         }
         match packet.receiver {
             // All aggregators have one address.
             Some(Party::Aggregator(_)) if matches!(protector.party, Party::Aggregator(_)) => Ok(()),
             // A gateway or router passes packets on to the nodes.
-            Some(receiver) if receiver != protector.party && receiver != Party::Gateway => {
-                broken(format!("accepts a packet that {sender} has sent to {receiver} alone"))
-            }
+            Some(receiver) if receiver != protector.party && receiver != Party::Gateway => broken(
+                format!("accepts a packet that {sender} has sent to {receiver} alone"),
+            ),
             _ => Ok(()),
         }
     }
@@ -255,20 +291,40 @@ fn token_of(wire: &[u8]) -> Option<Token> {
 /// Returns the address that gets the reply to a request from the address `from`. `None` for a
 /// request for a session or an admin request, which need no address token.
 fn answered_at(wire: &[u8], from: Address) -> Option<Address> {
-    let extensions = Packet::new_checked(wire).and_then(|packet| Header::parse(&packet)).ok()?.extensions;
-    let is_short = extensions.admin || extensions.session.is_some_and(|session| session.client == 0);
-    (!is_short).then(|| extensions.forwarded.map_or(from, |forwarded| forwarded.client))
+    let extensions = Packet::new_checked(wire)
+        .and_then(|packet| Header::parse(&packet))
+        .ok()?
+        .extensions;
+    let is_short = extensions.admin
+        || extensions
+            .session
+            .is_some_and(|session| session.client == 0);
+    (!is_short).then(|| {
+        extensions
+            .forwarded
+            .map_or(from, |forwarded| forwarded.client)
+    })
 }
 
 /// Returns the bytes of the extension *forwarded* in a packet, which no tag protects. The range is
 /// empty if the packet has no such extension.
 pub(crate) fn forwarded_range(wire: &[u8]) -> std::ops::Range<usize> {
-    HEADER_LEN..HEADER_LEN + if wire.get(HEADER_LEN) == Some(&FORWARDED) { r2p2::FORWARDED_LEN } else { 0 }
+    HEADER_LEN
+        ..HEADER_LEN
+            + if wire.get(HEADER_LEN) == Some(&FORWARDED) {
+                r2p2::FORWARDED_LEN
+            } else {
+                0
+            }
 }
 
 /// Returns the parts of a sealed packet that forwarding does not change.
 fn protected(wire: &[u8]) -> [Option<&[u8]>; 3] {
-    [wire.get(..1), wire.get(2..HEADER_LEN), wire.get(forwarded_range(wire).end..)]
+    [
+        wire.get(..1),
+        wire.get(2..HEADER_LEN),
+        wire.get(forwarded_range(wire).end..),
+    ]
 }
 
 #[cfg(test)]
@@ -283,7 +339,13 @@ mod tests {
     fn wire(purpose: Purpose, number: u8) -> Bytes {
         let mut seal = [0; SEALED_KEY_LEN];
         (seal[5], seal[27]) = (purpose as u8, number);
-        [&[0xcc, 62, 0, 0, 0, 0, 0, 0, 8, 52][..], &seal, &[7; SEAL_TAG_LEN]].concat().into()
+        [
+            &[0xcc, 62, 0, 0, 0, 0, 0, 0, 8, 52][..],
+            &seal,
+            &[7; SEAL_TAG_LEN],
+        ]
+        .concat()
+        .into()
     }
 
     #[test]
@@ -291,9 +353,16 @@ mod tests {
         let mut checker = SealedPackets::default();
         let [one, two, three] = [N1, N2, Party::Node(3)].map(|party| checker.started(party, NOW));
         let packet = wire(Purpose::Members, 1);
-        assert!(checker.passed(two, client_address(0), &packet).is_err(), "no protector has sealed it");
+        assert!(
+            checker.passed(two, client_address(0), &packet).is_err(),
+            "no protector has sealed it"
+        );
         assert_eq!(checker.sealed(one, NOW, Some(N2), None, &packet), Ok(()));
-        assert!(checker.passed(two, client_address(0), &packet[..packet.len() - 1]).is_err());
+        assert!(
+            checker
+                .passed(two, client_address(0), &packet[..packet.len() - 1])
+                .is_err()
+        );
         assert_eq!(checker.passed(two, client_address(0), &packet), Ok(()));
         assert!(
             checker.passed(two, client_address(0), &packet).is_err()
@@ -304,14 +373,29 @@ mod tests {
 
     #[test]
     fn a_reply_may_go_to_another_host_only_with_a_token_for_that_host_alone() {
-        for (hosts, is_exempt) in [(&[][..], false), (&[1], false), (&[0], true), (&[0, 1], false)] {
-            let (mut checker, mut request) = (SealedPackets::default(), wire(Purpose::Request, 1).to_vec());
+        for (hosts, is_exempt) in [
+            (&[][..], false),
+            (&[1], false),
+            (&[0], true),
+            (&[0, 1], false),
+        ] {
+            let mut checker = SealedPackets::default();
+            let mut request = wire(Purpose::Request, 1).to_vec();
             // The request has a single packet.
             (request[3], request[7]) = (0xc0, 1);
             let [client, node] = [Party::Client(1), N1].map(|party| checker.started(party, NOW));
-            hosts.iter().for_each(|host| checker.addressed(&wire(Purpose::Reply, 1), client_address(*host)));
-            assert_eq!(checker.sealed(client, NOW, None, None, &request.clone().into()), Ok(()));
-            assert_eq!(checker.passed(node, client_address(0), &request).is_ok(), is_exempt, "{hosts:?}");
+            hosts.iter().for_each(|host| {
+                checker.addressed(&wire(Purpose::Reply, 1), client_address(*host))
+            });
+            assert_eq!(
+                checker.sealed(client, NOW, None, None, &request.clone().into()),
+                Ok(())
+            );
+            assert_eq!(
+                checker.passed(node, client_address(0), &request).is_ok(),
+                is_exempt,
+                "{hosts:?}"
+            );
         }
     }
 
@@ -322,11 +406,19 @@ mod tests {
             (Purpose::Request, CLOCK_TOLERANCE + 1, true),
             (Purpose::Reply, 0, true),
         ] {
-            let (mut checker, packet) = (SealedPackets::default(), wire(purpose, 1));
+            let mut checker = SealedPackets::default();
+            let packet = wire(purpose, 1);
             let sender = checker.started(N1, NOW);
-            assert_eq!(checker.sealed(sender, NOW + lead, None, None, &packet), Ok(()));
+            assert_eq!(
+                checker.sealed(sender, NOW + lead, None, None, &packet),
+                Ok(())
+            );
             let receiver = checker.started(N2, NOW);
-            assert_eq!(checker.passed(receiver, client_address(0), &packet).is_ok(), is_exempt, "{purpose:?}, {lead}");
+            assert_eq!(
+                checker.passed(receiver, client_address(0), &packet).is_ok(),
+                is_exempt,
+                "{purpose:?}, {lead}"
+            );
         }
     }
 }

@@ -15,7 +15,12 @@ pub const EVERY: u64 = 32;
 /// # Errors
 /// An invariant of the applier does not hold.
 pub fn applier(node: NodeId, applier: &Applier) -> Result {
-    let explain = |invariant| format!("{invariant}: not so in the applier after entry {}", applier.applied());
+    let explain = |invariant| {
+        format!(
+            "{invariant}: not so in the applier after entry {}",
+            applier.applied()
+        )
+    };
     judge(Party::Node(node.0), || applier.check().map_err(explain))
 }
 
@@ -67,7 +72,15 @@ mod tests {
     fn broken_state_is_found_within_the_interval() {
         let mut checker = SelfCheck::new(Party::Client(0));
         assert!((0..2 * EVERY).all(|_| checker.run(|| Ok(())).is_ok()));
-        let found: Vec<Violation> = (0..EVERY).filter_map(|_| checker.run(|| Err("a leak".into())).err()).collect();
-        assert_eq!(found, [Violation::InconsistentState { party: Party::Client(0), what: "a leak".into() }]);
+        let found: Vec<Violation> = (0..EVERY)
+            .filter_map(|_| checker.run(|| Err("a leak".into())).err())
+            .collect();
+        assert_eq!(
+            found,
+            [Violation::InconsistentState {
+                party: Party::Client(0),
+                what: "a leak".into()
+            }]
+        );
     }
 }

@@ -73,14 +73,16 @@ impl Session {
     /// `None` if the service already knows it, or if the session is anonymous or its client is
     /// incompatible.
     fn announce(&mut self, id: u64) -> Option<Action> {
-        let is_due = !self.is_announced && !self.is_anonymous && !matches!(self.fit, Fit::Foreign(_));
+        let is_due =
+            !self.is_announced && !self.is_anonymous && !matches!(self.fit, Fit::Foreign(_));
         self.is_announced |= is_due;
         is_due.then_some(Action::SessionOpened(ClientId(id)))
     }
 
     /// Returns the callback for the end of the session `id`, if the service knows the session.
     fn end(&self, id: u64, reason: SessionEnd) -> Option<Action> {
-        self.is_announced.then_some(Action::SessionClosed(ClientId(id), reason))
+        self.is_announced
+            .then_some(Action::SessionClosed(ClientId(id), reason))
     }
 }
 
@@ -88,7 +90,11 @@ impl SessionModel {
     /// Creates the model for a cluster that inherits the entries up to `last`. It predicts nothing
     /// until a later entry begins a timeline, and so ends all sessions.
     pub fn after(last: LogIndex) -> Self {
-        Self { executed: (last, u8::MAX), is_inherited: true, ..Self::default() }
+        Self {
+            executed: (last, u8::MAX),
+            is_inherited: true,
+            ..Self::default()
+        }
     }
 
     /// Initialises the service version in force from the settings of a node, unless an entry has
@@ -104,14 +110,18 @@ impl SessionModel {
     /// decided.
     fn change_version(&mut self, new: Arc<Descriptor>) {
         let former = std::mem::replace(&mut self.service, new);
-        let (new, former_client) = (&self.service, former.client_hello());
+        let new = &self.service;
+        let former_client = former.client_hello();
         if former_client == new.client_hello() {
             return;
         }
         self.sessions.retain(|id, session| {
-            let Some(client) = session.client.as_ref().filter(|client| client.is_typed()) else { return true };
+            let Some(client) = session.client.as_ref().filter(|client| client.is_typed()) else {
+                return true;
+            };
             let is_exact = ClientHello::is_of(client.fingerprint(), new);
-            let can_be_judged = is_exact || session.fit == Fit::Covered && former.is_typed() && new.is_typed();
+            let can_be_judged =
+                is_exact || session.fit == Fit::Covered && former.is_typed() && new.is_typed();
             // The table has only a fingerprint. It must never trust a client that does not fit.
             session.fit = match client.fit(new) {
                 Fit::Covered | Fit::Ahead if !is_exact => former_client.fit(new),
@@ -143,7 +153,9 @@ impl SessionModel {
             return Ok(());
         }
         self.executed = place;
-        let begins = || hovercraft_core::Settings::parse(body).is_some_and(|new| new.timeline.begins_at(index));
+        let begins = || {
+            hovercraft_core::Settings::parse(body).is_some_and(|new| new.timeline.begins_at(index))
+        };
         self.is_inherited = self.is_inherited && !(entry.kind == EntryKind::Settings && begins());
         if self.is_inherited {
             return Ok(());
@@ -151,9 +163,14 @@ impl SessionModel {
         self.time = self.time.max(entry.time);
         let time = self.time;
         // An entry that changes the expiry time ends sessions by the old one and by the new one.
-        let before = self.expiry.replace(limits.session_expiry).unwrap_or(Duration::MAX);
+        let before = self
+            .expiry
+            .replace(limits.session_expiry)
+            .unwrap_or(Duration::MAX);
         self.callbacks.clear();
-        self.end_all(SessionEnd::Expired, |_, session| time.since(session.used.1) >= session.expiry.min(before));
+        self.end_all(SessionEnd::Expired, |_, session| {
+            time.since(session.used.1) >= session.expiry.min(before)
+        });
         self.expired = self.callbacks.len();
         let expected = match (entry.kind, entry.request.session) {
             (EntryKind::SessionOpen, _) => {
@@ -161,10 +178,21 @@ impl SessionModel {
                 while self.sessions.len() >= limits.sessions_max {
                     self.evict(owner);
                 }
-                let SessionTerms { expiry: own, is_anonymous } = SessionTerms::of(entry.request.session);
-                let expiry = if own.is_zero() { Duration::MAX } else { own.max(OWN_EXPIRY_MIN) };
+                let SessionTerms {
+                    expiry: own,
+                    is_anonymous,
+                } = SessionTerms::of(entry.request.session);
+                let expiry = if own.is_zero() {
+                    Duration::MAX
+                } else {
+                    own.max(OWN_EXPIRY_MIN)
+                };
                 let client = ClientHello::parse(body);
-                let fit = client.as_ref().map_or(Fit::Foreign(String::new()), |client| client.fit(&self.service));
+                let fit = client
+                    .as_ref()
+                    .map_or(Fit::Foreign(String::new()), |client| {
+                        client.fit(&self.service)
+                    });
                 let mut new = Session {
                     owner,
                     address: entry.request.client,
@@ -182,10 +210,15 @@ impl SessionModel {
                 Effect::SessionOpened
             }
             (EntryKind::Request, Some(request)) => {
-                let executed = match (entry.read_only, entry.request.only_reads || entry.request.is_refused) {
+                let executed = match (
+                    entry.read_only,
+                    entry.request.only_reads || entry.request.is_refused,
+                ) {
                     (true, _) => Effect::ReadElsewhere,
                     // The model does not know the idempotency keys.
-                    (false, true) if entry.request.is_over_quota && effect == Effect::Duplicate => effect,
+                    (false, true) if entry.request.is_over_quota && effect == Effect::Duplicate => {
+                        effect
+                    }
                     (false, true) => Effect::Refused,
                     (false, false) => Effect::Wrote,
                 };
@@ -217,12 +250,22 @@ impl SessionModel {
             }
             (EntryKind::Settings, _) => {
                 while self.sessions.len() > limits.sessions_max {
-                    let oldest = self.sessions.iter().min_by_key(|(_, session)| session.used.0).map(|(id, _)| *id);
+                    let oldest = self
+                        .sessions
+                        .iter()
+                        .min_by_key(|(_, session)| session.used.0)
+                        .map(|(id, _)| *id);
                     self.end_all(SessionEnd::Evicted, |id, _| Some(id) == oldest);
                 }
-                self.end_all(SessionEnd::Expired, |_, session| time.since(session.used.1) >= limits.session_expiry);
-                let hovercraft_core::Settings { revoked, timeline, service, .. } =
-                    hovercraft_core::Settings::parse(body).unwrap_or_default();
+                self.end_all(SessionEnd::Expired, |_, session| {
+                    time.since(session.used.1) >= limits.session_expiry
+                });
+                let hovercraft_core::Settings {
+                    revoked,
+                    timeline,
+                    service,
+                    ..
+                } = hovercraft_core::Settings::parse(body).unwrap_or_default();
                 self.end_all(SessionEnd::Evicted, |_, session| {
                     revoked.contains(&session.owner) || timeline.begins_at(index)
                 });
@@ -232,7 +275,9 @@ impl SessionModel {
             (EntryKind::Tick, _) => {
                 for update in TickEntry::parse(body).unwrap_or_default().updates {
                     let owned = |session: &&mut Session| session.owner == update.key;
-                    let Some(session) = self.sessions.get_mut(&update.client).filter(owned) else { continue };
+                    let Some(session) = self.sessions.get_mut(&update.client).filter(owned) else {
+                        continue;
+                    };
                     (session.used, session.address) = ((index, time), update.address);
                     if let Some(reason) = update.end {
                         self.end_all(reason, |id, _| id == update.client);
@@ -242,11 +287,20 @@ impl SessionModel {
             }
             _ => return Ok(()),
         };
-        let found = if effect == Effect::Queried { Effect::ReadElsewhere } else { effect };
+        let found = if effect == Effect::Queried {
+            Effect::ReadElsewhere
+        } else {
+            effect
+        };
         if found == expected {
             Ok(())
         } else {
-            Err(Violation::WrongEffect { index, entry: Box::new(*entry), found, expected })
+            Err(Violation::WrongEffect {
+                index,
+                entry: Box::new(*entry),
+                found,
+                expected,
+            })
         }
     }
 
@@ -256,34 +310,70 @@ impl SessionModel {
     /// # Errors
     /// A session has ended too early or too late, or the table's record of it differs from the
     /// model.
-    pub fn compare(&mut self, place @ (index, _): Place, entry: &Entry, table: &SessionTable) -> Result {
+    pub fn compare(
+        &mut self,
+        place @ (index, _): Place,
+        entry: &Entry,
+        table: &SessionTable,
+    ) -> Result {
         if !self.is_after(place) {
             return Ok(());
         }
-        let wrong = |what: String| Err(Violation::WrongSession { what: format!("after index {index}, {what}") });
+        let wrong = |what: String| {
+            Err(Violation::WrongSession {
+                what: format!("after index {index}, {what}"),
+            })
+        };
         if table.len() != self.sessions.len() {
-            return wrong(format!("{} are open instead of {}", table.len(), self.sessions.len()));
+            return wrong(format!(
+                "{} are open instead of {}",
+                table.len(),
+                self.sessions.len()
+            ));
         }
         // A request changes only its own session.
-        let own = entry.request.session.filter(|_| entry.kind == EntryKind::Request);
-        for (&id, session) in self.sessions.range(own.map_or(0..=u64::MAX, |own| own.client..=own.client)) {
-            let Session { owner, address, first_unacked: first, ref written, .. } = *session;
+        let own = entry
+            .request
+            .session
+            .filter(|_| entry.kind == EntryKind::Request);
+        for (&id, session) in self
+            .sessions
+            .range(own.map_or(0..=u64::MAX, |own| own.client..=own.client))
+        {
+            let Session {
+                owner,
+                address,
+                first_unacked: first,
+                ref written,
+                ..
+            } = *session;
             let is_right = |seq: u64| match table.lookup(id, owner, seq) {
                 Lookup::Executed(_) => written.contains(&seq),
                 Lookup::NotExecuted => seq >= first && !written.contains(&seq),
                 Lookup::BelowWindow => seq < first,
                 Lookup::NoSession => false,
             };
-            let mut seqs = [first.saturating_sub(1), first].into_iter().chain(own.map(|own| own.seq));
+            let mut seqs = [first.saturating_sub(1), first]
+                .into_iter()
+                .chain(own.map(|own| own.seq));
             if table.owner(id) != Some((address, owner)) || !seqs.all(is_right) {
-                return wrong(format!("the table does not have session {id} as {:.400}", format!("{session:?}")));
+                return wrong(format!(
+                    "the table does not have session {id} as {:.400}",
+                    format!("{session:?}")
+                ));
             }
         }
         self.was_full |= table.cached_bytes() + ROOM_MIN > table.limits().cache_bytes_max;
-        let (found, expected) =
-            (table.cached_replies(), self.sessions.values().map(|of| of.written.len()).sum::<usize>());
+        let found = table.cached_replies();
+        let expected = self
+            .sessions
+            .values()
+            .map(|of| of.written.len())
+            .sum::<usize>();
         if found > expected || found < expected && !self.was_full {
-            return wrong(format!("{found} replies are cached for {expected} unacknowledged writes"));
+            return wrong(format!(
+                "{found} replies are cached for {expected} unacknowledged writes"
+            ));
         }
         Ok(())
     }
@@ -292,11 +382,32 @@ impl SessionModel {
     /// least recently used session of the keys that have the most sessions. If `owner` is among
     /// these keys, the victim is one of its own.
     fn evict(&mut self, owner: u32) {
-        let count = |of: u32| self.sessions.values().filter(|session| session.owner == of).count();
-        let most = self.sessions.values().map(|session| count(session.owner)).max().unwrap_or_default();
-        let has_most = |of: u32| if count(owner) >= most { of == owner } else { count(of) == most };
-        let dispensable = self.sessions.iter().filter(|(_, session)| has_most(session.owner));
-        let oldest = dispensable.min_by_key(|(_, session)| session.used.0).map(|(id, _)| *id);
+        let count = |of: u32| {
+            self.sessions
+                .values()
+                .filter(|session| session.owner == of)
+                .count()
+        };
+        let most = self
+            .sessions
+            .values()
+            .map(|session| count(session.owner))
+            .max()
+            .unwrap_or_default();
+        let has_most = |of: u32| {
+            if count(owner) >= most {
+                of == owner
+            } else {
+                count(of) == most
+            }
+        };
+        let dispensable = self
+            .sessions
+            .iter()
+            .filter(|(_, session)| has_most(session.owner));
+        let oldest = dispensable
+            .min_by_key(|(_, session)| session.used.0)
+            .map(|(id, _)| *id);
         self.end_all(SessionEnd::Evicted, |id, _| Some(id) == oldest);
     }
 
@@ -304,7 +415,8 @@ impl SessionModel {
     fn end_all(&mut self, reason: SessionEnd, ends: impl Fn(u64, &Session) -> bool) {
         self.sessions.retain(|id, session| {
             let is_over = ends(*id, session);
-            self.callbacks.extend(session.end(*id, reason).filter(|_| is_over));
+            self.callbacks
+                .extend(session.end(*id, reason).filter(|_| is_over));
             !is_over
         });
     }
@@ -332,13 +444,18 @@ impl SessionModel {
 
     /// Returns whether a session is open, and the service has learnt of it.
     pub(super) fn is_announced(&self, id: u64) -> bool {
-        self.sessions.get(&id).is_some_and(|session| session.is_announced)
+        self.sessions
+            .get(&id)
+            .is_some_and(|session| session.is_announced)
     }
 
     /// Returns the log time at which the next session expires, unless it is used.
     pub(super) fn next_expiry(&self) -> Option<Instant> {
         let expiry = self.expiry?;
-        self.sessions.values().map(|session| session.used.1 + session.expiry.min(expiry)).min()
+        self.sessions
+            .values()
+            .map(|session| session.used.1 + session.expiry.min(expiry))
+            .min()
     }
 }
 
@@ -351,13 +468,27 @@ mod tests {
     use super::super::samples::write;
     use super::*;
 
-    const LIMITS: SessionLimits =
-        SessionLimits { sessions_max: 2, session_expiry: Duration::from_nanos(10), seq_window: 3, cache_bytes_max: 0 };
+    const LIMITS: SessionLimits = SessionLimits {
+        sessions_max: 2,
+        session_expiry: Duration::from_nanos(10),
+        seq_window: 3,
+        cache_bytes_max: 0,
+    };
 
     /// Executes an entry of session 1, and returns the effect that the model expects.
-    fn effect(model: &mut SessionModel, index: LogIndex, time: u64, seq: u64, first_unacked: u64) -> Effect {
+    fn effect(
+        model: &mut SessionModel,
+        index: LogIndex,
+        time: u64,
+        seq: u64,
+        first_unacked: u64,
+    ) -> Effect {
         let mut entry = write(seq);
-        entry.request.session = Some(Extension { client: 1, seq, first_unacked });
+        entry.request.session = Some(Extension {
+            client: 1,
+            seq,
+            first_unacked,
+        });
         entry.time = Instant::from_nanos(time);
         match model.applied(&LIMITS, (index, 0), (&entry, &[]), Effect::Skipped) {
             Err(Violation::WrongEffect { expected, .. }) => expected,
@@ -366,9 +497,15 @@ mod tests {
     }
 
     fn open(model: &mut SessionModel, index: LogIndex) {
-        let mut entry = Entry { kind: EntryKind::SessionOpen, ..write(0) };
+        let mut entry = Entry {
+            kind: EntryKind::SessionOpen,
+            ..write(0)
+        };
         entry.request.session = None;
-        assert_eq!(model.applied(&LIMITS, (index, 0), (&entry, &[]), Effect::SessionOpened), Ok(()));
+        assert_eq!(
+            model.applied(&LIMITS, (index, 0), (&entry, &[]), Effect::SessionOpened),
+            Ok(())
+        );
     }
 
     #[test]

@@ -75,29 +75,59 @@ struct Session {
 impl SessionUse {
     /// Creates the checker for the client with this number.
     pub fn new(client: usize) -> Self {
-        Self { client, sessions: BTreeMap::new(), current: None, opening: None, update: None, owes_end: false }
+        Self {
+            client,
+            sessions: BTreeMap::new(),
+            current: None,
+            opening: None,
+            update: None,
+            owes_end: false,
+        }
     }
 
     /// Checks the first packet of a request. `is_new` marks the first copy of an operation.
     ///
     /// # Errors
     /// The request states a wrong seq, or acknowledges a message too early.
-    pub fn sends(&mut self, now: Instant, header: &Header, body: &[u8], is_new: bool, config: &ClientConfig) -> Result {
-        let Some(named) = header.extensions.session else { return Ok(()) };
+    pub fn sends(
+        &mut self,
+        now: Instant,
+        header: &Header,
+        body: &[u8],
+        is_new: bool,
+        config: &ClientConfig,
+    ) -> Result {
+        let Some(named) = header.extensions.session else {
+            return Ok(());
+        };
         let is_copy_of = |earlier: &Header| earlier.extensions.session == Some(named);
         if named.client == 0 {
-            self.opening = self.opening.filter(|(earlier, _)| is_copy_of(earlier)).or(Some((*header, now)));
+            self.opening = self
+                .opening
+                .filter(|(earlier, _)| is_copy_of(earlier))
+                .or(Some((*header, now)));
         }
-        let Some(session) = self.sessions.get_mut(&named.client) else { return Ok(()) };
+        let Some(session) = self.sessions.get_mut(&named.client) else {
+            return Ok(());
+        };
         let (highest, first_unacked) = session.before;
         if named.seq == 0 {
             // Updates and SACKs both begin with the last message taken.
-            let taken = body.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+            let taken = body
+                .first_chunk()
+                .map_or(0, |bytes| u64::from_be_bytes(*bytes));
             if body.len() < Sack::LEN_MIN {
-                self.update = self.update.filter(|(earlier, ..)| is_copy_of(earlier)).or(Some((*header, now, taken)));
+                self.update = self
+                    .update
+                    .filter(|(earlier, ..)| is_copy_of(earlier))
+                    .or(Some((*header, now, taken)));
             }
             let holds = taken <= session.taken;
-            return self.demand(holds, named.client, "acknowledges a message that its application has not taken");
+            return self.demand(
+                holds,
+                named.client,
+                "acknowledges a message that its application has not taken",
+            );
         }
         session.stated = session.stated.max(named.first_unacked);
         if is_new && is_direct(header, config) {
@@ -108,7 +138,11 @@ impl SessionUse {
         let is_in_window = named.seq < named.first_unacked.saturating_add(config.seq_window);
         self.demand(is_unused, named.client, "uses a seq for a second operation")?;
         self.demand(is_in_window, named.client, "sends a seq above the window")?;
-        self.demand(named.first_unacked >= first_unacked, named.client, "states an ended operation as unacknowledged")
+        self.demand(
+            named.first_unacked >= first_unacked,
+            named.client,
+            "states an ended operation as unacknowledged",
+        )
     }
 
     /// Checks a datagram that the client `core` has just handled.
@@ -116,12 +150,24 @@ impl SessionUse {
     /// # Errors
     /// The client has opened a session without the reply to its request.
     pub fn received(&mut self, packet: &[u8], core: &Client) -> Result {
-        let header = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)).ok();
+        let header = Packet::new_checked(packet)
+            .and_then(|packet| Header::parse(&packet))
+            .ok();
         let answer_to = |request: &Header| {
-            let reply = header.filter(|of| of.kind == MessageType::Response && of.rid == request.rid)?.extensions;
-            let (said, asked) = (reply.session?, request.extensions.session?);
-            let is_named = if asked.client == 0 { said.seq == asked.seq } else { said == asked };
-            let is_of_cluster = reply.cluster.zip(request.extensions.cluster).is_none_or(|(of, ours)| of == ours);
+            let reply = header
+                .filter(|of| of.kind == MessageType::Response && of.rid == request.rid)?
+                .extensions;
+            let said = reply.session?;
+            let asked = request.extensions.session?;
+            let is_named = if asked.client == 0 {
+                said.seq == asked.seq
+            } else {
+                said == asked
+            };
+            let is_of_cluster = reply
+                .cluster
+                .zip(request.extensions.cluster)
+                .is_none_or(|(of, ours)| of == ours);
             (is_named && is_of_cluster).then_some((said.client, reply.status))
         };
         if let Some((request, sent, taken)) = &self.update
@@ -129,23 +175,51 @@ impl SessionUse {
             && let Some(session) = self.sessions.get_mut(&id)
             && status != Some(ReplyStatus::Expired)
         {
-            (session.used, session.confirmed) = (session.used.max(Some(*sent)), session.confirmed.max(*taken));
+            (session.used, session.confirmed) =
+                (session.used.max(Some(*sent)), session.confirmed.max(*taken));
         }
-        let Some(id) = core.session().filter(|id| self.current != Some(*id)) else { return Ok(()) };
-        let asked = self.opening.take().filter(|(request, _)| answer_to(request) == Some((id, None)));
+        let Some(id) = core.session().filter(|id| self.current != Some(*id)) else {
+            return Ok(());
+        };
+        let asked = self
+            .opening
+            .take()
+            .filter(|(request, _)| answer_to(request) == Some((id, None)));
         let used = asked.map(|(_, sent)| sent);
-        self.sessions.insert(id, Session { used, has_older_events: core.has_event(), ..Session::default() });
+        self.sessions.insert(
+            id,
+            Session {
+                used,
+                has_older_events: core.has_event(),
+                ..Session::default()
+            },
+        );
         (self.current, self.owes_end) = (Some(id), true);
-        self.demand(used.is_some(), id, "opens the session without the reply to its request")
+        self.demand(
+            used.is_some(),
+            id,
+            "opens the session without the reply to its request",
+        )
     }
 
     /// Records the outcome of an operation whose `first` packet was sent at the time `sent`.
-    pub fn ended(&mut self, (first, sent): &(Header, Instant), outcome: &Outcome, config: &ClientConfig) {
-        let Some(named) = first.extensions.session else { return };
-        let Some(session) = self.sessions.get_mut(&named.client) else { return };
+    pub fn ended(
+        &mut self,
+        (first, sent): &(Header, Instant),
+        outcome: &Outcome,
+        config: &ClientConfig,
+    ) {
+        let Some(named) = first.extensions.session else {
+            return;
+        };
+        let Some(session) = self.sessions.get_mut(&named.client) else {
+            return;
+        };
         session.open.remove(&named.seq);
         match outcome {
-            Outcome::Unknown | Outcome::ClusterReplaced => session.given_up = session.given_up.max(Some(named.seq)),
+            Outcome::Unknown | Outcome::ClusterReplaced => {
+                session.given_up = session.given_up.max(Some(named.seq))
+            }
             Outcome::Expired => session.has_expired = true,
             Outcome::TooLarge { .. } => {}
             _ if is_direct(first, config) => {}
@@ -176,39 +250,93 @@ impl SessionUse {
     /// The client has broken one of the rules in the module documentation.
     pub fn waits(&mut self, now: Instant, at: Instant, core: &Client) -> Result {
         for (&id, session) in &self.sessions {
-            let is_open = session.open.first().is_none_or(|first| session.stated <= *first);
-            self.demand(is_open, id, "acknowledges an operation that is still in flight")?;
-            let is_fenced = session.read_after.is_none_or(|given_up| given_up < session.fenced);
-            self.demand(is_fenced, id, "sends a direct read before it has fenced an operation that it has given up")?;
+            let is_open = session
+                .open
+                .first()
+                .is_none_or(|first| session.stated <= *first);
+            self.demand(
+                is_open,
+                id,
+                "acknowledges an operation that is still in flight",
+            )?;
+            let is_fenced = session
+                .read_after
+                .is_none_or(|given_up| given_up < session.fenced);
+            self.demand(
+                is_fenced,
+                id,
+                "sends a direct read before it has fenced an operation that it has given up",
+            )?;
         }
-        let (current, expiry) = (core.session(), core.config().session_expiry);
+        let current = core.session();
+        let expiry = core.config().session_expiry;
         self.current = current;
         self.sessions.retain(|id, session| {
-            session.before = (session.highest, session.open.first().copied().unwrap_or(session.highest + 1));
+            session.before = (
+                session.highest,
+                session.open.first().copied().unwrap_or(session.highest + 1),
+            );
             current == Some(*id) || !session.open.is_empty()
         });
         let Some((id, session)) = current.and_then(|id| Some((id, self.sessions.get(&id)?))) else {
-            let is_told = !self.owes_end || expiry.is_none() || core.is_updating() || core.has_event();
-            return self.demand(is_told, 0, "does not tell its application that its session has ended");
+            let is_told =
+                !self.owes_end || expiry.is_none() || core.is_updating() || core.has_event();
+            return self.demand(
+                is_told,
+                0,
+                "does not tell its application that its session has ended",
+            );
         };
-        self.demand(!session.has_expired, id, "keeps the session after the status EXPIRED")?;
-        self.demand(core.session_used() <= session.used, id, "counts a use that no ordered request confirms")?;
-        let is_acknowledged = session.confirmed >= session.taken || session.has_older_events || core.is_updating();
-        self.demand(is_acknowledged, id, "does not acknowledge a message that its application has taken")?;
-        let Some((used, expiry)) = session.used.zip(expiry) else { return Ok(()) };
+        self.demand(
+            !session.has_expired,
+            id,
+            "keeps the session after the status EXPIRED",
+        )?;
+        self.demand(
+            core.session_used() <= session.used,
+            id,
+            "counts a use that no ordered request confirms",
+        )?;
+        let is_acknowledged =
+            session.confirmed >= session.taken || session.has_older_events || core.is_updating();
+        self.demand(
+            is_acknowledged,
+            id,
+            "does not acknowledge a message that its application has taken",
+        )?;
+        let Some((used, expiry)) = session.used.zip(expiry) else {
+            return Ok(());
+        };
         // Clocks may differ in speed by 0.2 %, and a timeout has up to a quarter of jitter.
-        self.demand(core.session_until() <= Some(used + (expiry - expiry / 500)), id, "reports too long a lease")?;
-        let due = if core.is_updating() { now + (expiry / 8).max(RETRANSMIT_AFTER) * 5 / 4 } else { used + expiry / 4 };
+        self.demand(
+            core.session_until() <= Some(used + (expiry - expiry / 500)),
+            id,
+            "reports too long a lease",
+        )?;
+        let due = if core.is_updating() {
+            now + (expiry / 8).max(RETRANSMIT_AFTER) * 5 / 4
+        } else {
+            used + expiry / 4
+        };
         self.demand(at <= due, id, "has no timer for its next keep-alive")
     }
 
     fn demand(&self, holds: bool, session: u64, what: &'static str) -> Result {
-        if holds { Ok(()) } else { Err(Violation::SessionMisused { client: self.client, session, what }) }
+        if holds {
+            Ok(())
+        } else {
+            Err(Violation::SessionMisused {
+                client: self.client,
+                session,
+                what,
+            })
+        }
     }
 }
 
 /// Returns whether the client allows the nodes to answer a read without a log entry. Always false
 /// if it gives all requests that policy.
 fn is_direct(request: &Header, config: &ClientConfig) -> bool {
-    matches!(request.policy, Policy::Fixed | Policy::LoadBalanced) && config.policy != Some(request.policy)
+    matches!(request.policy, Policy::Fixed | Policy::LoadBalanced)
+        && config.policy != Some(request.policy)
 }

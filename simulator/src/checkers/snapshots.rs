@@ -44,7 +44,15 @@ impl Snapshots {
     /// [`super::plain_once`], it relies on half of each limit.
     pub fn new(limits: SessionlessDedupLimits) -> Self {
         let (memberships, writes, transferred) = Default::default();
-        Self { limits, now: Instant::ZERO, first: None, memberships, writes, transferred, interleavings: 0 }
+        Self {
+            limits,
+            now: Instant::ZERO,
+            first: None,
+            memberships,
+            writes,
+            transferred,
+            interleavings: 0,
+        }
     }
 
     /// Records the time of the world.
@@ -60,7 +68,9 @@ impl Snapshots {
     /// Records an entry in the log of any node.
     pub fn holds(&mut self, entry: &Entry) {
         if is_sessionless_write(entry) {
-            self.writes.entry(entry.request.identity).or_insert((self.now, None));
+            self.writes
+                .entry(entry.request.identity)
+                .or_insert((self.now, None));
             bound(&mut self.writes);
         }
     }
@@ -84,15 +94,35 @@ impl Snapshots {
     ///
     /// # Errors
     /// The applier has not taken the settings of the entry, or the node's log disagrees with it.
-    pub fn applied(&mut self, node: &Node, (entry, body): (&Entry, &[u8]), applier: &Applier) -> Result {
-        let (id, index) = (node.me().node(), applier.applied());
+    pub fn applied(
+        &mut self,
+        node: &Node,
+        (entry, body): (&Entry, &[u8]),
+        applier: &Applier,
+    ) -> Result {
+        let id = node.me().node();
+        let index = applier.applied();
         self.first.get_or_insert(index);
         match entry.kind {
-            EntryKind::Membership => self.memberships.extend(Membership::parse(body).map(|members| (index, members))),
+            EntryKind::Membership => self
+                .memberships
+                .extend(Membership::parse(body).map(|members| (index, members))),
             EntryKind::Settings => {
-                let place = Place { node: id, index, holder: "applier" };
-                place.compare("settings", &Some(applier.settings()), &Settings::parse(body).as_ref())?;
-                place.compare("limits of sessions", applier.sessions().limits(), &applier.settings().sessions)?;
+                let place = Place {
+                    node: id,
+                    index,
+                    holder: "applier",
+                };
+                place.compare(
+                    "settings",
+                    &Some(applier.settings()),
+                    &Settings::parse(body).as_ref(),
+                )?;
+                place.compare(
+                    "limits of sessions",
+                    applier.sessions().limits(),
+                    &applier.settings().sessions,
+                )?;
             }
             _ => {
                 if is_sessionless_write(entry)
@@ -118,8 +148,20 @@ impl Snapshots {
         if !(log.first() - 1..=log.last()).contains(&index) {
             return Ok(());
         }
-        let place = Place { node, index, holder: "log" };
-        self.compare(place, (log.membership_at(index), log.settings_at(index), log.time_at(index)), applier)
+        let place = Place {
+            node,
+            index,
+            holder: "log",
+        };
+        self.compare(
+            place,
+            (
+                log.membership_at(index),
+                log.settings_at(index),
+                log.time_at(index),
+            ),
+            applier,
+        )
     }
 
     /// Checks the metadata of a snapshot that a node takes of the present state of its `applier`.
@@ -127,35 +169,64 @@ impl Snapshots {
     /// # Errors
     /// A part of the metadata is not that of the snapshot's index.
     pub fn taken(&self, node: &Node, wanted: &SnapshotWanted, applier: &Applier) -> Result {
-        let (index, log) = (applier.applied(), node.consensus().log());
-        let place = Place { node: node.me().node(), index, holder: "snapshot" };
-        let meta = SnapshotMeta::parse(&wanted.meta).ok_or_else(|| place.violation("unreadable metadata".into()))?;
+        let index = applier.applied();
+        let log = node.consensus().log();
+        let place = Place {
+            node: node.me().node(),
+            index,
+            holder: "snapshot",
+        };
+        let meta = SnapshotMeta::parse(&wanted.meta)
+            .ok_or_else(|| place.violation("unreadable metadata".into()))?;
         let term = log.term_at(index).unwrap_or(wanted.term);
-        place.compare("last entry", &[(meta.index, meta.term), (wanted.index, wanted.term)], &[(index, term); 2])?;
-        self.compare(place, (&meta.membership, &meta.settings, meta.log_time), applier)?;
+        place.compare(
+            "last entry",
+            &[(meta.index, meta.term), (wanted.index, wanted.term)],
+            &[(index, term); 2],
+        )?;
+        self.compare(
+            place,
+            (&meta.membership, &meta.settings, meta.log_time),
+            applier,
+        )?;
 
-        let mut remembered: Vec<Digest> = meta.sessionless.iter().map(|(_, identity, _)| *identity).collect();
+        let mut remembered: Vec<Digest> = meta
+            .sessionless
+            .iter()
+            .map(|(_, identity, _)| *identity)
+            .collect();
         let is_executed = |identity: &Digest| match self.writes.get(identity) {
             Some((_, executed)) => executed.is_some_and(|at| at <= index),
             // The snapshot with which the group has begun may have this write.
             None => self.first != Some(1),
         };
         if let Some(identity) = remembered.iter().find(|identity| !is_executed(identity)) {
-            return Err(place.violation(format!("the sessionless write {identity}, which no entry up to there has")));
+            return Err(place.violation(format!(
+                "the sessionless write {identity}, which no entry up to there has"
+            )));
         }
         remembered.sort_unstable();
         for (identity, &(since, executed)) in &self.writes {
-            let Some(at) = executed.filter(|at| *at <= index) else { continue };
+            let Some(at) = executed.filter(|at| *at <= index) else {
+                continue;
+            };
             let is_recent = self.now.since(since) < self.limits.age_max / 2
                 && log.last().saturating_sub(at) < self.limits.newer_max / 2;
             if is_recent && remembered.binary_search(identity).is_err() {
-                return Err(place.violation(format!("forgotten the sessionless write of entry {at}")));
+                return Err(
+                    place.violation(format!("forgotten the sessionless write of entry {at}"))
+                );
             }
         }
         Ok(())
     }
 
-    fn compare(&self, place: Place, found: (&Membership, &Settings, Instant), applier: &Applier) -> Result {
+    fn compare(
+        &self,
+        place: Place,
+        found: (&Membership, &Settings, Instant),
+        applier: &Applier,
+    ) -> Result {
         let (membership, settings, time) = found;
         // Before the first such entry, each node has the membership and the settings of its start.
         if let Some((_, expected)) = self.memberships.range(..=place.index).next_back() {
@@ -164,8 +235,19 @@ impl Snapshots {
         if applier.settings().service_version() > 0 {
             // A restore names the new cluster only in the metadata, until a leader completes the
             // id.
-            let cluster = if settings.cluster.is_complete() { settings.cluster } else { applier.settings().cluster };
-            place.compare("settings", &Settings { cluster, ..settings.clone() }, applier.settings())?;
+            let cluster = if settings.cluster.is_complete() {
+                settings.cluster
+            } else {
+                applier.settings().cluster
+            };
+            place.compare(
+                "settings",
+                &Settings {
+                    cluster,
+                    ..settings.clone()
+                },
+                applier.settings(),
+            )?;
         }
         place.compare("log time", &time, &applier.sessions().time())
     }
@@ -193,6 +275,11 @@ impl Place {
     }
 
     fn violation(self, what: String) -> Violation {
-        Violation::NotOfItsIndex { node: self.node, holder: self.holder, index: self.index, what }
+        Violation::NotOfItsIndex {
+            node: self.node,
+            holder: self.holder,
+            index: self.index,
+            what,
+        }
     }
 }

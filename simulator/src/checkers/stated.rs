@@ -51,7 +51,10 @@ impl Stated {
     /// is being replaced.
     #[must_use]
     pub fn successor(&self, cluster: ClusterId) -> Self {
-        Self { replaced: self.replaced.iter().copied().chain([cluster.0]).collect(), ..Self::default() }
+        Self {
+            replaced: self.replaced.iter().copied().chain([cluster.0]).collect(),
+            ..Self::default()
+        }
     }
 
     /// Returns the highest index that any node has executed.
@@ -65,14 +68,34 @@ impl Stated {
     }
 
     fn states(&mut self, from: Address, header: &Header) {
-        let Some(session) = header.extensions.session.filter(|session| session.client != 0) else { return };
-        let is_replaced = header.extensions.cluster.is_some_and(|cluster| self.replaced.contains(&cluster));
+        let Some(session) = header
+            .extensions
+            .session
+            .filter(|session| session.client != 0)
+        else {
+            return;
+        };
+        let is_replaced = header
+            .extensions
+            .cluster
+            .is_some_and(|cluster| self.replaced.contains(&cluster));
         if header.kind == MessageType::Request && !is_replaced {
-            let (said, after, newest) = (session.first_unacked, self.applied, self.newest);
-            let new = || Statement { from, rid: header.rid, first_unacked: (said, said), after, newest };
-            let stated = self.operations.get_or_insert_with((session.client, session.seq), new);
+            let said = session.first_unacked;
+            let after = self.applied;
+            let newest = self.newest;
+            let new = || Statement {
+                from,
+                rid: header.rid,
+                first_unacked: (said, said),
+                after,
+                newest,
+            };
+            let stated = self
+                .operations
+                .get_or_insert_with((session.client, session.seq), new);
             if from != stated.from {
-                self.translated.get_or_insert_with((session.client, header.rid, from), || ());
+                self.translated
+                    .get_or_insert_with((session.client, header.rid, from), || ());
             }
             let (least, most) = &mut stated.first_unacked;
             (*least, *most) = ((*least).min(said), (*most).max(said));
@@ -83,9 +106,19 @@ impl Stated {
     /// has passed that address's token to the client, no node can tell it from a NAT. Module
     /// `sealed` checks that.
     pub fn replayed(&mut self, from: Address, packet: &Bytes) {
-        let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet)) else { return };
-        let session = header.extensions.session.filter(|_| header.kind == MessageType::Request);
-        if session.is_some_and(|session| self.operations.get(&(session.client, session.seq)).is_some()) {
+        let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet))
+        else {
+            return;
+        };
+        let session = header
+            .extensions
+            .session
+            .filter(|_| header.kind == MessageType::Request);
+        if session.is_some_and(|session| {
+            self.operations
+                .get(&(session.client, session.seq))
+                .is_some()
+        }) {
             self.sends(from, packet);
         }
     }
@@ -101,11 +134,28 @@ impl Stated {
     /// # Errors
     /// A later entry existed before the read. The reply is stale only if a write was acknowledged
     /// in between, so the history of the clients hardly ever shows this.
-    pub fn reads(&self, node: NodeId, (term, index): (Option<Term>, LogIndex), request: &RequestHead) -> Result {
-        let stated = request.session.and_then(|session| self.operations.get(&(session.client, session.seq)));
-        let Some(&Statement { after, newest, .. }) = stated else { return Ok(()) };
-        let after = if term == Some(newest.0) { after.max(newest.1) } else { after };
-        if index >= after { Ok(()) } else { Err(Violation::ReadTooEarly { node, index, after }) }
+    pub fn reads(
+        &self,
+        node: NodeId,
+        (term, index): (Option<Term>, LogIndex),
+        request: &RequestHead,
+    ) -> Result {
+        let stated = request
+            .session
+            .and_then(|session| self.operations.get(&(session.client, session.seq)));
+        let Some(&Statement { after, newest, .. }) = stated else {
+            return Ok(());
+        };
+        let after = if term == Some(newest.0) {
+            after.max(newest.1)
+        } else {
+            after
+        };
+        if index >= after {
+            Ok(())
+        } else {
+            Err(Violation::ReadTooEarly { node, index, after })
+        }
     }
 
     /// Checks an entry that a node has executed.
@@ -116,11 +166,17 @@ impl Stated {
     pub fn applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
         self.applied = self.applied.max(index);
         let request = &entry.request;
-        let Some(session) = request.session.filter(|_| entry.is_request()) else { return Ok(()) };
-        let Some(stated) = self.operations.get(&(session.client, session.seq)) else { return Ok(()) };
+        let Some(session) = request.session.filter(|_| entry.is_request()) else {
+            return Ok(());
+        };
+        let Some(stated) = self.operations.get(&(session.client, session.seq)) else {
+            return Ok(());
+        };
         let (least, most) = stated.first_unacked;
         let is_same = (request.client == stated.from
-            || self.translated.contains(&(session.client, request.rid, request.client)))
+            || self
+                .translated
+                .contains(&(session.client, request.rid, request.client)))
             && request.rid == stated.rid
             && (least..=most).contains(&session.first_unacked);
         if is_same {
@@ -150,15 +206,31 @@ mod tests {
     const CLIENT: Address = Address::v4(Ipv4Addr::new(10, 1, 0, 1), 5000);
 
     fn request(seq: u64, first_unacked: u64) -> Bytes {
-        let session = Some(Session { client: 5, seq, first_unacked });
-        let extensions = Extensions { session, ..Extensions::default() };
-        let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: 7, extensions };
+        let session = Some(Session {
+            client: 5,
+            seq,
+            first_unacked,
+        });
+        let extensions = Extensions {
+            session,
+            ..Extensions::default()
+        };
+        let head = MessageHead {
+            kind: MessageType::Request,
+            policy: Policy::Replicated,
+            rid: 7,
+            extensions,
+        };
         head.packets(b"body", 1472).unwrap().remove(0)
     }
 
     fn entry(seq: u64, first_unacked: u64) -> Entry {
         let mut entry = write(seq);
-        entry.request.session = Some(Session { client: 5, seq, first_unacked });
+        entry.request.session = Some(Session {
+            client: 5,
+            seq,
+            first_unacked,
+        });
         (entry.request.client, entry.request.rid) = (CLIENT, 7);
         entry
     }
@@ -171,7 +243,11 @@ mod tests {
         for first_unacked in [4, 5, 6] {
             assert_eq!(checker.applied(1, &entry(9, first_unacked)), Ok(()));
         }
-        assert_eq!(checker.applied(1, &entry(8, 0)), Ok(()), "this request came from elsewhere");
+        assert_eq!(
+            checker.applied(1, &entry(8, 0)),
+            Ok(()),
+            "this request came from elsewhere"
+        );
         assert_eq!(checker.applied(1, &Entry::term_start()), Ok(()));
     }
 
@@ -182,7 +258,10 @@ mod tests {
         let mut moved = entry(9, 4);
         moved.request.rid = 8;
         for wrong in [entry(9, 3), entry(9, 0), entry(9, 5), moved] {
-            assert!(matches!(checker.applied(1, &wrong), Err(Violation::RequestAltered { .. })));
+            assert!(matches!(
+                checker.applied(1, &wrong),
+                Err(Violation::RequestAltered { .. })
+            ));
         }
     }
 }

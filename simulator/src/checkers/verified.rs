@@ -39,7 +39,10 @@ pub struct Verified {
 impl Verified {
     /// Creates the checker for a cluster that inherits the committed entries up to `last`.
     pub fn after(last: LogIndex) -> Self {
-        Self { last, ..Self::default() }
+        Self {
+            last,
+            ..Self::default()
+        }
     }
 
     /// Records that a node has persisted the entry of this index and term.
@@ -54,13 +57,28 @@ impl Verified {
     ///
     /// # Errors
     /// The follower has never persisted that entry, which is not committed yet.
-    pub fn counts(&self, leader: NodeId, follower: MemberId, (index, term): (LogIndex, Term)) -> Result {
-        if index <= self.last || self.holders.get(&(index, term)).is_some_and(|held| held.contains(&follower)) {
+    pub fn counts(
+        &self,
+        leader: NodeId,
+        follower: MemberId,
+        (index, term): (LogIndex, Term),
+    ) -> Result {
+        if index <= self.last
+            || self
+                .holders
+                .get(&(index, term))
+                .is_some_and(|held| held.contains(&follower))
+        {
             return Ok(());
         }
-        let rule = "a leader counts only what a follower has persisted (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body)";
+        let rule = "a leader counts only what a follower has persisted \
+                    (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body)";
         let what = format!("counts {follower:?} for entry {index} of term {term}");
-        Err(Violation::RuleBroken { rule, node: leader, what })
+        Err(Violation::RuleBroken {
+            rule,
+            node: leader,
+            what,
+        })
     }
 
     /// Checks a node in term `current` with commit index `index`. `term_at` returns the terms of
@@ -77,23 +95,42 @@ impl Verified {
         memberships: impl Iterator<Item = &'a Membership>,
         term_at: impl Fn(LogIndex) -> Option<Term>,
     ) -> Result {
-        let Some(term) = term_at(index) else { return Ok(()) };
+        let Some(term) = term_at(index) else {
+            return Ok(());
+        };
         if index <= self.last {
             return match self.committed.get(&index) {
-                Some(&known) if known != term => {
-                    Err(Violation::CommitsDifferentEntry { node, current, index, found: term, known })
-                }
+                Some(&known) if known != term => Err(Violation::CommitsDifferentEntry {
+                    node,
+                    current,
+                    index,
+                    found: term,
+                    known,
+                }),
                 _ => Ok(()),
             };
         }
-        let held = self.holders.get(&(index, term)).cloned().unwrap_or_default();
+        let held = self
+            .holders
+            .get(&(index, term))
+            .cloned()
+            .unwrap_or_default();
         let memberships: Vec<&Membership> = memberships.collect();
         let decided = |held: &BTreeSet<MemberId>| {
-            memberships.iter().any(|membership| is_quorum(membership, |id| held.contains(&id)))
+            memberships
+                .iter()
+                .any(|membership| is_quorum(membership, |id| held.contains(&id)))
         };
-        let mut of_this_term = self.holders.range((index, 0)..).filter(|((_, term), _)| *term == current);
+        let mut of_this_term = self
+            .holders
+            .range((index, 0)..)
+            .filter(|((_, term), _)| *term == current);
         if !decided(&held) || !of_this_term.any(|(_, held)| decided(held)) {
-            let voters = memberships.first().into_iter().flat_map(|membership| membership.voters()).collect();
+            let voters = memberships
+                .first()
+                .into_iter()
+                .flat_map(|membership| membership.voters())
+                .collect();
             return Err(Violation::CommitsWithoutMajority {
                 node,
                 current,
@@ -117,7 +154,9 @@ impl Verified {
 
 #[cfg(test)]
 mod tests {
-    use super::super::samples::{M1, M2, M2_AGAIN, M3, M4, N1, N2, group, with_joining, with_learner};
+    use super::super::samples::{
+        M1, M2, M2_AGAIN, M3, M4, N1, N2, group, with_joining, with_learner,
+    };
     use super::*;
 
     const N3: NodeId = NodeId(3);
@@ -138,15 +177,31 @@ mod tests {
     fn an_entry_of_an_earlier_term_is_committed_with_one_of_the_current_term() {
         let mut checker = two_persisted();
         checker.persisted(M2, 2, 1);
-        assert!(matches!(commits(&mut checker, N3, 2, 2, 1), Err(Violation::CommitsWithoutMajority { .. })));
+        assert!(matches!(
+            commits(&mut checker, N3, 2, 2, 1),
+            Err(Violation::CommitsWithoutMajority { .. })
+        ));
         checker.persisted(M1, 3, 2);
-        assert!(matches!(commits(&mut checker, N3, 2, 2, 1), Err(Violation::CommitsWithoutMajority { .. })));
+        assert!(matches!(
+            commits(&mut checker, N3, 2, 2, 1),
+            Err(Violation::CommitsWithoutMajority { .. })
+        ));
         checker.persisted(M2, 3, 2);
-        assert_eq!(commits(&mut checker, N3, 2, 2, 1), Ok(()), "committed by a node without entry 3");
+        assert_eq!(
+            commits(&mut checker, N3, 2, 2, 1),
+            Ok(()),
+            "committed by a node without entry 3"
+        );
         assert_eq!(commits(&mut checker, N1, 2, 3, 2), Ok(()));
     }
 
-    fn commits(checker: &mut Verified, node: NodeId, current: Term, index: LogIndex, term: Term) -> Result {
+    fn commits(
+        checker: &mut Verified,
+        node: NodeId,
+        current: Term,
+        index: LogIndex,
+        term: Term,
+    ) -> Result {
         commits_by(checker, node, current, index, term, &[group(3)])
     }
 
@@ -161,9 +216,23 @@ mod tests {
         checker.commits(node, current, index, by.iter(), |_| Some(term))
     }
 
-    fn too_early(current: Term, index: LogIndex, term: Term, held: &[MemberId], voters: &[MemberId]) -> Result {
-        let (held, voters) = (held.to_vec(), voters.to_vec());
-        Err(Violation::CommitsWithoutMajority { node: N1, current, index, term, held, voters })
+    fn too_early(
+        current: Term,
+        index: LogIndex,
+        term: Term,
+        held: &[MemberId],
+        voters: &[MemberId],
+    ) -> Result {
+        let held = held.to_vec();
+        let voters = voters.to_vec();
+        Err(Violation::CommitsWithoutMajority {
+            node: N1,
+            current,
+            index,
+            term,
+            held,
+            voters,
+        })
     }
 
     #[test]
@@ -171,7 +240,11 @@ mod tests {
         let mut checker = two_persisted();
         assert_eq!(commits(&mut checker, N1, 1, 0, 0), Ok(()));
         assert_eq!(commits(&mut checker, N1, 1, 1, 1), Ok(()));
-        assert_eq!(commits(&mut checker, N2, 2, 1, 1), Ok(()), "also in a later term");
+        assert_eq!(
+            commits(&mut checker, N2, 2, 1, 1),
+            Ok(()),
+            "also in a later term"
+        );
         checker.persisted(M3, 2, 1);
         assert_eq!(commits(&mut checker, N3, 1, 2, 1), Ok(()));
     }
@@ -180,17 +253,26 @@ mod tests {
     fn a_commit_without_a_majority_is_found() {
         let mut checker = two_persisted();
         let three = [M1, M2, M3];
-        assert_eq!(commits(&mut checker, N1, 1, 2, 1), too_early(1, 2, 1, &[M1], &three));
+        assert_eq!(
+            commits(&mut checker, N1, 1, 2, 1),
+            too_early(1, 2, 1, &[M1], &three)
+        );
         // An entry of another term at the same index is a different entry.
         checker.persisted(M2, 2, 2);
-        assert_eq!(commits(&mut checker, N1, 2, 2, 2), too_early(2, 2, 2, &[M2], &three));
+        assert_eq!(
+            commits(&mut checker, N1, 2, 2, 2),
+            too_early(2, 2, 2, &[M2], &three)
+        );
     }
 
     #[test]
     fn half_of_the_voters_are_no_majority() {
         let mut checker = two_persisted();
         let four = [group(4)];
-        assert_eq!(commits_by(&mut checker, N1, 1, 1, 1, &four), too_early(1, 1, 1, &[M1, M2], &[M1, M2, M3, M4]));
+        assert_eq!(
+            commits_by(&mut checker, N1, 1, 1, 1, &four),
+            too_early(1, 1, 1, &[M1, M2], &[M1, M2, M3, M4])
+        );
         checker.persisted(M3, 1, 1);
         assert_eq!(commits_by(&mut checker, N1, 1, 1, 1, &four), Ok(()));
     }
@@ -198,14 +280,23 @@ mod tests {
     #[test]
     fn committing_an_entry_of_an_earlier_term_by_counting_alone_is_found() {
         let mut checker = two_persisted();
-        assert_eq!(commits(&mut checker, N1, 2, 1, 1), too_early(2, 1, 1, &[M1, M2], &[M1, M2, M3]));
+        assert_eq!(
+            commits(&mut checker, N1, 2, 1, 1),
+            too_early(2, 1, 1, &[M1, M2], &[M1, M2, M3])
+        );
     }
 
     #[test]
     fn a_commit_of_a_different_entry_is_found() {
         let mut checker = two_persisted();
         assert_eq!(commits(&mut checker, N1, 1, 1, 1), Ok(()));
-        let another = Violation::CommitsDifferentEntry { node: N3, current: 3, index: 1, found: 2, known: 1 };
+        let another = Violation::CommitsDifferentEntry {
+            node: N3,
+            current: 3,
+            index: 1,
+            found: 2,
+            known: 1,
+        };
         assert_eq!(commits(&mut checker, N3, 3, 1, 2), Err(another));
     }
 
@@ -215,8 +306,14 @@ mod tests {
         for member in [M1, M2_AGAIN, M4] {
             checker.persisted(member, 1, 1);
         }
-        assert!(commits_by(&mut checker, N1, 1, 1, 1, &[group(3)]).is_err(), "n2.2 is not n2.1");
-        assert!(commits_by(&mut checker, N1, 1, 1, 1, &[with_learner(3, 4)]).is_err(), "a learner");
+        assert!(
+            commits_by(&mut checker, N1, 1, 1, 1, &[group(3)]).is_err(),
+            "n2.2 is not n2.1"
+        );
+        assert!(
+            commits_by(&mut checker, N1, 1, 1, 1, &[with_learner(3, 4)]).is_err(),
+            "a learner"
+        );
     }
 
     #[test]
@@ -225,7 +322,10 @@ mod tests {
         let mut checker = Verified::default();
         checker.persisted(M1, 1, 1);
         checker.persisted(M3, 1, 1);
-        assert!(commits_by(&mut checker, N1, 1, 1, 1, &joint).is_err(), "one of the two voters before the change");
+        assert!(
+            commits_by(&mut checker, N1, 1, 1, 1, &joint).is_err(),
+            "one of the two voters before the change"
+        );
         let settled = [joint[0].clone(), group(3)];
         assert_eq!(
             commits_by(&mut checker, N1, 1, 1, 1, &settled),

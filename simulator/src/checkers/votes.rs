@@ -42,7 +42,10 @@ impl Votes {
     pub fn restarted(&mut self, node: MemberId) {
         let promised = self.nodes.entry(node).or_default();
         // The node may forget a term in which it promised nothing.
-        promised.term = promised.granted.last_key_value().map_or(0, |(term, _)| *term);
+        promised.term = promised
+            .granted
+            .last_key_value()
+            .map_or(0, |(term, _)| *term);
     }
 
     /// Checks that a node may be in this term.
@@ -52,7 +55,11 @@ impl Votes {
     pub fn enters_term(&mut self, node: MemberId, term: Term) -> Result {
         let promised = self.nodes.entry(node).or_default();
         if term < promised.term {
-            return Err(Violation::TermDecreases { node, found: term, known: promised.term });
+            return Err(Violation::TermDecreases {
+                node,
+                found: term,
+                known: promised.term,
+            });
         }
         promised.term = term;
         Ok(())
@@ -68,7 +75,16 @@ impl Votes {
         if granted.len() > TERMS_MAX {
             granted.pop_first();
         }
-        if first == candidate { Ok(()) } else { Err(Violation::VotesTwice { node, term, first, second: candidate }) }
+        if first == candidate {
+            Ok(())
+        } else {
+            Err(Violation::VotesTwice {
+                node,
+                term,
+                first,
+                second: candidate,
+            })
+        }
     }
 }
 
@@ -89,9 +105,17 @@ mod tests {
         assert_eq!(checker.votes(N1, 2, C3), Ok(()));
         assert_eq!(checker.votes(N2, 2, C2), Ok(()), "a vote for itself");
         checker.restarted(N1);
-        assert_eq!(checker.votes(N1, 2, C3), Ok(()), "after a restart with storage");
+        assert_eq!(
+            checker.votes(N1, 2, C3),
+            Ok(()),
+            "after a restart with storage"
+        );
         checker.started(N1);
-        assert_eq!(checker.votes(N1, 2, C2), Ok(()), "a new process without storage");
+        assert_eq!(
+            checker.votes(N1, 2, C2),
+            Ok(()),
+            "a new process without storage"
+        );
     }
 
     #[test]
@@ -102,7 +126,12 @@ mod tests {
             if restarts {
                 checker.restarted(N1);
             }
-            let twice = Violation::VotesTwice { node: N1, term: 1, first: C2, second: C3 };
+            let twice = Violation::VotesTwice {
+                node: N1,
+                term: 1,
+                first: C2,
+                second: C3,
+            };
             assert_eq!(checker.votes(N1, 1, C3), Err(twice));
         }
     }
@@ -111,7 +140,12 @@ mod tests {
     fn a_candidate_that_votes_for_another_node_is_found() {
         let mut checker = Votes::default();
         assert_eq!(checker.votes(N1, 1, C1), Ok(()));
-        let twice = Violation::VotesTwice { node: N1, term: 1, first: C1, second: C2 };
+        let twice = Violation::VotesTwice {
+            node: N1,
+            term: 1,
+            first: C1,
+            second: C2,
+        };
         assert_eq!(checker.votes(N1, 1, C2), Err(twice));
     }
 
@@ -120,7 +154,14 @@ mod tests {
         let mut checker = Votes::default();
         assert_eq!(checker.enters_term(N1, 3), Ok(()));
         assert_eq!(checker.enters_term(N1, 3), Ok(()));
-        assert_eq!(checker.enters_term(N1, 2), Err(Violation::TermDecreases { node: N1, found: 2, known: 3 }));
+        assert_eq!(
+            checker.enters_term(N1, 2),
+            Err(Violation::TermDecreases {
+                node: N1,
+                found: 2,
+                known: 3
+            })
+        );
     }
 
     #[test]
@@ -131,6 +172,13 @@ mod tests {
         checker.restarted(N1);
         assert_eq!(checker.enters_term(N1, 2), Ok(()));
         checker.restarted(N1);
-        assert_eq!(checker.enters_term(N1, 1), Err(Violation::TermDecreases { node: N1, found: 1, known: 2 }));
+        assert_eq!(
+            checker.enters_term(N1, 1),
+            Err(Violation::TermDecreases {
+                node: N1,
+                found: 1,
+                known: 2
+            })
+        );
     }
 }

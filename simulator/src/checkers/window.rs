@@ -25,8 +25,19 @@ pub fn check(
     if first == 0 || last.saturating_sub(applied.max(first - 1)) <= limit as u64 {
         return Ok(());
     }
-    let announced = (applied.max(first - 1) + 1..=last).filter(|index| is_request(*index)).count() as u64;
-    if announced <= limit as u64 { Ok(()) } else { Err(Violation::WindowTooLong { leader, term, announced, limit }) }
+    let announced = (applied.max(first - 1) + 1..=last)
+        .filter(|index| is_request(*index))
+        .count() as u64;
+    if announced <= limit as u64 {
+        Ok(())
+    } else {
+        Err(Violation::WindowTooLong {
+            leader,
+            term,
+            announced,
+            limit,
+        })
+    }
 }
 
 #[cfg(test)]
@@ -36,16 +47,33 @@ mod tests {
 
     #[test]
     fn a_full_window_is_accepted() {
-        assert_eq!(check(N1, 2, 0, 0, 100, |_| true, 4), Ok(()), "all entries are inherited");
-        assert_eq!(check(N1, 2, 101, 0, 104, |_| true, 4), Ok(()), "the earlier entries are inherited");
+        assert_eq!(
+            check(N1, 2, 0, 0, 100, |_| true, 4),
+            Ok(()),
+            "all entries are inherited"
+        );
+        assert_eq!(
+            check(N1, 2, 101, 0, 104, |_| true, 4),
+            Ok(()),
+            "the earlier entries are inherited"
+        );
         assert_eq!(check(N1, 2, 101, 110, 114, |_| true, 4), Ok(()));
         assert_eq!(check(N1, 2, 101, 110, 110, |_| true, 0), Ok(()));
-        assert_eq!(check(N1, 2, 101, 110, 115, |index| index != 113, 4), Ok(()), "one of the entries is a membership");
+        assert_eq!(
+            check(N1, 2, 101, 110, 115, |index| index != 113, 4),
+            Ok(()),
+            "one of the entries is a membership"
+        );
     }
 
     #[test]
     fn one_entry_past_the_limit_is_found() {
-        let long = Violation::WindowTooLong { leader: N1, term: 2, announced: 5, limit: 4 };
+        let long = Violation::WindowTooLong {
+            leader: N1,
+            term: 2,
+            announced: 5,
+            limit: 4,
+        };
         assert_eq!(check(N1, 2, 101, 110, 115, |_| true, 4), Err(long));
     }
 }

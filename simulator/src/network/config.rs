@@ -77,13 +77,32 @@ impl fmt::Display for NetworkConfig {
         }
         write!(f, "{}", if self.in_order { ", in order" } else { "" })?;
         if self.reorder > 0.0 {
-            write!(f, ", {} delayed by up to {:?} and overtaken", percent(self.reorder), self.reorder_by)?;
+            write!(
+                f,
+                ", {} delayed by up to {:?} and overtaken",
+                percent(self.reorder),
+                self.reorder_by
+            )?;
         }
-        let (loss, duplicate, corrupt) = (percent(self.loss), percent(self.duplicate), percent(self.corrupt));
-        write!(f, "; loss {loss}, duplicated {duplicate}, corrupted {corrupt}")?;
+        let loss = percent(self.loss);
+        let duplicate = percent(self.duplicate);
+        let corrupt = percent(self.corrupt);
+        write!(
+            f,
+            "; loss {loss}, duplicated {duplicate}, corrupted {corrupt}"
+        )?;
         if let Some(bandwidth) = self.bandwidth {
-            write!(f, "; {:.1} Mbit/s, queues {} B", bandwidth as f64 / 1e6, self.queue_max)?;
+            write!(
+                f,
+                "; {:.1} Mbit/s, queues {} B",
+                bandwidth as f64 / 1e6,
+                self.queue_max
+            )?;
         }
-        write!(f, "; sockets {} B, processing {:?} per datagram", self.socket_max, self.processing)
+        write!(
+            f,
+            "; sockets {} B, processing {:?} per datagram",
+            self.socket_max, self.processing
+        )
     }
 }

@@ -43,7 +43,10 @@ pub enum Latency {
 impl Latency {
     /// Returns a uniform distribution from `min` to `min + jitter`.
     pub fn jittered(min: Duration, jitter: Duration) -> Self {
-        Self::Uniform { min, max: min + jitter }
+        Self::Uniform {
+            min,
+            max: min + jitter,
+        }
     }
 
     /// Draws a latency.
@@ -52,7 +55,11 @@ impl Latency {
             Self::Constant(latency) => latency,
             Self::Uniform { min, max } => {
                 let span = max.saturating_sub(min).as_nanos() as u64;
-                min + Duration::from_nanos(if span == 0 { 0 } else { rng.random_range(0..span) })
+                min + Duration::from_nanos(if span == 0 {
+                    0
+                } else {
+                    rng.random_range(0..span)
+                })
             }
             Self::LogNormal { median, sigma, max } => scaled(median, exp(sigma * normal(rng)), max),
             Self::HeavyTail { min, max } => scaled(min, 1.0 / (1.0 - rng.random::<f64>()), max),
@@ -66,7 +73,10 @@ impl fmt::Display for Latency {
             Self::Constant(latency) => write!(f, "{latency:?}"),
             Self::Uniform { min, max } => write!(f, "{min:?} to {max:?}"),
             Self::LogNormal { median, sigma, max } => {
-                write!(f, "log-normal around {median:?} (sigma {sigma:.2}, at most {max:?})")
+                write!(
+                    f,
+                    "log-normal around {median:?} (sigma {sigma:.2}, at most {max:?})"
+                )
             }
             Self::HeavyTail { min, max } => write!(f, "heavy-tailed from {min:?} to {max:?}"),
         }
@@ -76,7 +86,11 @@ impl fmt::Display for Latency {
 /// Returns `duration` times `factor`, at most `max`.
 fn scaled(duration: Duration, factor: f64, max: Duration) -> Duration {
     let nanos = duration.as_nanos() as f64 * factor;
-    if nanos >= max.as_nanos() as f64 { max } else { Duration::from_nanos(nanos as u64) }
+    if nanos >= max.as_nanos() as f64 {
+        max
+    } else {
+        Duration::from_nanos(nanos as u64)
+    }
 }
 
 /// Draws a number that is approximately normally distributed: the sum of twelve uniform numbers of
@@ -95,7 +109,8 @@ fn normal(rng: &mut SmallRng) -> f64 {
 fn exp(x: f64) -> f64 {
     const HALVINGS: i32 = 6;
     let x = x.clamp(-40.0, 40.0) / f64::from(1 << HALVINGS);
-    let (mut term, mut sum) = (1.0, 1.0);
+    let mut term = 1.0;
+    let mut sum = 1.0;
     for n in 1..=14 {
         term *= x / f64::from(n);
         sum += term;
@@ -120,8 +135,16 @@ mod tests {
 
     #[test]
     fn a_constant_latency_is_constant() {
-        assert!(draws(Latency::Constant(5 * US)).iter().all(|draw| *draw == 5 * US));
-        assert!(draws(Latency::jittered(5 * US, Duration::ZERO)).iter().all(|draw| *draw == 5 * US));
+        assert!(
+            draws(Latency::Constant(5 * US))
+                .iter()
+                .all(|draw| *draw == 5 * US)
+        );
+        assert!(
+            draws(Latency::jittered(5 * US, Duration::ZERO))
+                .iter()
+                .all(|draw| *draw == 5 * US)
+        );
     }
 
     #[test]
@@ -129,16 +152,28 @@ mod tests {
         let draws = draws(Latency::jittered(10 * US, 100 * US));
         assert!(draws[0] >= 10 * US && draws[0] < 11 * US);
         assert!(draws[9_999] < 110 * US && draws[9_999] > 109 * US);
-        assert!(draws[5_000] > 55 * US && draws[5_000] < 65 * US, "{:?}", draws[5_000]);
+        assert!(
+            draws[5_000] > 55 * US && draws[5_000] < 65 * US,
+            "{:?}",
+            draws[5_000]
+        );
     }
 
     #[test]
     fn a_log_normal_latency_has_the_expected_quantiles() {
         let max = Duration::from_secs(1);
-        let draws = draws(Latency::LogNormal { median: 100 * US, sigma: 1.0, max });
+        let draws = draws(Latency::LogNormal {
+            median: 100 * US,
+            sigma: 1.0,
+            max,
+        });
         let near = |at: usize, expected: Duration| {
             let ratio = draws[at].as_secs_f64() / expected.as_secs_f64();
-            assert!((0.9..1.1).contains(&ratio), "quantile {at}: {:?} for {expected:?}", draws[at]);
+            assert!(
+                (0.9..1.1).contains(&ratio),
+                "quantile {at}: {:?} for {expected:?}",
+                draws[at]
+            );
         };
         near(5_000, 100 * US);
         // One standard deviation above and below the median, and the 99th percentile.
@@ -149,18 +184,31 @@ mod tests {
 
     #[test]
     fn a_heavy_tailed_latency_has_the_expected_quantiles_and_maximum() {
-        let draws = draws(Latency::HeavyTail { min: 10 * US, max: 5000 * US });
+        let draws = draws(Latency::HeavyTail {
+            min: 10 * US,
+            max: 5000 * US,
+        });
         assert!(draws[0] >= 10 * US);
         let tenth = draws[9_000].as_secs_f64() * 1e6;
-        assert!((90.0..110.0).contains(&tenth), "one in ten takes at least ten times as long: {tenth}");
+        assert!(
+            (90.0..110.0).contains(&tenth),
+            "one in ten takes at least ten times as long: {tenth}"
+        );
         let capped = draws.iter().filter(|draw| **draw == 5000 * US).count();
-        assert!((10..40).contains(&capped), "one in five hundred is cut: {capped}");
+        assert!(
+            (10..40).contains(&capped),
+            "one in five hundred is cut: {capped}"
+        );
         assert_eq!(draws[9_999], 5000 * US);
     }
 
     #[test]
     fn equal_seeds_draw_equal_latencies() {
-        let latency = Latency::LogNormal { median: 20 * US, sigma: 0.7, max: 9000 * US };
+        let latency = Latency::LogNormal {
+            median: 20 * US,
+            sigma: 0.7,
+            max: 9000 * US,
+        };
         assert_eq!(draws(latency), draws(latency));
         // Fixed values: other machines and later versions must draw the same.
         let mut rng = SmallRng::seed_from_u64(3);

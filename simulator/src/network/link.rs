@@ -15,7 +15,13 @@ impl Link {
     /// Adds a datagram of `len` bytes to the queue of a link with `bandwidth` bits per second.
     /// Returns the time at which its transmission ends, or `None` if more than `queue_max` bytes
     /// would wait. The datagram in transmission counts as waiting.
-    pub(super) fn enqueue(&mut self, now: Instant, len: usize, bandwidth: u64, queue_max: usize) -> Option<Instant> {
+    pub(super) fn enqueue(
+        &mut self,
+        now: Instant,
+        len: usize,
+        bandwidth: u64,
+        queue_max: usize,
+    ) -> Option<Instant> {
         let free = self.free.max(now) + time_of(len, bandwidth);
         if free.since(now) > time_of(queue_max, bandwidth) {
             return None;
@@ -44,7 +50,10 @@ mod tests {
     fn a_gigabit_spaces_datagrams_of_1500_bytes_by_12_microseconds() {
         let mut link = Link::default();
         for at in 1..=10 {
-            assert_eq!(link.enqueue(Instant::ZERO, 1500, GIGABIT, usize::MAX), Some(Instant::ZERO + at * 12 * US));
+            assert_eq!(
+                link.enqueue(Instant::ZERO, 1500, GIGABIT, usize::MAX),
+                Some(Instant::ZERO + at * 12 * US)
+            );
         }
         let idle = Instant::ZERO + 1000 * US;
         assert_eq!(
@@ -59,10 +68,17 @@ mod tests {
         let mut link = Link::default();
         assert!(link.enqueue(Instant::ZERO, 1500, GIGABIT, 3000).is_some());
         assert_eq!(link.enqueue(Instant::ZERO, 1501, GIGABIT, 3000), None);
-        assert_eq!(link.enqueue(Instant::ZERO, 1500, GIGABIT, 3000), Some(Instant::ZERO + 24 * US));
+        assert_eq!(
+            link.enqueue(Instant::ZERO, 1500, GIGABIT, 3000),
+            Some(Instant::ZERO + 24 * US)
+        );
         assert_eq!(link.enqueue(Instant::ZERO, 1, GIGABIT, 3000), None);
         let later = Instant::ZERO + 12 * US;
-        assert_eq!(link.enqueue(later, 1500, GIGABIT, 3000), Some(later + 24 * US), "one datagram has left");
+        assert_eq!(
+            link.enqueue(later, 1500, GIGABIT, 3000),
+            Some(later + 24 * US),
+            "one datagram has left"
+        );
     }
 
     #[test]

@@ -109,8 +109,14 @@ impl Network {
     /// Adds a datagram of `len` bytes to the sender's link, once for all its receivers. Returns the
     /// time at which it has left, or `None` if the queue is full.
     pub fn depart(&mut self, now: Instant, from: usize, len: usize) -> Option<Instant> {
-        let NetworkConfig { bandwidth, queue_max, .. } = self.config;
-        bandwidth.map_or(Some(now), |bandwidth| self.up[from].enqueue(now, len, bandwidth, queue_max))
+        let NetworkConfig {
+            bandwidth,
+            queue_max,
+            ..
+        } = self.config;
+        bandwidth.map_or(Some(now), |bandwidth| {
+            self.up[from].enqueue(now, len, bandwidth, queue_max)
+        })
     }
 
     /// Moves a datagram that left at `departed` across the network to one receiver. `None` stands
@@ -120,11 +126,14 @@ impl Network {
     pub fn cross(&mut self, departed: Instant, from: Option<usize>, to: Option<usize>) -> Crossing {
         let lost = happens(&mut self.randomness.loss, self.config.loss);
         let copied = happens(&mut self.randomness.copies, self.config.duplicate);
-        let distance =
-            |host: Option<usize>| host.filter(|_| from != to).map_or(Duration::ZERO, |at| self.distances[at]);
+        let distance = |host: Option<usize>| {
+            host.filter(|_| from != to)
+                .map_or(Duration::ZERO, |at| self.distances[at])
+        };
         let departed = departed + distance(from) + distance(to);
         let at = self.arrival(departed, from, to);
-        let copy_at = copied.then(|| departed + self.config.latency.draw(&mut self.randomness.copies));
+        let copy_at =
+            copied.then(|| departed + self.config.latency.draw(&mut self.randomness.copies));
         Crossing { lost, at, copy_at }
     }
 
@@ -137,8 +146,14 @@ impl Network {
     /// Adds a datagram to the receiver's link. Returns the time at which the receiver has all of
     /// it, or `None` if the queue is full. Calls must be in the order of arrival.
     pub fn arrive(&mut self, now: Instant, to: usize, len: usize) -> Option<Instant> {
-        let NetworkConfig { bandwidth, queue_max, .. } = self.config;
-        bandwidth.map_or(Some(now), |bandwidth| self.down[to].enqueue(now, len, bandwidth, queue_max))
+        let NetworkConfig {
+            bandwidth,
+            queue_max,
+            ..
+        } = self.config;
+        bandwidth.map_or(Some(now), |bandwidth| {
+            self.down[to].enqueue(now, len, bandwidth, queue_max)
+        })
     }
 
     fn arrival(&mut self, departed: Instant, from: Option<usize>, to: Option<usize>) -> Instant {
@@ -149,14 +164,21 @@ impl Network {
             *last = at;
         }
         if happens(&mut self.randomness.order, self.config.reorder) {
-            at += self.config.reorder_by.mul_f64(self.randomness.order.random());
+            at += self
+                .config
+                .reorder_by
+                .mul_f64(self.randomness.order.random());
         }
         at
     }
 
     fn delay(&mut self) -> Duration {
         let delay = self.config.latency.draw(&mut self.randomness.latency);
-        if happens(&mut self.randomness.spikes, self.config.spikes) { delay + self.config.spike } else { delay }
+        if happens(&mut self.randomness.spikes, self.config.spikes) {
+            delay + self.config.spike
+        } else {
+            delay
+        }
     }
 }
 
@@ -175,14 +197,23 @@ mod tests {
     }
 
     fn crossings(network: &mut Network, count: u64) -> Vec<Crossing> {
-        (0..count).map(|n| network.cross(Instant::from_nanos(n * 1000), Some(0), Some(1))).collect()
+        (0..count)
+            .map(|n| network.cross(Instant::from_nanos(n * 1000), Some(0), Some(1)))
+            .collect()
     }
 
     #[test]
     fn a_network_without_faults_only_delays() {
-        let mut network = network(NetworkConfig { latency: Latency::Constant(3 * US), ..NetworkConfig::default() });
+        let mut network = network(NetworkConfig {
+            latency: Latency::Constant(3 * US),
+            ..NetworkConfig::default()
+        });
         let departed = network.depart(Instant::ZERO, 0, 1500).unwrap();
-        let expected = Crossing { lost: false, at: Instant::ZERO + 3 * US, copy_at: None };
+        let expected = Crossing {
+            lost: false,
+            at: Instant::ZERO + 3 * US,
+            copy_at: None,
+        };
         assert_eq!(network.cross(departed, Some(0), Some(1)), expected);
         assert!(!network.has_links());
         assert_eq!(network.arrive(expected.at, 1, 1500), Some(expected.at));
@@ -190,9 +221,13 @@ mod tests {
 
     #[test]
     fn a_distant_host_is_far_from_all_others_in_both_directions() {
-        let mut network = network(NetworkConfig { latency: Latency::Constant(US), ..NetworkConfig::default() });
+        let mut network = network(NetworkConfig {
+            latency: Latency::Constant(US),
+            ..NetworkConfig::default()
+        });
         network.set_distance(1, 10 * US);
-        let takes = [(0, 1), (1, 0), (1, 1)].map(|(from, to)| network.cross(Instant::ZERO, Some(from), Some(to)).at);
+        let takes = [(0, 1), (1, 0), (1, 1)]
+            .map(|(from, to)| network.cross(Instant::ZERO, Some(from), Some(to)).at);
         assert_eq!(takes, [11, 11, 1].map(|micros| Instant::ZERO + micros * US));
     }
 
@@ -214,29 +249,59 @@ mod tests {
 
     #[test]
     fn removing_one_fault_changes_nothing_else() {
-        let all = NetworkConfig { loss: 0.1, duplicate: 0.1, spikes: 0.1, spike: 50 * US, ..NetworkConfig::default() };
-        let without = NetworkConfig { duplicate: 0.0, ..all };
-        let (all, without) = (crossings(&mut network(all), 500), crossings(&mut network(without), 500));
+        let all = NetworkConfig {
+            loss: 0.1,
+            duplicate: 0.1,
+            spikes: 0.1,
+            spike: 50 * US,
+            ..NetworkConfig::default()
+        };
+        let without = NetworkConfig {
+            duplicate: 0.0,
+            ..all
+        };
+        let all = crossings(&mut network(all), 500);
+        let without = crossings(&mut network(without), 500);
         assert!(all.iter().any(|crossing| crossing.copy_at.is_some()));
-        let all: Vec<Crossing> = all.into_iter().map(|crossing| Crossing { copy_at: None, ..crossing }).collect();
+        let all: Vec<Crossing> = all
+            .into_iter()
+            .map(|crossing| Crossing {
+                copy_at: None,
+                ..crossing
+            })
+            .collect();
         assert_eq!(all, without);
     }
 
     #[test]
     fn faults_have_the_configured_shares() {
-        let config = NetworkConfig { loss: 0.25, duplicate: 0.5, ..NetworkConfig::default() };
+        let config = NetworkConfig {
+            loss: 0.25,
+            duplicate: 0.5,
+            ..NetworkConfig::default()
+        };
         let crossings = crossings(&mut network(config), 4000);
         let lost = crossings.iter().filter(|crossing| crossing.lost).count();
-        let copied = crossings.iter().filter(|crossing| crossing.copy_at.is_some()).count();
+        let copied = crossings
+            .iter()
+            .filter(|crossing| crossing.copy_at.is_some())
+            .count();
         assert!((900..1100).contains(&lost), "{lost}");
         assert!((1900..2100).contains(&copied), "{copied}");
     }
 
     #[test]
     fn independent_latencies_reorder_unless_the_network_keeps_the_order() {
-        let latency = Latency::Uniform { min: US, max: 100 * US };
+        let latency = Latency::Uniform {
+            min: US,
+            max: 100 * US,
+        };
         let is_sorted = |in_order| {
-            let mut network = network(NetworkConfig { latency, in_order, ..NetworkConfig::default() });
+            let mut network = network(NetworkConfig {
+                latency,
+                in_order,
+                ..NetworkConfig::default()
+            });
             crossings(&mut network, 100).is_sorted_by_key(|crossing| crossing.at)
         };
         assert!(!is_sorted(false));
@@ -246,8 +311,15 @@ mod tests {
     #[test]
     fn a_reordered_datagram_does_not_delay_later_ones() {
         let latency = Latency::Constant(US);
-        let (reorder, reorder_by) = (0.1, 50 * US);
-        let config = NetworkConfig { latency, in_order: true, reorder, reorder_by, ..NetworkConfig::default() };
+        let reorder = 0.1;
+        let reorder_by = 50 * US;
+        let config = NetworkConfig {
+            latency,
+            in_order: true,
+            reorder,
+            reorder_by,
+            ..NetworkConfig::default()
+        };
         let late = crossings(&mut network(config), 1000)
             .iter()
             .enumerate()
@@ -257,13 +329,21 @@ mod tests {
                 crossing.at > expected
             })
             .count();
-        assert!((60..140).contains(&late), "{late} of 1000 datagrams were delayed, without delaying others");
+        assert!(
+            (60..140).contains(&late),
+            "{late} of 1000 datagrams were delayed, without delaying others"
+        );
     }
 
     #[test]
     fn a_share_of_the_datagrams_has_a_spike() {
         let latency = Latency::Constant(US);
-        let config = NetworkConfig { latency, spikes: 0.1, spike: 500 * US, ..NetworkConfig::default() };
+        let config = NetworkConfig {
+            latency,
+            spikes: 0.1,
+            spike: 500 * US,
+            ..NetworkConfig::default()
+        };
         let mut spikes = 0;
         for (n, crossing) in crossings(&mut network(config), 1000).iter().enumerate() {
             match crossing.at.since(Instant::from_nanos(n as u64 * 1000)) {
@@ -278,12 +358,24 @@ mod tests {
     /// Both directions of a host's link, and the links of different hosts, are independent.
     #[test]
     fn links_do_not_share_their_bandwidth() {
-        let mut network = network(NetworkConfig { bandwidth: Some(1_000_000_000), ..NetworkConfig::default() });
+        let mut network = network(NetworkConfig {
+            bandwidth: Some(1_000_000_000),
+            ..NetworkConfig::default()
+        });
         assert!(network.has_links());
         for at in [12, 24, 36] {
-            assert_eq!(network.depart(Instant::ZERO, 0, 1500), Some(Instant::ZERO + at * US));
+            assert_eq!(
+                network.depart(Instant::ZERO, 0, 1500),
+                Some(Instant::ZERO + at * US)
+            );
         }
-        assert_eq!(network.depart(Instant::ZERO, 1, 1500), Some(Instant::ZERO + 12 * US));
-        assert_eq!(network.arrive(Instant::ZERO, 0, 1500), Some(Instant::ZERO + 12 * US));
+        assert_eq!(
+            network.depart(Instant::ZERO, 1, 1500),
+            Some(Instant::ZERO + 12 * US)
+        );
+        assert_eq!(
+            network.arrive(Instant::ZERO, 0, 1500),
+            Some(Instant::ZERO + 12 * US)
+        );
     }
 }

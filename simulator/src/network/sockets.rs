@@ -33,7 +33,10 @@ struct Queue<D> {
 
 impl<D> Default for Queue<D> {
     fn default() -> Self {
-        Self { datagrams: VecDeque::new(), bytes: 0 }
+        Self {
+            datagrams: VecDeque::new(),
+            bytes: 0,
+        }
     }
 }
 
@@ -43,7 +46,10 @@ const OVERHEAD: usize = 256;
 
 impl<D> Default for Sockets<D> {
     fn default() -> Self {
-        Self { peers: Queue::default(), clients: Queue::default() }
+        Self {
+            peers: Queue::default(),
+            clients: Queue::default(),
+        }
     }
 }
 
@@ -53,7 +59,13 @@ impl<D> Sockets<D> {
     ///
     /// # Errors
     /// The socket is full.
-    pub fn push(&mut self, socket: Socket, len: usize, datagram: D, bytes_max: usize) -> Result<(), Full<D>> {
+    pub fn push(
+        &mut self,
+        socket: Socket,
+        len: usize,
+        datagram: D,
+        bytes_max: usize,
+    ) -> Result<(), Full<D>> {
         let queue = match socket {
             Socket::Peers => &mut self.peers,
             Socket::Clients => &mut self.clients,
@@ -69,7 +81,11 @@ impl<D> Sockets<D> {
 
     /// Reads the next datagram; those of peers come first.
     pub fn pop(&mut self) -> Option<D> {
-        let queue = if self.peers.datagrams.is_empty() { &mut self.clients } else { &mut self.peers };
+        let queue = if self.peers.datagrams.is_empty() {
+            &mut self.clients
+        } else {
+            &mut self.peers
+        };
         let (bytes, datagram) = queue.datagrams.pop_front()?;
         queue.bytes -= bytes;
         Some(datagram)
@@ -88,7 +104,12 @@ mod tests {
     #[test]
     fn peers_are_read_first_and_each_socket_in_order() {
         let mut sockets = Sockets::default();
-        for (socket, n) in [(Socket::Clients, 1), (Socket::Peers, 2), (Socket::Clients, 3), (Socket::Peers, 4)] {
+        for (socket, n) in [
+            (Socket::Clients, 1),
+            (Socket::Peers, 2),
+            (Socket::Clients, 3),
+            (Socket::Peers, 4),
+        ] {
             assert_eq!(sockets.push(socket, 10, n, 4096), Ok(()));
         }
         let read: Vec<i32> = std::iter::from_fn(|| sockets.pop()).collect();
@@ -101,12 +122,27 @@ mod tests {
         let mut sockets = Sockets::default();
         let bytes_max = 2 * (OVERHEAD + 100);
         assert_eq!(sockets.push(Socket::Clients, 100, 1, bytes_max), Ok(()));
-        assert_eq!(sockets.push(Socket::Clients, 101, 2, bytes_max), Err(Full(2)));
+        assert_eq!(
+            sockets.push(Socket::Clients, 101, 2, bytes_max),
+            Err(Full(2))
+        );
         assert_eq!(sockets.push(Socket::Clients, 100, 3, bytes_max), Ok(()));
-        assert_eq!(sockets.push(Socket::Clients, 0, 4, bytes_max), Err(Full(4)), "an empty datagram takes room too");
-        assert_eq!(sockets.push(Socket::Peers, 100, 5, bytes_max), Ok(()), "the other socket has its own limit");
+        assert_eq!(
+            sockets.push(Socket::Clients, 0, 4, bytes_max),
+            Err(Full(4)),
+            "an empty datagram takes room too"
+        );
+        assert_eq!(
+            sockets.push(Socket::Peers, 100, 5, bytes_max),
+            Ok(()),
+            "the other socket has its own limit"
+        );
         assert_eq!(sockets.pop(), Some(5));
         assert_eq!(sockets.pop(), Some(1));
-        assert_eq!(sockets.push(Socket::Clients, 100, 6, bytes_max), Ok(()), "reading makes room");
+        assert_eq!(
+            sockets.push(Socket::Clients, 100, 6, bytes_max),
+            Ok(()),
+            "reading makes room"
+        );
     }
 }

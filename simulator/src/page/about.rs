@@ -29,7 +29,11 @@ impl About {
             seed: Some(report.seed),
             verdict: report.verdict.name().to_owned(),
             verdict_text: report.verdict.to_string(),
-            draw: simulation.describe(case).lines().map(str::to_owned).collect(),
+            draw: simulation
+                .describe(case)
+                .lines()
+                .map(str::to_owned)
+                .collect(),
             command,
         }
     }

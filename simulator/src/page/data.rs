@@ -20,11 +20,22 @@ use crate::flight::Party;
 use crate::recording::{Datagram, Moment, Operation, Recording, outcome_name};
 
 /// Names of the possible outcomes of a datagram, in the order in which the page lists them.
-const FATES: [&str; 6] = ["delivered", "lost", "cut off", "no receiver", "overflowed", "in flight"];
+const FATES: [&str; 6] = [
+    "delivered",
+    "lost",
+    "cut off",
+    "no receiver",
+    "overflowed",
+    "in flight",
+];
 
 pub(super) fn of(recording: &Recording, about: &About) -> Value {
-    let raw = recording.datagrams().any(|datagram| datagram.from == Party::Raw || datagram.to == Party::Raw);
-    let gateway = recording.datagrams().any(|datagram| datagram.to == Party::Gateway);
+    let raw = recording
+        .datagrams()
+        .any(|datagram| datagram.from == Party::Raw || datagram.to == Party::Raw);
+    let gateway = recording
+        .datagrams()
+        .any(|datagram| datagram.to == Party::Gateway);
     let mut aggregators: Vec<Party> = recording.datagrams().map(|datagram| datagram.to).collect();
     aggregators.retain(|party| matches!(party, Party::Aggregator(_)));
     aggregators.sort_unstable();
@@ -36,13 +47,25 @@ pub(super) fn of(recording: &Recording, about: &About) -> Value {
         .chain(gateway.then_some(Party::Gateway))
         .chain(raw.then_some(Party::Raw))
         .collect();
-    let places: BTreeMap<Party, usize> = parties.iter().enumerate().map(|(place, party)| (*party, place)).collect();
-    let mut moments: Vec<Value> = recording.moments().map(|moment| moment_value(moment, &places)).collect();
-    let recorded = recording.moments().position(|moment| moment.what == EventKind::Violated);
+    let places: BTreeMap<Party, usize> = parties
+        .iter()
+        .enumerate()
+        .map(|(place, party)| (*party, place))
+        .collect();
+    let mut moments: Vec<Value> = recording
+        .moments()
+        .map(|moment| moment_value(moment, &places))
+        .collect();
+    let recorded = recording
+        .moments()
+        .position(|moment| moment.what == EventKind::Violated);
     let is_clean = about.verdict == "clean";
     if recorded.is_none() && !is_clean {
-        let (at, text) = (recording.end.as_nanos(), &about.verdict_text);
-        moments.push(json!({ "at": at, "kind": "violation", "process": null, "text": text, "detail": text }));
+        let at = recording.end.as_nanos();
+        let text = &about.verdict_text;
+        moments.push(
+            json!({ "at": at, "kind": "violation", "process": null, "text": text, "detail": text }),
+        );
     }
     let violation = recorded.or((!is_clean).then(|| moments.len() - 1));
     for (number, moment) in moments.iter_mut().enumerate() {
@@ -53,8 +76,13 @@ pub(super) fn of(recording: &Recording, about: &About) -> Value {
         };
     }
     let left_out = recording.left_out();
-    let last = recording.datagrams().map(|datagram| datagram.fate.at().unwrap_or(datagram.sent));
-    let last = last.chain(recording.moments().map(|moment| moment.at)).max().unwrap_or(recording.end);
+    let last = recording
+        .datagrams()
+        .map(|datagram| datagram.fate.at().unwrap_or(datagram.sent));
+    let last = last
+        .chain(recording.moments().map(|moment| moment.at))
+        .max()
+        .unwrap_or(recording.end);
     json!({
         "title": about.title,
         "what": if is_clean { about.draw.join(" · ") } else { about.verdict_text.clone() },
@@ -82,8 +110,14 @@ pub(super) fn of(recording: &Recording, about: &About) -> Value {
 
 /// The kinds of datagrams that occur, numbered in alphabetical order.
 fn kinds(recording: &Recording) -> BTreeMap<&'static str, usize> {
-    let mut kinds: BTreeMap<&'static str, usize> = recording.datagrams().map(|datagram| (datagram.kind, 0)).collect();
-    kinds.values_mut().enumerate().for_each(|(number, kind)| *kind = number);
+    let mut kinds: BTreeMap<&'static str, usize> = recording
+        .datagrams()
+        .map(|datagram| (datagram.kind, 0))
+        .collect();
+    kinds
+        .values_mut()
+        .enumerate()
+        .for_each(|(number, kind)| *kind = number);
     kinds
 }
 
@@ -106,7 +140,8 @@ fn texts(recording: &Recording) -> (Vec<usize>, Vec<String>) {
 
 fn datagrams(recording: &Recording, places: &BTreeMap<Party, usize>) -> Value {
     let kinds = kinds(recording);
-    let column = |of: &dyn Fn(&Datagram) -> Value| recording.datagrams().map(of).collect::<Vec<_>>();
+    let column =
+        |of: &dyn Fn(&Datagram) -> Value| recording.datagrams().map(of).collect::<Vec<_>>();
     let fate = |datagram: &Datagram| FATES.iter().position(|name| *name == datagram.fate.name());
     json!({
         "id": column(&|datagram| json!(datagram.id)),
@@ -143,9 +178,18 @@ fn moment_value(moment: &Moment, places: &BTreeMap<Party, usize>) -> Value {
             ("role", Some(id))
         }
         EventKind::Gateway(what) => (what, None),
-        EventKind::Disk(id, fault) => (if fault.is_some() { "disk" } else { "disk works" }, Some(id)),
+        EventKind::Disk(id, fault) => (
+            if fault.is_some() {
+                "disk"
+            } else {
+                "disk works"
+            },
+            Some(id),
+        ),
         EventKind::Violated => ("violation", None),
-        EventKind::Blocked { .. } | EventKind::Healed | EventKind::NetworkChanged => ("network", None),
+        EventKind::Blocked { .. } | EventKind::Healed | EventKind::NetworkChanged => {
+            ("network", None)
+        }
         _ => ("other", None),
     };
     value["kind"] = json!(kind);
@@ -185,12 +229,27 @@ fn operations(recording: &Recording, places: &BTreeMap<Party, usize>) -> Vec<Val
 fn keys(recording: &Recording) -> Vec<String> {
     let mut requests: BTreeMap<usize, Vec<(_, _, _)>> = BTreeMap::new();
     for datagram in recording.datagrams() {
-        let (Party::Client(client), "request") = (datagram.from, datagram.kind) else { continue };
+        let (Party::Client(client), "request") = (datagram.from, datagram.kind) else {
+            continue;
+        };
         for (header, body) in bundles::operations(&datagram.packet) {
-            let Header { kind: MessageType::Request, first: true, extensions, .. } = header else { continue };
-            let Some(session) = extensions.session.filter(|session| session.client != 0) else { continue };
+            let Header {
+                kind: MessageType::Request,
+                first: true,
+                extensions,
+                ..
+            } = header
+            else {
+                continue;
+            };
+            let Some(session) = extensions.session.filter(|session| session.client != 0) else {
+                continue;
+            };
             let known = requests.entry(client).or_default();
-            if known.iter().all(|(.., name)| *name != (session.client, session.seq)) {
+            if known
+                .iter()
+                .all(|(.., name)| *name != (session.client, session.seq))
+            {
                 known.push((datagram.sent, body, (session.client, session.seq)));
             }
         }
@@ -198,10 +257,15 @@ fn keys(recording: &Recording) -> Vec<String> {
     recording
         .operations()
         .map(|operation| {
-            let Some(known) = requests.get_mut(&operation.client) else { return String::new() };
-            let fits =
-                |(sent, body, _): &(Instant, &[u8], _)| *sent >= operation.call && operation.body.starts_with(body);
-            let Some(at) = known.iter().position(fits) else { return String::new() };
+            let Some(known) = requests.get_mut(&operation.client) else {
+                return String::new();
+            };
+            let fits = |(sent, body, _): &(Instant, &[u8], _)| {
+                *sent >= operation.call && operation.body.starts_with(body)
+            };
+            let Some(at) = known.iter().position(fits) else {
+                return String::new();
+            };
             let (.., (client, seq)) = known.remove(at);
             format!("session {client} seq {seq}")
         })

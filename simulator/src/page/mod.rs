@@ -48,10 +48,13 @@ pub fn page(recording: &Recording, about: &About) -> String {
 
 /// Replaces every `{{name}}` of the template. Inserted values are not searched for further names.
 fn fill(template: &str, values: &[(&str, &str)]) -> String {
-    let mut page = String::with_capacity(template.len() + values.iter().map(|(_, value)| value.len()).sum::<usize>());
+    let mut page = String::with_capacity(
+        template.len() + values.iter().map(|(_, value)| value.len()).sum::<usize>(),
+    );
     let mut rest = template;
-    while let Some((before, (name, after))) =
-        rest.split_once("{{").and_then(|(before, after)| Some((before, after.split_once("}}")?)))
+    while let Some((before, (name, after))) = rest
+        .split_once("{{")
+        .and_then(|(before, after)| Some((before, after.split_once("}}")?)))
     {
         page.push_str(before);
         let value = values.iter().find(|(known, _)| *known == name);
@@ -62,7 +65,10 @@ fn fill(template: &str, values: &[(&str, &str)]) -> String {
 }
 
 fn escape_html(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
 }
 
 /// Escapes JSON for use inside a script element. `<` occurs only in strings, where JSON allows an
@@ -77,7 +83,10 @@ mod tests {
 
     #[test]
     fn inserted_values_are_not_expanded() {
-        assert_eq!(fill("a {{x}} b {{y}} c", &[("x", "{{y}}"), ("y", "}}")]), "a {{y}} b }} c");
+        assert_eq!(
+            fill("a {{x}} b {{y}} c", &[("x", "{{y}}"), ("y", "}}")]),
+            "a {{y}} b }} c"
+        );
     }
 
     #[test]
@@ -86,9 +95,15 @@ mod tests {
         let escaped = escape_script(&data);
         assert!(!escaped.contains('<'), "{escaped}");
         assert_eq!(serde_json::from_str::<Value>(&escaped).ok(), Some(data));
-        assert_eq!(escape_html("</title> & \"x\""), "&lt;/title&gt; &amp; &quot;x&quot;");
+        assert_eq!(
+            escape_html("</title> & \"x\""),
+            "&lt;/title&gt; &amp; &quot;x&quot;"
+        );
         for part in [SCRIPT, include_str!("page.css")] {
-            assert!(!part.contains("</"), "`</` would end the element that contains the file");
+            assert!(
+                !part.contains("</"),
+                "`</` would end the element that contains the file"
+            );
         }
     }
 
@@ -102,8 +117,20 @@ mod tests {
             draw: Vec::new(),
             command: String::new(),
         };
-        let page = page(&Recording::new(crate::recording::RecordingConfig::default(), 1, 0), &about);
-        for loads in ["http://", "https://", " src=", "@import", "url(", "fetch(", "<link", "</title><b>"] {
+        let page = page(
+            &Recording::new(crate::recording::RecordingConfig::default(), 1, 0),
+            &about,
+        );
+        for loads in [
+            "http://",
+            "https://",
+            " src=",
+            "@import",
+            "url(",
+            "fetch(",
+            "<link",
+            "</title><b>",
+        ] {
             assert!(!page.contains(loads), "{loads}");
         }
         assert!(!page.contains("{{"));

@@ -41,7 +41,12 @@ pub struct RecordingConfig {
 
 impl Default for RecordingConfig {
     fn default() -> Self {
-        Self { datagrams_max: 50_000, moments_max: 10_000, request: hexadecimal, reply: hexadecimal }
+        Self {
+            datagrams_max: 50_000,
+            moments_max: 10_000,
+            request: hexadecimal,
+            reply: hexadecimal,
+        }
     }
 }
 
@@ -88,7 +93,12 @@ pub struct Moment {
 impl Recording {
     /// Creates an empty recording.
     pub fn new(config: RecordingConfig, nodes: u16, clients: usize) -> Self {
-        Self { config, nodes, clients, ..Self::default() }
+        Self {
+            config,
+            nodes,
+            clients,
+            ..Self::default()
+        }
     }
 
     /// Datagrams in the order of sending. A multicast appears once for each receiver.
@@ -166,12 +176,18 @@ impl Recording {
                 if make_room(&mut self.moments, self.config.moments_max) {
                     self.left_out.moments += 1;
                 }
-                self.moments.push_back(Moment { at, what, detail: detail() });
+                self.moments.push_back(Moment {
+                    at,
+                    what,
+                    detail: detail(),
+                });
                 return;
             }
         };
         let first = self.datagrams.front().map_or(0, |datagram| datagram.id);
-        let at = id.checked_sub(first).and_then(|at| usize::try_from(at).ok());
+        let at = id
+            .checked_sub(first)
+            .and_then(|at| usize::try_from(at).ok());
         if let Some(datagram) = at.and_then(|at| self.datagrams.get_mut(at)) {
             datagram.fate = fate;
         }
@@ -182,9 +198,16 @@ impl Recording {
     fn blocked_more(&mut self, at: Instant, from: Party, to: Party) -> bool {
         const TOLD: usize = 60;
         match self.moments.back_mut() {
-            Some(Moment { at: then, what: EventKind::Blocked { from: first, to: second, more }, detail })
-                if *then == at =>
-            {
+            Some(Moment {
+                at: then,
+                what:
+                    EventKind::Blocked {
+                        from: first,
+                        to: second,
+                        more,
+                    },
+                detail,
+            }) if *then == at => {
                 if *more == 0 {
                     *detail = format!("{first}→{second}");
                 }
@@ -201,18 +224,36 @@ impl Recording {
     }
 
     /// Records that a client invokes an operation.
-    pub fn invoked(&mut self, at: Instant, client: usize, ticket: Ticket, class: Class, body: Bytes) {
+    pub fn invoked(
+        &mut self,
+        at: Instant,
+        client: usize,
+        ticket: Ticket,
+        class: Class,
+        body: Bytes,
+    ) {
         if make_room(&mut self.operations, self.config.moments_max) {
             self.left_out.operations += 1;
         }
-        self.open.insert((client, ticket), self.left_out.operations + self.operations.len() as u64);
-        self.operations.push_back(Operation { client, ticket, class, body, call: at, end: None });
+        self.open.insert(
+            (client, ticket),
+            self.left_out.operations + self.operations.len() as u64,
+        );
+        self.operations.push_back(Operation {
+            client,
+            ticket,
+            class,
+            body,
+            call: at,
+            end: None,
+        });
     }
 
     /// Records that an operation ends.
     pub fn ended(&mut self, at: Instant, client: usize, completion: &Completion) {
         let number = self.open.remove(&(client, completion.ticket));
-        let place = number.and_then(|number| usize::try_from(number.checked_sub(self.left_out.operations)?).ok());
+        let place = number
+            .and_then(|number| usize::try_from(number.checked_sub(self.left_out.operations)?).ok());
         if let Some(operation) = place.and_then(|place| self.operations.get_mut(place)) {
             operation.end = Some((at, completion.clone()));
         }
@@ -231,7 +272,11 @@ pub struct Sent {
 impl fmt::Display for Moment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.what)?;
-        if self.detail.is_empty() { Ok(()) } else { write!(f, ": {}", self.detail) }
+        if self.detail.is_empty() {
+            Ok(())
+        } else {
+            write!(f, ": {}", self.detail)
+        }
     }
 }
 
@@ -244,7 +289,11 @@ fn make_room<T>(kept: &mut VecDeque<T>, most: usize) -> bool {
 /// their requests and replies.
 fn hexadecimal(bytes: &[u8]) -> String {
     const SHOWN: usize = 16;
-    let mut text: String = bytes.iter().take(SHOWN).map(|byte| format!("{byte:02x}")).collect();
+    let mut text: String = bytes
+        .iter()
+        .take(SHOWN)
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
     if bytes.len() > SHOWN {
         text.push('…');
     }

@@ -10,7 +10,11 @@ use r2p2::wire::{Feedback, Header, Items, MessageType, Nodes, Packet, ReplyStatu
 use crate::{bundles, flight};
 
 /// Describes a datagram. Never fails: a malformed datagram is described as such.
-pub fn summary(datagram: &Bytes, request: fn(&[u8]) -> String, reply: fn(&[u8]) -> String) -> String {
+pub fn summary(
+    datagram: &Bytes,
+    request: fn(&[u8]) -> String,
+    reply: fn(&[u8]) -> String,
+) -> String {
     let packet = match Packet::new_checked(&datagram[..]) {
         Ok(packet) => packet,
         Err(error) => return format!("malformed: {error}"),
@@ -22,21 +26,31 @@ pub fn summary(datagram: &Bytes, request: fn(&[u8]) -> String, reply: fn(&[u8]) 
     let body = packet.payload();
     match header.kind {
         _ if Items::of_packet(&header, body).is_some() => {
-            let (alone, count) = (bundles::packets(datagram.clone()), header.extensions.bundle.unwrap_or_default());
-            format!("bundle of {count}: {}", list(alone.iter().map(|packet| summary(packet, request, reply))))
+            let alone = bundles::packets(datagram.clone());
+            let count = header.extensions.bundle.unwrap_or_default();
+            format!(
+                "bundle of {count}: {}",
+                list(alone.iter().map(|packet| summary(packet, request, reply)))
+            )
         }
-        MessageType::RaftMessage if header.first && header.last => match flight::message(datagram) {
-            Some((envelope, message)) => internal(&envelope, &message),
-            None => "malformed internal message".to_owned(),
-        },
-        MessageType::RaftRequest | MessageType::RaftReply | MessageType::RaftMessage => header.to_string(),
+        MessageType::RaftMessage if header.first && header.last => {
+            match flight::message(datagram) {
+                Some((envelope, message)) => internal(&envelope, &message),
+                None => "malformed internal message".to_owned(),
+            }
+        }
+        MessageType::RaftRequest | MessageType::RaftReply | MessageType::RaftMessage => {
+            header.to_string()
+        }
         MessageType::Request => {
             let session = header.extensions.session;
             let asks = match session {
                 _ if header.extensions.admin => "admin".to_owned(),
                 Some(_) if header.extensions.entry_index.is_some() => "pull".to_owned(),
                 Some(session) if session.client == 0 => "open a session".to_owned(),
-                Some(session) if session.seq == 0 && body.len() >= r2p2::wire::Sack::LEN_MIN => "sack".to_owned(),
+                Some(session) if session.seq == 0 && body.len() >= r2p2::wire::Sack::LEN_MIN => {
+                    "sack".to_owned()
+                }
                 Some(session) if session.seq == 0 => "update the session".to_owned(),
                 _ if header.first => request(body),
                 _ => format!("packet {}", header.order),
@@ -46,18 +60,32 @@ pub fn summary(datagram: &Bytes, request: fn(&[u8]) -> String, reply: fn(&[u8]) 
         MessageType::Response => {
             let says = match header.extensions.status {
                 _ if !header.first => format!("packet {}", header.order),
-                None if header.extensions.session.is_some_and(|session| session.client == 0) => {
+                None if header
+                    .extensions
+                    .session
+                    .is_some_and(|session| session.client == 0) =>
+                {
                     "session opened".to_owned()
                 }
-                None if header.extensions.session.is_some_and(|session| session.seq == 0) => "updated".to_owned(),
+                None if header
+                    .extensions
+                    .session
+                    .is_some_and(|session| session.seq == 0) =>
+                {
+                    "updated".to_owned()
+                }
                 None => reply(body),
-                Some(ReplyStatus::ServiceError) => format!("service error: {}", String::from_utf8_lossy(body)),
+                Some(ReplyStatus::ServiceError) => {
+                    format!("service error: {}", String::from_utf8_lossy(body))
+                }
                 Some(ReplyStatus::Refused) => format!("refused: {}", String::from_utf8_lossy(body)),
                 Some(status) => status.to_string().to_lowercase(),
             };
             format!("{says}{}", about(&header))
         }
-        MessageType::Feedback if matches!(Nodes::of(&packet), Ok(Some(_))) => "names the members".to_owned(),
+        MessageType::Feedback if matches!(Nodes::of(&packet), Ok(Some(_))) => {
+            "names the members".to_owned()
+        }
         MessageType::Feedback if body.len() > Feedback::LEN => {
             format!("{} requests are answered", body.len() / Feedback::LEN)
         }
@@ -88,7 +116,11 @@ fn about(header: &Header) -> String {
         _ = write!(text, " · index {index}");
     }
     if !(header.first && header.last) {
-        let count = if header.first { format!("first of {}", header.order) } else { "later packet".to_owned() };
+        let count = if header.first {
+            format!("first of {}", header.order)
+        } else {
+            "later packet".to_owned()
+        };
         _ = write!(text, " · {count}");
     }
     text
@@ -98,27 +130,48 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
     let term = envelope.term;
     match message {
         Message::Append(append) => {
-            let (prev, last) = (append.prev, append.last());
+            let prev = append.prev;
+            let last = append.last();
             let what = match append.entries.0.len() {
                 0 => "no entries".to_owned(),
                 1 => format!("entry {last}"),
                 _ => format!("entries {}–{last}", prev + 1),
             };
-            let under = if append.arm == 0 { String::new() } else { format!(", arm id {:08x}", append.arm >> 32) };
-            let (prev_term, commit) = (append.prev_term, append.commit);
+            let under = if append.arm == 0 {
+                String::new()
+            } else {
+                format!(", arm id {:08x}", append.arm >> 32)
+            };
+            let prev_term = append.prev_term;
+            let commit = append.commit;
             format!("term {term}: {what} after {prev} of term {prev_term}, commit {commit}{under}")
         }
         Message::AppendAck(ack) => acknowledgement(term, ack),
-        Message::Heartbeat(heartbeat) => format!("term {term}: last {}, commit {}", heartbeat.last, heartbeat.commit),
+        Message::Heartbeat(heartbeat) => format!(
+            "term {term}: last {}, commit {}",
+            heartbeat.last, heartbeat.commit
+        ),
         Message::CommitNotice(notice) => format!("term {term}: commit {}", notice.commit),
         Message::ReadRound(message) => {
-            let round = message.round.map(|round| format!(", round {round}")).unwrap_or_default();
-            let replies =
-                message.replies.iter().map(|reply| format!(", read index {} for {}", reply.index, reply.node));
-            format!("term {term}: commit {}{round}{}", message.commit, replies.collect::<String>())
+            let round = message
+                .round
+                .map(|round| format!(", round {round}"))
+                .unwrap_or_default();
+            let replies = message
+                .replies
+                .iter()
+                .map(|reply| format!(", read index {} for {}", reply.index, reply.node));
+            format!(
+                "term {term}: commit {}{round}{}",
+                message.commit,
+                replies.collect::<String>()
+            )
         }
         Message::ReadAck(ack) => {
-            let round = ack.round.map(|round| format!(", confirms round {round}")).unwrap_or_default();
+            let round = ack
+                .round
+                .map(|round| format!(", confirms round {round}"))
+                .unwrap_or_default();
             let query = match ack.query {
                 Some(query) if query.needs_entry => ", asks for a new entry as read index",
                 Some(_) => ", asks for a read index",
@@ -127,8 +180,16 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             format!("term {term}{round}{query}")
         }
         Message::Vote(vote) => {
-            let asks = if vote.pre { "pre-vote request for" } else { "vote request for" };
-            let transfer = if vote.transfer { ", leader transfer" } else { "" };
+            let asks = if vote.pre {
+                "pre-vote request for"
+            } else {
+                "vote request for"
+            };
+            let transfer = if vote.transfer {
+                ", leader transfer"
+            } else {
+                ""
+            };
             format!(
                 "{asks} term {term}: last entry {} of term {}, commit {}{transfer}",
                 vote.last, vote.last_term, vote.commit
@@ -161,71 +222,132 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             }
         }
         Message::ForwardIds(forward_ids) => {
-            format!("not ordered yet: {}", list(forward_ids.identities.iter().copied().map(identity)))
+            format!(
+                "not ordered yet: {}",
+                list(forward_ids.identities.iter().copied().map(identity))
+            )
         }
         Message::Refused(refused) => match refused.reason {
             Refusal::OtherProcess => "another process has used this node identity".to_owned(),
             Refusal::OtherIncarnation => "the group knows another incarnation".to_owned(),
-            Refusal::StaleStore => format!("the store is stale; the node had stored batch {}", refused.stored),
+            Refusal::StaleStore => format!(
+                "the store is stale; the node had stored batch {}",
+                refused.stored
+            ),
             Refusal::NoPeerHello => "the process has not introduced itself".to_owned(),
             Refusal::Removed => "the node has been removed from the group".to_owned(),
         },
-        Message::Behind(behind) => format!("term {term}: a snapshot at index {} or later is needed", behind.min),
+        Message::Behind(behind) => format!(
+            "term {term}: a snapshot at index {} or later is needed",
+            behind.min
+        ),
         Message::SnapshotFetch(fetch) => {
             let which = if fetch.id == 0 {
                 format!("at index {} or later", fetch.min)
             } else {
                 format!("{:08x}", fetch.id >> 32)
             };
-            format!("asks for {} chunks from chunk {} of snapshot {which}", fetch.count, fetch.first)
+            format!(
+                "asks for {} chunks from chunk {} of snapshot {which}",
+                fetch.count, fetch.first
+            )
         }
         Message::SnapshotChunk(said) => {
-            let (number, chunks) = (said.chunk.number + 1, said.info.chunks());
-            format!("chunk {number} of {chunks} of the snapshot at index {}, term {}", said.info.index, said.info.term)
+            let number = said.chunk.number + 1;
+            let chunks = said.info.chunks();
+            format!(
+                "chunk {number} of {chunks} of the snapshot at index {}, term {}",
+                said.info.index, said.info.term
+            )
         }
-        Message::SnapshotMissing(missing) if missing.soon => "taking a snapshot, ask again".to_owned(),
+        Message::SnapshotMissing(missing) if missing.soon => {
+            "taking a snapshot, ask again".to_owned()
+        }
         Message::SnapshotMissing(_) => "does not have this snapshot".to_owned(),
         Message::Hold(hold) => format!("term {term}: {hold:?}"),
         Message::Installed(installed) => {
-            format!("term {term}: snapshot installed up to entry {} of term {}", installed.index, installed.term)
+            format!(
+                "term {term}: snapshot installed up to entry {} of term {}",
+                installed.index, installed.term
+            )
         }
-        Message::RepairFetch(fetch) => format!("asks for entry {} of term {}", fetch.index, fetch.term),
+        Message::RepairFetch(fetch) => {
+            format!("asks for entry {} of term {}", fetch.index, fetch.term)
+        }
         Message::RepairReply(reply) => match &reply.holding {
-            Holding::Records(bytes) => format!("{} bytes from entry {} on", bytes.len(), reply.fetch.index),
+            Holding::Records(bytes) => {
+                format!("{} bytes from entry {} on", bytes.len(), reply.fetch.index)
+            }
             holding => format!("entry {}: {holding:?}", reply.fetch.index),
         },
         Message::Arm(arm) => {
             let voters = arm.members.iter().filter(|member| member.voter).count();
-            format!("term {term}: arm for {voters} voters of epoch {}, from entry {}", arm.epoch, arm.first)
+            format!(
+                "term {term}: arm for {voters} voters of epoch {}, from entry {}",
+                arm.epoch, arm.first
+            )
         }
         Message::Armed(armed) => format!("term {term}: armed with arm id {:08x}", armed.arm >> 32),
         Message::AggCommit(said) => {
             let members = said.members.iter();
-            let each = members.map(|of| format!("{} match {} applied {}", of.id.node(), of.matched, of.applied));
-            format!("term {term}: commit {} ({})", said.commit, each.collect::<Vec<_>>().join(", "))
+            let each = members.map(|of| {
+                format!(
+                    "{} match {} applied {}",
+                    of.id.node(),
+                    of.matched,
+                    of.applied
+                )
+            });
+            format!(
+                "term {term}: commit {} ({})",
+                said.commit,
+                each.collect::<Vec<_>>().join(", ")
+            )
         }
         Message::Probe(padding) | Message::Probed(padding) => format!("{padding} bytes of padding"),
         Message::Deaf(count) => format!("term {term}: transfer {count} for deafness"),
         Message::Locate(_) => "asks whether the member has moved here".to_owned(),
         Message::Located(located) => format!("has moved to {}", located.addresses.peers),
         Message::StateHash(state) if state.index == 0 => "has stored more".to_owned(),
-        Message::StateHash(state) => format!("state after entry {}: hash {:016x}", state.index, state.replies),
+        Message::StateHash(state) => format!(
+            "state after entry {}: hash {:016x}",
+            state.index, state.replies
+        ),
         Message::PeerHelloAck(_) => "accepts the process".to_owned(),
         Message::MembersQuery(_) => "asks for the membership".to_owned(),
         Message::Members(membership) => {
-            format!("epoch {}: {}", membership.epoch, list(membership.members.keys().map(|id| format!("{id:?}"))))
+            format!(
+                "epoch {}: {}",
+                membership.epoch,
+                list(membership.members.keys().map(|id| format!("{id:?}")))
+            )
         }
     }
 }
 
 fn acknowledgement(term: u64, ack: &AppendAck) -> String {
-    let AppendAck { matched, applied, commit, heartbeat, reject, arm, .. } = ack;
+    let AppendAck {
+        matched,
+        applied,
+        commit,
+        heartbeat,
+        reject,
+        arm,
+        ..
+    } = ack;
     let says = match reject {
-        Some(reject) => format!("rejects {}, try {} of term {}", reject.index, reject.hint, reject.hint_term),
+        Some(reject) => format!(
+            "rejects {}, try {} of term {}",
+            reject.index, reject.hint, reject.hint_term
+        ),
         None => format!("match {matched}"),
     };
     let replies = if *heartbeat { " (heartbeat)" } else { "" };
-    let under = if *arm == 0 { String::new() } else { format!(", arm id {:08x}", arm >> 32) };
+    let under = if *arm == 0 {
+        String::new()
+    } else {
+        format!(", arm id {:08x}", arm >> 32)
+    };
     format!("term {term}: {says}, commit {commit}, applied {applied}{replies}{under}")
 }
 

@@ -6,7 +6,11 @@ use r2p2::server::Via;
 use super::*;
 
 fn config(most: usize) -> RecordingConfig {
-    RecordingConfig { datagrams_max: most, moments_max: most, ..RecordingConfig::default() }
+    RecordingConfig {
+        datagrams_max: most,
+        moments_max: most,
+        ..RecordingConfig::default()
+    }
 }
 
 fn at(nanos: u64) -> Instant {
@@ -15,17 +19,40 @@ fn at(nanos: u64) -> Instant {
 
 fn send(recording: &mut Recording, id: u64) {
     let address = Address::v4(Ipv4Addr::LOCALHOST, 1);
-    let (from, to, packet) = (Party::Node(1), Party::Node(2), Bytes::from_static(b"x"));
-    let flight = Flight { at: at(id), from, to, via: Via::Unicast, what: "append", packet: &packet, wire: &packet };
+    let from = Party::Node(1);
+    let to = Party::Node(2);
+    let packet = Bytes::from_static(b"x");
+    let flight = Flight {
+        at: at(id),
+        from,
+        to,
+        via: Via::Unicast,
+        what: "append",
+        packet: &packet,
+        wire: &packet,
+    };
     recording.sent(id, &flight, [address; 2], Sent::default());
 }
 
 fn happen(recording: &mut Recording, nanos: u64, what: EventKind) {
-    recording.happened(Event { at: at(nanos), what }, || "why".to_owned());
+    recording.happened(
+        Event {
+            at: at(nanos),
+            what,
+        },
+        || "why".to_owned(),
+    );
 }
 
 fn ends(id: u64, fate: Fate) -> EventKind {
-    EventKind::Datagram { id, fate, from: Party::Node(1), to: Party::Node(2), what: "append", len: 1 }
+    EventKind::Datagram {
+        id,
+        fate,
+        from: Party::Node(1),
+        to: Party::Node(2),
+        what: "append",
+        len: 1,
+    }
 }
 
 #[test]
@@ -36,10 +63,20 @@ fn each_datagram_gets_its_fate() {
     }
     happen(&mut recording, 20, ends(2, Fate::Delivered(at(20))));
     happen(&mut recording, 30, ends(1, Fate::Lost(at(30))));
-    let fates: Vec<Fate> = recording.datagrams().map(|datagram| datagram.fate).collect();
-    assert_eq!(fates, [Fate::Lost(at(30)), Fate::Delivered(at(20)), Fate::InFlight]);
+    let fates: Vec<Fate> = recording
+        .datagrams()
+        .map(|datagram| datagram.fate)
+        .collect();
+    assert_eq!(
+        fates,
+        [Fate::Lost(at(30)), Fate::Delivered(at(20)), Fate::InFlight]
+    );
     assert_eq!(recording.end, at(30));
-    assert_eq!(recording.moments().count(), 0, "the fate of a datagram is not an event of its own");
+    assert_eq!(
+        recording.moments().count(),
+        0,
+        "the fate of a datagram is not an event of its own"
+    );
 }
 
 #[test]
@@ -53,16 +90,35 @@ fn the_oldest_records_are_dropped_first_and_counted() {
     // Records that are gone must not be mistaken for those that are left.
     happen(&mut recording, 9, ends(1, Fate::Lost(at(9))));
     happen(&mut recording, 9, ends(4, Fate::Delivered(at(9))));
-    assert_eq!(recording.datagrams().map(|datagram| datagram.id).collect::<Vec<_>>(), [4, 5]);
     assert_eq!(
-        recording.datagrams().map(|datagram| datagram.fate.name()).collect::<Vec<_>>(),
+        recording
+            .datagrams()
+            .map(|datagram| datagram.id)
+            .collect::<Vec<_>>(),
+        [4, 5]
+    );
+    assert_eq!(
+        recording
+            .datagrams()
+            .map(|datagram| datagram.fate.name())
+            .collect::<Vec<_>>(),
         ["delivered", "in flight"]
     );
     assert_eq!(
-        recording.moments().map(|moment| moment.what).collect::<Vec<_>>(),
+        recording
+            .moments()
+            .map(|moment| moment.what)
+            .collect::<Vec<_>>(),
         [EventKind::Killed(4), EventKind::Killed(5)]
     );
-    assert_eq!(recording.left_out(), LeftOut { datagrams: 3, moments: 3, operations: 3 });
+    assert_eq!(
+        recording.left_out(),
+        LeftOut {
+            datagrams: 3,
+            moments: 3,
+            operations: 3
+        }
+    );
 
     let completion = |ticket| Completion {
         ticket: Ticket(ticket),
@@ -74,16 +130,29 @@ fn the_oldest_records_are_dropped_first_and_counted() {
     };
     recording.ended(at(10), 0, &completion(1));
     recording.ended(at(11), 0, &completion(5));
-    let ends: Vec<_> = recording.operations().map(|operation| operation.end.as_ref().map(|(at, _)| *at)).collect();
+    let ends: Vec<_> = recording
+        .operations()
+        .map(|operation| operation.end.as_ref().map(|(at, _)| *at))
+        .collect();
     assert_eq!(ends, [None, Some(at(11))]);
 }
 
 #[test]
 fn a_partition_is_one_event() {
     let mut recording = Recording::new(config(9), 3, 1);
-    let blocked = |from, to| EventKind::Blocked { from: Party::Node(from), to: Party::Node(to), more: 0 };
+    let blocked = |from, to| EventKind::Blocked {
+        from: Party::Node(from),
+        to: Party::Node(to),
+        more: 0,
+    };
     for (nanos, from, to) in [(1, 1, 2), (1, 2, 1), (1, 1, 3), (2, 1, 2)] {
-        recording.happened(Event { at: at(nanos), what: blocked(from, to) }, String::new);
+        recording.happened(
+            Event {
+                at: at(nanos),
+                what: blocked(from, to),
+            },
+            String::new,
+        );
     }
     let told: Vec<String> = recording.moments().map(ToString::to_string).collect();
     let together = "n1 is cut off from n2 (and 2 more pairs): n1→n2, n2→n1, n1→n3";
@@ -94,7 +163,14 @@ fn a_partition_is_one_event() {
 fn an_event_shows_its_details() {
     let mut recording = Recording::new(config(2), 2, 1);
     happen(&mut recording, 1, EventKind::Stopped(2));
-    assert_eq!(recording.moments().next().map(ToString::to_string).as_deref(), Some("n2 stops: why"));
+    assert_eq!(
+        recording
+            .moments()
+            .next()
+            .map(ToString::to_string)
+            .as_deref(),
+        Some("n2 stops: why")
+    );
 }
 
 #[test]

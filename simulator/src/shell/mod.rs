@@ -6,7 +6,8 @@
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "this module uses all processors, limits the time, reads the environment, and writes the page"
+    reason = "this module uses all processors, limits the time, reads the environment, and writes \
+              the page"
 )]
 
 use std::fmt;
@@ -44,7 +45,9 @@ const EVENTS_SHOWN: usize = 30;
 #[track_caller]
 pub(crate) fn assert_clean(simulation: &Simulation, swarm: u64, count: u64) {
     if let Ok(text) = std::env::var(REPLAY) {
-        let case = simulation.parse(&text).unwrap_or_else(|error| panic!("{REPLAY}: {error}"));
+        let case = simulation
+            .parse(&text)
+            .unwrap_or_else(|error| panic!("{REPLAY}: {error}"));
         if let Some(failure) = replay(simulation, case) {
             panic!("{failure}");
         }
@@ -58,24 +61,42 @@ pub(crate) fn assert_clean(simulation: &Simulation, swarm: u64, count: u64) {
 pub(crate) fn find(simulation: &Simulation, swarm: u64, count: u64) -> Option<Failure> {
     let exercised = Mutex::default();
     let Some((number, report)) = first_failure(simulation, swarm, count, &exercised) else {
-        summarize(count, &exercised.into_inner().unwrap_or_else(PoisonError::into_inner));
+        summarize(
+            count,
+            &exercised
+                .into_inner()
+                .unwrap_or_else(PoisonError::into_inner),
+        );
         return None;
     };
 
     let case = Case::of(report.seed);
     let start = Instant::now();
     let goes_on = |tried| tried < SHRINK_RUNS && start.elapsed() < SHRINK_TIME;
-    let shrunk = shrink_simulation(simulation, &case, &report, |progress| goes_on(progress.tried));
+    let shrunk = shrink_simulation(simulation, &case, &report, |progress| {
+        goes_on(progress.tried)
+    });
     let page = write_page(simulation, &shrunk.case, &shrunk.report);
-    Some(Failure { runs: number + 1, first: report, command: replay_command(simulation, &shrunk.case), shrunk, page })
+    Some(Failure {
+        runs: number + 1,
+        first: report,
+        command: replay_command(simulation, &shrunk.case),
+        shrunk,
+        page,
+    })
 }
 
 fn summarize(count: u64, exercised: &Exercised) {
-    let test = test_name().map(|name| format!(" of {name}")).unwrap_or_default();
+    let test = test_name()
+        .map(|name| format!(" of {name}"))
+        .unwrap_or_default();
     let summary = format!("{count} simulated runs{test} passed; {exercised}");
     if exercised.has_gaps() {
         // The test harness hides what `eprintln!` writes in a test that passes.
-        _ = std::io::Write::write_all(&mut std::io::stderr(), format!("warning: {summary}\n").as_bytes());
+        _ = std::io::Write::write_all(
+            &mut std::io::stderr(),
+            format!("warning: {summary}\n").as_bytes(),
+        );
     } else {
         eprintln!("{summary}");
     }
@@ -103,13 +124,20 @@ impl std::error::Error for Failure {}
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Shrunk { case, report, tried, .. } = &self.shrunk;
+        let Shrunk {
+            case,
+            report,
+            tried,
+            ..
+        } = &self.shrunk;
         let options = case.options();
         writeln!(f, "run {} fails: {}", self.runs, reason(&report.verdict))?;
-        let counted = |count: usize, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+        let counted =
+            |count: usize, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
         writeln!(
             f,
-            "\nThe smallest cluster that fails in this way, of {tried} that were tried, has {}, {}, {} and {}.",
+            "\nThe smallest cluster that fails in this way, of {tried} that were tried, has {}, \
+             {}, {} and {}.",
             counted(options.cluster.nodes.into(), "node"),
             counted(options.clients.count(), "client"),
             counted(report.operations as usize, "operation"),
@@ -137,7 +165,10 @@ fn write_log(f: &mut impl fmt::Write, report: &Report) -> fmt::Result {
     if !report.log.is_empty() {
         writeln!(f, "\nThe last calls of the service:")?;
     }
-    report.log.iter().try_for_each(|line| writeln!(f, "  {line}"))
+    report
+        .log
+        .iter()
+        .try_for_each(|line| writeln!(f, "  {line}"))
 }
 
 /// Executes up to `count` runs of a swarm in parallel. Returns the number and the report of the
@@ -161,7 +192,10 @@ fn first_failure(
                         return;
                     }
                     let report = simulation.run(&Case::of(simulation.seed_of(swarm, number)));
-                    exercised.lock().unwrap_or_else(PoisonError::into_inner).merge(&report.exercised);
+                    exercised
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .merge(&report.exercised);
                     if !report.has_failed() {
                         continue;
                     }
@@ -179,14 +213,25 @@ fn first_failure(
 
 /// Repeats one run, prints its last events, and writes its page. Returns a message if it fails.
 fn replay(simulation: &Simulation, case: Case) -> Option<String> {
-    let (report, recording) =
-        run_again(simulation, || simulation.record(&case, DATAGRAMS_MAX), |(report, _)| report.has_failed());
+    let (report, recording) = run_again(
+        simulation,
+        || simulation.record(&case, DATAGRAMS_MAX),
+        |(report, _)| report.has_failed(),
+    );
     println!("{}\n\nlast events:", simulation.describe(&case));
     for event in &report.recent[report.recent.len().saturating_sub(EVENTS_SHOWN)..] {
         println!("{event}");
     }
     let page = recording.and_then(|recording| {
-        write(&page(&recording, &About::of(simulation, &case, &report, replay_command(simulation, &case))))
+        write(&page(
+            &recording,
+            &About::of(
+                simulation,
+                &case,
+                &report,
+                replay_command(simulation, &case),
+            ),
+        ))
     });
     if let Some(page) = page {
         println!("diagram: {}", page.display());
@@ -203,8 +248,15 @@ fn replay(simulation: &Simulation, case: Case) -> Option<String> {
 /// Writes the page of a failed run.
 fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<PathBuf> {
     let fails_again = |(report, _): &(Report, _)| report.verdict.kind() == failed.verdict.kind();
-    let (report, recording) = run_again(simulation, || simulation.record(case, DATAGRAMS_MAX), fails_again);
-    write(&page(&recording?, &About::of(simulation, case, &report, replay_command(simulation, case))))
+    let (report, recording) = run_again(
+        simulation,
+        || simulation.record(case, DATAGRAMS_MAX),
+        fails_again,
+    );
+    write(&page(
+        &recording?,
+        &About::of(simulation, case, &report, replay_command(simulation, case)),
+    ))
 }
 
 /// Writes an HTML page into the test's target directory, or else into the directory for temporary
@@ -212,27 +264,40 @@ fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<P
 fn write(page: &str) -> Option<PathBuf> {
     let program = std::env::current_exe().ok();
     let target = program.as_deref().and_then(|program| {
-        let directory = program.parent().filter(|directory| directory.ends_with("deps"))?;
+        let directory = program
+            .parent()
+            .filter(|directory| directory.ends_with("deps"))?;
         directory.parent()?.parent()
     });
     let directory = target.map_or_else(std::env::temp_dir, |target| target.join("simulator"));
-    let name = test_name().unwrap_or_else(|| "run".to_owned()).replace("::", ".");
+    let name = test_name()
+        .unwrap_or_else(|| "run".to_owned())
+        .replace("::", ".");
     let path = directory.join(format!("{name}.html"));
     std::fs::create_dir_all(&directory).ok()?;
     // Among the temporary files, another user may have put a link in its place.
     _ = std::fs::remove_file(&path);
-    std::io::Write::write_all(&mut std::fs::File::create_new(&path).ok()?, page.as_bytes()).ok().map(|()| path)
+    std::io::Write::write_all(&mut std::fs::File::create_new(&path).ok()?, page.as_bytes())
+        .ok()
+        .map(|()| path)
 }
 
 /// Name of the test that this thread runs.
 fn test_name() -> Option<String> {
-    std::thread::current().name().filter(|name| *name != "main").map(str::to_owned)
+    std::thread::current()
+        .name()
+        .filter(|name| *name != "main")
+        .map(str::to_owned)
 }
 
 /// Command that repeats a run inside the same test.
 fn replay_command(simulation: &Simulation, case: &Case) -> String {
-    let package = std::env::var("CARGO_PKG_NAME").map(|name| format!(" -p {name}")).unwrap_or_default();
-    let test = test_name().map(|name| format!(" {name}")).unwrap_or_default();
+    let package = std::env::var("CARGO_PKG_NAME")
+        .map(|name| format!(" -p {name}"))
+        .unwrap_or_default();
+    let test = test_name()
+        .map(|name| format!(" {name}"))
+        .unwrap_or_default();
     let case = simulation.arguments(case);
     format!("{REPLAY}='{case}' cargo test{package}{test} -- --exact --include-ignored --nocapture")
 }

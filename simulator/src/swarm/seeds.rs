@@ -29,6 +29,7 @@ pub(super) fn variation(parent: u64, number: u64) -> u64 {
 
 /// Returns the seed from which a run draws the option of this name.
 pub(super) fn seed_for(seed: u64, name: &str) -> u64 {
-    let is_inherited = seed & MARK == MARK && !stream(seed, name, u64::MAX).random_bool(DRAWN_AGAIN);
+    let is_inherited =
+        seed & MARK == MARK && !stream(seed, name, u64::MAX).random_bool(DRAWN_AGAIN);
     if is_inherited { seed & PARENT } else { seed }
 }

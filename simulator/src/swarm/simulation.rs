@@ -23,27 +23,40 @@ pub struct Simulation {
 #[doc(hidden)]
 impl Simulation {
     pub(crate) fn new(plan: Plan) -> Self {
-        Self { plan: Arc::new(plan), phases: None, recorded_seeds: "" }
+        Self {
+            plan: Arc::new(plan),
+            phases: None,
+            recorded_seeds: "",
+        }
     }
 
     /// Adds phases that follow each clean run.
     #[must_use]
     pub fn with_phases(self, phases: &'static dyn FurtherPhases) -> Self {
-        Self { phases: Some(phases), ..self }
+        Self {
+            phases: Some(phases),
+            ..self
+        }
     }
 
     /// Sets the seeds of the runs that have found mutations (deliberate bugs). Each line has a
     /// mutation's name and a seed.
     #[must_use]
     pub fn with_recorded_seeds(self, recorded_seeds: &'static str) -> Self {
-        Self { recorded_seeds, ..self }
+        Self {
+            recorded_seeds,
+            ..self
+        }
     }
 
     /// Returns the seed of the run that found a mutation (a deliberate bug) when the seeds were
     /// last recorded. After a change to the protocol or to the random choice of runs, that run may
     /// no longer find it.
     pub fn recorded_seed(&self, mutation: &str) -> Option<u64> {
-        let mut lines = self.recorded_seeds.lines().filter_map(|line| line.split_once(' '));
+        let mut lines = self
+            .recorded_seeds
+            .lines()
+            .filter_map(|line| line.split_once(' '));
         lines.find(|(name, _)| *name == mutation)?.1.parse().ok()
     }
 
@@ -57,7 +70,12 @@ impl Simulation {
     pub fn record(&self, case: &Case, datagrams_max: usize) -> (Report, Option<Recording>) {
         let options = case.options();
         let Texts { request, reply, .. } = self.plan.of_run(&options).new.texts;
-        let recording = RecordingConfig { datagrams_max, request, reply, ..RecordingConfig::default() };
+        let recording = RecordingConfig {
+            datagrams_max,
+            request,
+            reply,
+            ..RecordingConfig::default()
+        };
         self.run_options(case, &options, Some(recording))
     }
 
@@ -77,7 +95,13 @@ impl Simulation {
 
     /// Describes the options of a run, with one subject on each line.
     pub fn describe(&self, case: &Case) -> String {
-        format!("{}{}", case.options(), self.phases.map(|phases| phases.describe(case)).unwrap_or_default())
+        format!(
+            "{}{}",
+            case.options(),
+            self.phases
+                .map(|phases| phases.describe(case))
+                .unwrap_or_default()
+        )
     }
 
     /// Parses the command-line arguments that select a run, as [`Case`] displays them.
@@ -91,13 +115,26 @@ impl Simulation {
     /// Formats a run as command-line arguments, as [`Case`] displays it. If it is shorter, it lists
     /// the features that the run keeps instead of those that it leaves out.
     pub fn arguments(&self, case: &Case) -> String {
-        let kept = self.features().into_iter().filter(|feature| self.without(case, feature).is_some());
+        let kept = self
+            .features()
+            .into_iter()
+            .filter(|feature| self.without(case, feature).is_some());
         let kept: String = kept.map(|feature| format!(",+{feature}")).collect();
         let long = case.to_string();
-        let short = format!("--seed {} --without all{kept}{}", case.seed, case.overrides.with_all_features());
+        let short = format!(
+            "--seed {} --without all{kept}{}",
+            case.seed,
+            case.overrides.with_all_features()
+        );
 
-        let is_same = |other: Case| other.options() == case.options() && self.describe(&other) == self.describe(case);
-        if short.len() < long.len() && self.parse(&short).is_ok_and(is_same) { short } else { long }
+        let is_same = |other: Case| {
+            other.options() == case.options() && self.describe(&other) == self.describe(case)
+        };
+        if short.len() < long.len() && self.parse(&short).is_ok_and(is_same) {
+            short
+        } else {
+            long
+        }
     }
 
     /// Returns the names of all features that a case can leave out.
@@ -113,8 +150,14 @@ impl Simulation {
 
     /// Returns `case` with `feature` disabled too, or `None` if its run does not use that feature.
     pub fn without(&self, case: &Case, feature: &'static str) -> Option<Case> {
-        let smaller = Case { seed: case.seed, overrides: case.overrides.without(feature) };
-        let has_other_phases = || self.phases.is_some_and(|phases| !phases.are_equal(case, &smaller));
+        let smaller = Case {
+            seed: case.seed,
+            overrides: case.overrides.without(feature),
+        };
+        let has_other_phases = || {
+            self.phases
+                .is_some_and(|phases| !phases.are_equal(case, &smaller))
+        };
         (smaller.options() != case.options() || has_other_phases()).then_some(smaller)
     }
 
@@ -128,7 +171,10 @@ impl Simulation {
     /// then accept only the order of the log.
     #[must_use]
     pub fn without_search(self) -> Self {
-        Self { plan: Arc::new(self.plan.without_search()), ..self }
+        Self {
+            plan: Arc::new(self.plan.without_search()),
+            ..self
+        }
     }
 
     /// Returns the seed of run `number` in a test whose own seed is `swarm`. If the test has an old
@@ -167,9 +213,18 @@ mod tests {
     fn a_run_with_few_features_names_those() {
         let simulation = Simulation::of_registers();
         for seed in 0..20 {
-            let case = simulation.parse(&format!("--seed {seed} --without all,+loss --faults none")).unwrap();
-            let kept = if case.options().network.links.loss > 0.0 { ",+loss" } else { "" };
-            assert_eq!(simulation.arguments(&case), format!("--seed {seed} --without all{kept} --faults none"));
+            let case = simulation
+                .parse(&format!("--seed {seed} --without all,+loss --faults none"))
+                .unwrap();
+            let kept = if case.options().network.links.loss > 0.0 {
+                ",+loss"
+            } else {
+                ""
+            };
+            assert_eq!(
+                simulation.arguments(&case),
+                format!("--seed {seed} --without all{kept} --faults none")
+            );
         }
     }
 }

@@ -92,7 +92,10 @@ struct Shared {
 impl<R: 'static> Terminal<R> {
     /// Creates the terminal for this purpose, without a command.
     pub fn new(purpose: Purpose) -> Self {
-        Self { purpose, running: None }
+        Self {
+            purpose,
+            running: None,
+        }
     }
 
     /// Returns whether a command runs.
@@ -112,7 +115,13 @@ impl<R: 'static> Terminal<R> {
         let client = world.clients().of_operator(self.purpose as usize);
         let endpoint = world.client_mut(client).begin_command(name, node);
         let zero = Instant::ZERO;
-        let shared = Shared { endpoint, local: zero, now: zero, until: zero, completions: Vec::new() };
+        let shared = Shared {
+            endpoint,
+            local: zero,
+            now: zero,
+            until: zero,
+            completions: Vec::new(),
+        };
         let link = Link(Rc::new(RefCell::new(shared)));
         let mut operator = Operator::new(link.clone());
         self.running = Some((link, Box::pin(async move { command(&mut operator).await })));
@@ -129,15 +138,22 @@ impl<R: 'static> Terminal<R> {
         }
         shared.borrow_mut().now = now;
         let completions = world.client_mut(client).take_completions();
-        shared.borrow_mut().completions.extend(completions.into_iter().map(|(_, ended)| ended));
+        shared
+            .borrow_mut()
+            .completions
+            .extend(completions.into_iter().map(|(_, ended)| ended));
         let mut polled = Poll::Pending;
         world.client_mut(client).call(|endpoint, local| {
             shared.borrow_mut().local = local;
             mem::swap(endpoint, &mut shared.borrow_mut().endpoint);
-            polled = command.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            polled = command
+                .as_mut()
+                .poll(&mut Context::from_waker(Waker::noop()));
             mem::swap(endpoint, &mut shared.borrow_mut().endpoint);
         });
-        let Poll::Ready(result) = polled else { return None };
+        let Poll::Ready(result) = polled else {
+            return None;
+        };
         self.interrupt(world);
         Some(result)
     }
@@ -153,7 +169,10 @@ impl<R: 'static> Terminal<R> {
 
 impl<R> fmt::Debug for Terminal<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Terminal").field("purpose", &self.purpose).field("is_busy", &self.running.is_some()).finish()
+        f.debug_struct("Terminal")
+            .field("purpose", &self.purpose)
+            .field("is_busy", &self.running.is_some())
+            .finish()
     }
 }
 
@@ -173,7 +192,11 @@ impl Transport for Link {
             let mut shared = self.0.borrow_mut();
             shared.until = until;
             let waits = shared.completions.is_empty() && shared.now < until;
-            if waits { Poll::Pending } else { Poll::Ready(Ok(mem::take(&mut shared.completions))) }
+            if waits {
+                Poll::Pending
+            } else {
+                Poll::Ready(Ok(mem::take(&mut shared.completions)))
+            }
         }))
     }
 }

@@ -55,7 +55,9 @@ impl Verdict {
             Self::Safety(violation) => VerdictKind::Safety(discriminant(violation)),
             Self::Liveness(_) => VerdictKind::Liveness,
             // The source location comes last, in parentheses.
-            Self::Panic(message) => VerdictKind::Panic(message.rsplit('(').next().unwrap_or(message).to_owned()),
+            Self::Panic(message) => {
+                VerdictKind::Panic(message.rsplit('(').next().unwrap_or(message).to_owned())
+            }
             Self::Undecided(_) => VerdictKind::Undecided,
         }
     }
@@ -80,15 +82,29 @@ mod tests {
     #[test]
     fn panics_at_one_location_are_of_one_kind() {
         let kind_of = |message: &str| Verdict::Panic(message.to_owned()).kind();
-        assert_eq!(kind_of("index 7 (of 3) (a.rs:12)"), kind_of("index 8 (of 3) (a.rs:12)"));
+        assert_eq!(
+            kind_of("index 7 (of 3) (a.rs:12)"),
+            kind_of("index 8 (of 3) (a.rs:12)")
+        );
         assert_ne!(kind_of("index 7 (a.rs:12)"), kind_of("index 7 (a.rs:13)"));
     }
 
     #[test]
     fn violations_of_one_checker_are_of_one_kind() {
-        let kind_of = |what: &str| Verdict::Safety(Violation::InvalidReply { what: what.to_owned() }).kind();
+        let kind_of = |what: &str| {
+            Verdict::Safety(Violation::InvalidReply {
+                what: what.to_owned(),
+            })
+            .kind()
+        };
         assert_eq!(kind_of("a"), kind_of("b"));
-        assert_ne!(kind_of("a"), Verdict::Safety(Violation::ErrorLogged { what: "a".to_owned() }).kind());
+        assert_ne!(
+            kind_of("a"),
+            Verdict::Safety(Violation::ErrorLogged {
+                what: "a".to_owned()
+            })
+            .kind()
+        );
         assert_ne!(kind_of("a"), Verdict::Liveness("a".to_owned()).kind());
     }
 }

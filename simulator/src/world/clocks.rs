@@ -32,7 +32,13 @@ impl<'a> ClocksMut<'a> {
         gateway: &'a mut RoleHost<Forwarder>,
         cx: &'a mut Context,
     ) -> Self {
-        Self { nodes, clients, aggregators, gateway, cx }
+        Self {
+            nodes,
+            clients,
+            aggregators,
+            gateway,
+            cx,
+        }
     }
 
     /// Sets the drift of a party's clock in parts per million, until its process restarts. The rate
@@ -57,7 +63,9 @@ impl<'a> ClocksMut<'a> {
         self.cx.leaped += by;
         self.nodes.iter_mut().for_each(|host| host.leap(by));
 
-        let roles = (0..self.cx.config.aggregators).map(Party::Aggregator).chain([Party::Gateway]);
+        let roles = (0..self.cx.config.aggregators)
+            .map(Party::Aggregator)
+            .chain([Party::Gateway]);
         for party in self.cx.nodes_and_clients().chain(roles) {
             self.change(party, |clock, now| clock.jump(now, by));
         }
@@ -83,7 +91,9 @@ impl<'a> ClocksMut<'a> {
     /// deadline of the party has come.
     pub(super) fn ring(&mut self, party: Party, number: u64) -> bool {
         let now = self.cx.now();
-        let Some(timer) = self.timer(party) else { return false };
+        let Some(timer) = self.timer(party) else {
+            return false;
+        };
         let (is_due, wake_up) = timer.fired(number, now);
         self.cx.event_queue.schedule_wake_up(party, wake_up);
         is_due
@@ -92,7 +102,9 @@ impl<'a> ClocksMut<'a> {
     /// Changes a clock, and adapts the alarm that depends on it.
     fn change(&mut self, party: Party, change: impl FnOnce(&mut Clock, Instant)) {
         let now = self.cx.now();
-        let wake_up = self.timer(party).and_then(|timer| timer.change_clock(now, change));
+        let wake_up = self
+            .timer(party)
+            .and_then(|timer| timer.change_clock(now, change));
         self.cx.event_queue.schedule_wake_up(party, wake_up);
     }
 
@@ -100,7 +112,10 @@ impl<'a> ClocksMut<'a> {
         match party {
             Party::Node(id) => Some(self.nodes[id].timer_mut()),
             Party::Client(number) => Some(self.clients.host_mut(number).timer_mut()),
-            Party::Aggregator(number) => self.aggregators.get_mut(usize::from(number)).map(RoleHost::timer_mut),
+            Party::Aggregator(number) => self
+                .aggregators
+                .get_mut(usize::from(number))
+                .map(RoleHost::timer_mut),
             Party::Gateway => Some(self.gateway.timer_mut()),
             Party::Raw => None,
         }

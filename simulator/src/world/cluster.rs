@@ -37,7 +37,12 @@ impl<'a> ClusterMut<'a> {
         fabric: &'a mut Fabric,
         cx: &'a mut Context,
     ) -> Self {
-        Self { nodes, clients, fabric, cx }
+        Self {
+            nodes,
+            clients,
+            fabric,
+            cx,
+        }
     }
 
     // Commands for the leader (docs/internals/protocol/restart.md,
@@ -73,11 +78,19 @@ impl<'a> ClusterMut<'a> {
         let host = &self.nodes[id];
         let last = host.member().map_or(Incarnation(0), MemberId::incarnation);
         let announced = Applicant::announced(NodeId(id), host.addresses(), !promote);
-        let applicant = Applicant { boot_id: host.next_boot_id(&self.cx.config), after: last, ..announced };
-        let Some(me) = self.command(|node, now| node.admit(now, &applicant))? else { return Ok(None) };
+        let applicant = Applicant {
+            boot_id: host.next_boot_id(&self.cx.config),
+            after: last,
+            ..announced
+        };
+        let Some(me) = self.command(|node, now| node.admit(now, &applicant))? else {
+            return Ok(None);
+        };
 
         // An operator may ask any node; this one asks the leader.
-        let Some(leader) = self.nodes.leading_node() else { return Ok(None) };
+        let Some(leader) = self.nodes.leading_node() else {
+            return Ok(None);
+        };
         let membership = leader.committed_membership();
         if membership.get(me).is_none() {
             return Ok(None);
@@ -91,7 +104,11 @@ impl<'a> ClusterMut<'a> {
         };
 
         self.nodes[id].join(identity.clone(), &self.cx.config);
-        self.node(id).run(Startup { identity, is_stored: false, stale_store: None });
+        self.node(id).run(Startup {
+            identity,
+            is_stored: false,
+            stale_store: None,
+        });
         Ok(Some(me))
     }
 
@@ -126,13 +143,14 @@ impl<'a> ClusterMut<'a> {
     /// service) with the loaded state.
     pub fn check_backup(&mut self, from: u16, mut backup: Opened) -> Applier {
         self.cx.tally.count("backups_checked");
-        let mut applier = self.cx.programs[self.cx.programs.len() - 1].offline_applier(NodeId(from));
+        let mut applier =
+            self.cx.programs[self.cx.programs.len() - 1].offline_applier(NodeId(from));
 
         let found = match applier.restore(&mut backup.state) {
             Ok(()) => self.cx.checkers[0].loaded_backup(NodeId(from), backup.info.index, &applier),
-            Err(error) => {
-                Err(Violation::RecipeFails { what: format!("the backup of n{from} cannot be loaded: {error}") })
-            }
+            Err(error) => Err(Violation::RecipeFails {
+                what: format!("the backup of n{from} cannot be loaded: {error}"),
+            }),
         };
         self.cx.judge(found);
         applier
@@ -155,9 +173,14 @@ impl<'a> ClusterMut<'a> {
         let old = self.cx.checkers[0].recover(new, process.node(), process.applier());
 
         let consensus = process.node().consensus();
-        let is_executed = |index: &LogIndex| old.committed_term(*index) == consensus.log().term_at(*index);
-        let kept = (consensus.commit() + 1..=consensus.persisted()).take_while(is_executed).last();
-        let kept = kept.unwrap_or(consensus.commit()).min(consensus.persisted());
+        let is_executed =
+            |index: &LogIndex| old.committed_term(*index) == consensus.log().term_at(*index);
+        let kept = (consensus.commit() + 1..=consensus.persisted())
+            .take_while(is_executed)
+            .last();
+        let kept = kept
+            .unwrap_or(consensus.commit())
+            .min(consensus.persisted());
 
         self.leave_behind(old, Some(survivor));
         kept
@@ -167,7 +190,9 @@ impl<'a> ClusterMut<'a> {
     /// go on checking their nodes.
     fn leave_behind(&mut self, old: Checkers, survivor: Option<u16>) {
         self.cx.lineage.abandon();
-        self.cx.config.left_behind = (1..=self.cx.config.hosts()).filter(|id| Some(*id) != survivor).collect();
+        self.cx.config.left_behind = (1..=self.cx.config.hosts())
+            .filter(|id| Some(*id) != survivor)
+            .collect();
         self.cx.checkers.truncate(1);
         self.cx.checkers.push(old);
     }
@@ -194,7 +219,9 @@ impl<'a> ClusterMut<'a> {
     /// packet protector. If the key of a client has changed, its operations in flight get time to
     /// complete.
     pub fn reload_keys(&mut self, party: Party) {
-        let Some(seals) = self.fabric.seals_mut() else { return };
+        let Some(seals) = self.fabric.seals_mut() else {
+            return;
+        };
         match party {
             Party::Client(number) => {
                 seals.begin_key_change(number);
@@ -216,17 +243,30 @@ impl<'a> ClusterMut<'a> {
             (1..=hosts).for_each(|of| self.node(to).tell_address(of));
         }
 
-        let seeds: Vec<_> = self.nodes.iter().map(|host| host.addresses().requests).collect();
+        let seeds: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|host| host.addresses().requests)
+            .collect();
         for client in 0..self.cx.config.clients {
-            self.clients.host_mut(client).endpoint_mut().set_seeds(seeds.clone());
+            self.clients
+                .host_mut(client)
+                .endpoint_mut()
+                .set_seeds(seeds.clone());
         }
-        self.nodes.iter_mut().filter_map(Host::starter_mut).for_each(|starter| starter.set_seeds(&seeds));
+        self.nodes
+            .iter_mut()
+            .filter_map(Host::starter_mut)
+            .for_each(|starter| starter.set_seeds(&seeds));
     }
 
     /// Tells all running nodes the length limit in bytes of datagrams on their interfaces, so that
     /// they probe the MTU of their paths.
     pub fn set_packet_limit(&mut self, limit: usize) {
-        self.nodes.iter_mut().filter_map(Host::node_mut).for_each(|node| node.set_packet_limit(limit, 0));
+        self.nodes
+            .iter_mut()
+            .filter_map(Host::node_mut)
+            .for_each(|node| node.set_packet_limit(limit, 0));
     }
 
     /// Changes how reliably nodes notice the end of other processes from now on.
@@ -237,7 +277,9 @@ impl<'a> ClusterMut<'a> {
     /// Changes the speed of all disks, including later ones.
     pub fn set_disks(&mut self, config: DiskConfig) {
         self.cx.config.disk = config;
-        self.nodes.iter_mut().for_each(|host| host.volume_mut().set_speed(config));
+        self.nodes
+            .iter_mut()
+            .for_each(|host| host.volume_mut().set_speed(config));
     }
 
     /// Completes the work in progress of all disks and services now. The duration of such work is
@@ -257,7 +299,11 @@ impl<'a> ClusterMut<'a> {
     /// Lets the worker threads of all nodes finish, and compares the resulting states with those of
     /// single-threaded execution.
     pub fn finish_workers(&mut self) {
-        let found = self.nodes.iter_mut().filter_map(Host::process_mut).try_for_each(Process::finish_workers);
+        let found = self
+            .nodes
+            .iter_mut()
+            .filter_map(Host::process_mut)
+            .try_for_each(Process::finish_workers);
         self.cx.judge(found);
     }
 

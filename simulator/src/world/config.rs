@@ -20,7 +20,9 @@ use super::node::starter::Launch;
 use super::storage::disk::DiskConfig;
 use super::storage::drive::StorageConfig;
 use super::time::clock::ClockConfig;
-use crate::addresses::{PEER_GROUP, aggregator_address, first_membership, gateway_address, member, peer_address};
+use crate::addresses::{
+    PEER_GROUP, aggregator_address, first_membership, gateway_address, member, peer_address,
+};
 use crate::network::NetworkConfig;
 use crate::recording::RecordingConfig;
 use crate::streams::stream;
@@ -142,7 +144,10 @@ impl WorldConfig {
             seed,
             nodes,
             spares: 0,
-            launch: Launch { is_prompt: true, ..Launch::default() },
+            launch: Launch {
+                is_prompt: true,
+                ..Launch::default()
+            },
             waits_for_init: false,
             left_behind: BTreeSet::new(),
             aggregators: 0,
@@ -187,8 +192,12 @@ impl WorldConfig {
     /// Returns the identity that `cluster init` has given to one of the first nodes.
     pub(crate) fn first_identity(&self, id: u16) -> Identity {
         let boot_id = |id: u16| stream(self.seed, "boot id", id.into()).random_range(1..=u64::MAX);
-        let boot_ids = (1..=self.nodes).map(|id| (NodeId(id), boot_id(id))).collect();
-        let membership = first_membership(self.nodes).of_processes(&boot_ids).expect("these are its nodes");
+        let boot_ids = (1..=self.nodes)
+            .map(|id| (NodeId(id), boot_id(id)))
+            .collect();
+        let membership = first_membership(self.nodes)
+            .of_processes(&boot_ids)
+            .expect("these are its nodes");
         Identity {
             group: self.node.group,
             member: member(id),
@@ -206,15 +215,28 @@ impl WorldConfig {
     /// Returns the number of packets of the longest request and the longest reply together. Without
     /// multicast each node gets packets of its own.
     pub(super) fn packets_max(&self) -> usize {
-        let payload = self.client.packet_max.saturating_sub(r2p2::wire::HEADER_LEN_MAX).max(1);
-        let copies = if self.unicast { usize::from(self.hosts()) } else { 1 };
-        self.node.limits.request_max.div_ceil(payload) * copies + self.node.limits.reply_max.div_ceil(payload)
+        let payload = self
+            .client
+            .packet_max
+            .saturating_sub(r2p2::wire::HEADER_LEN_MAX)
+            .max(1);
+        let copies = if self.unicast {
+            usize::from(self.hosts())
+        } else {
+            1
+        };
+        self.node.limits.request_max.div_ceil(payload) * copies
+            + self.node.limits.reply_max.div_ceil(payload)
     }
 
     /// Returns the number of the replication group of node `id`. Behind a router, each node is a
     /// group of its own. Otherwise the hosts in `left_behind` are group 1, and all others group 0.
     pub(super) fn group_of(&self, id: u16) -> usize {
-        if self.router.is_some() { usize::from(id - 1) } else { self.left_behind.contains(&id).into() }
+        if self.router.is_some() {
+            usize::from(id - 1)
+        } else {
+            self.left_behind.contains(&id).into()
+        }
     }
 
     /// Fills in the settings of the nodes that follow from the other fields. From then on,
@@ -223,7 +245,11 @@ impl WorldConfig {
         self.node.aggregator = (self.aggregators > 0).then(aggregator_address);
         self.clients += self.operators;
         self.node.unicast = self.unicast;
-        self.node.forwarders = self.has_forwarder().then(gateway_address).into_iter().collect();
+        self.node.forwarders = self
+            .has_forwarder()
+            .then(gateway_address)
+            .into_iter()
+            .collect();
         self.node.registers = self.router.is_some();
         self.node.settings.sessions = self.sessions;
         if self.seals {

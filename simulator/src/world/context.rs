@@ -39,7 +39,11 @@ pub(crate) struct Context {
 
 impl Context {
     pub(super) fn new(config: WorldConfig, programs: Vec<Program>) -> Self {
-        let groups = if config.router.is_some() { config.nodes } else { 1 };
+        let groups = if config.router.is_some() {
+            config.nodes
+        } else {
+            1
+        };
         let mut cx = Self {
             event_queue: EventQueue::default(),
             leaped: Duration::ZERO,
@@ -80,18 +84,27 @@ impl Context {
     }
 
     pub(super) fn nodes_and_clients(&self) -> impl Iterator<Item = Party> + use<> {
-        (1..=self.config.hosts()).map(Party::Node).chain((0..self.config.clients).map(Party::Client))
+        (1..=self.config.hosts())
+            .map(Party::Node)
+            .chain((0..self.config.clients).map(Party::Client))
     }
 
     /// Returns checkers for a new group.
     pub(super) fn new_checkers(&self) -> Checkers {
-        let classifiers =
-            self.programs.iter().map(|program| (program.versions().version(), program.classifier())).collect();
-        Checkers::new(&self.config.node, &self.config.first_identity(1).membership, classifiers)
-            .switched(self.config.checks)
-            .recording_states(self.config.records_states)
-            // Either all programs of a world record their calls, or none does.
-            .with_probe(self.programs[0].probe())
+        let classifiers = self
+            .programs
+            .iter()
+            .map(|program| (program.versions().version(), program.classifier()))
+            .collect();
+        Checkers::new(
+            &self.config.node,
+            &self.config.first_identity(1).membership,
+            classifiers,
+        )
+        .switched(self.config.checks)
+        .recording_states(self.config.records_states)
+        // Either all programs of a world record their calls, or none does.
+        .with_probe(self.programs[0].probe())
     }
 
     /// Returns the checkers of the group of node `id`.

@@ -39,12 +39,29 @@ impl Datagram {
         packet: Bytes,
     ) -> Self {
         let what = describe(now, sender, to, via, &packet).what;
-        Self { id: 0, to, address, via, from, what, packet, sealed: None, position: 0, is_corrupt: false }
+        Self {
+            id: 0,
+            to,
+            address,
+            via,
+            from,
+            what,
+            packet,
+            sealed: None,
+            position: 0,
+            is_corrupt: false,
+        }
     }
 
     /// Returns a copy for another receiver.
     pub(super) fn copy_for(&self, to: Party, address: Address) -> Self {
-        Self { to, address, packet: self.packet.clone(), sealed: self.sealed.clone(), ..*self }
+        Self {
+            to,
+            address,
+            packet: self.packet.clone(),
+            sealed: self.sealed.clone(),
+            ..*self
+        }
     }
 
     /// Returns the UDP payload.

@@ -18,7 +18,11 @@ pub(super) struct Lineage {
 
 impl Lineage {
     pub(super) fn new() -> Self {
-        Self { checker: Clusters::default(), founded: ClusterId::UNKNOWN, committed: ClusterId::UNKNOWN }
+        Self {
+            checker: Clusters::default(),
+            founded: ClusterId::UNKNOWN,
+            committed: ClusterId::UNKNOWN,
+        }
     }
 
     /// Returns whether another cluster has replaced `cluster`.
@@ -39,7 +43,11 @@ impl Lineage {
 
     /// Checks a process that starts as a founding member of `cluster`. If it is the first one, its
     /// cluster becomes the present one, and this returns the id of the replaced cluster.
-    pub(super) fn found(&mut self, node: NodeId, cluster: ClusterId) -> Result<Option<ClusterId>, Violation> {
+    pub(super) fn found(
+        &mut self,
+        node: NodeId,
+        cluster: ClusterId,
+    ) -> Result<Option<ClusterId>, Violation> {
         if !self.checker.founds(node, cluster)? {
             return Ok(None);
         }

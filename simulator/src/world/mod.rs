@@ -104,7 +104,10 @@ pub struct World {
 
 impl World {
     /// Creates a world in which all nodes have just started and there is no leader.
-    pub fn new<M: StateMachine>(config: WorldConfig, make_service: impl Fn() -> M + 'static) -> Self {
+    pub fn new<M: StateMachine>(
+        config: WorldConfig,
+        make_service: impl Fn() -> M + 'static,
+    ) -> Self {
         Self::with_programs(config, vec![Program::new(make_service)])
     }
 
@@ -139,17 +142,29 @@ impl World {
 
     /// Starts the processes with which a world begins.
     fn boot(&mut self) {
-        let WorldConfig { nodes, clients, launch, waits_for_init, .. } = self.cx.config;
+        let WorldConfig {
+            nodes,
+            clients,
+            launch,
+            waits_for_init,
+            ..
+        } = self.cx.config;
         if !self.aggregators.is_empty() {
             self.aggregator_mut(0).start();
         }
         self.gateway_mut().start();
-        (0..clients).for_each(|number| self.fabric.start_protectors(Party::Client(number), None, self.cx.date()));
+        (0..clients).for_each(|number| {
+            self.fabric
+                .start_protectors(Party::Client(number), None, self.cx.date())
+        });
 
         if !waits_for_init {
             self.cx.lineage.permit();
             for id in 1..=nodes {
-                self.nodes[id].write(Write::Store(self.cx.config.first_identity(id)), &self.cx.config);
+                self.nodes[id].write(
+                    Write::Store(self.cx.config.first_identity(id)),
+                    &self.cx.config,
+                );
             }
         }
         (1..=nodes).for_each(|id| self.node_mut(id).start_with(launch));
@@ -191,9 +206,15 @@ impl World {
     /// node that is not paused must have applied them too. Returns the leader.
     pub fn elect(&mut self) -> u16 {
         let elected = self.run_until(Duration::from_secs(10), |world| {
-            let Some(leader) = world.nodes.leading_node() else { return false };
+            let Some(leader) = world.nodes.leading_node() else {
+                return false;
+            };
             let commit = leader.consensus().commit();
-            let mut active = world.nodes.iter().filter(|host| !host.is_paused()).filter_map(Host::node);
+            let mut active = world
+                .nodes
+                .iter()
+                .filter(|host| !host.is_paused())
+                .filter_map(Host::node);
             leader.consensus().commit_is_current()
                 && leader.cluster().is_complete()
                 && active.all(|node| node.applied() >= commit)
@@ -208,8 +229,15 @@ impl World {
     /// # Panics
     /// If the pause is longer than 2 s.
     pub fn await_pause(&mut self, client: usize) {
-        let left = self.client(client).core().paused_until().since(self.local_now(Party::Client(client)));
-        assert!(left <= Duration::from_secs(2), "client {client} pauses for {left:?}");
+        let left = self
+            .client(client)
+            .core()
+            .paused_until()
+            .since(self.local_now(Party::Client(client)));
+        assert!(
+            left <= Duration::from_secs(2),
+            "client {client} pauses for {left:?}"
+        );
         if !left.is_zero() {
             // The clock of the client may be slow.
             self.run_for(left + left / 4);
@@ -224,17 +252,28 @@ impl World {
         if self.cx.observer.violation().is_some() {
             return false;
         }
-        let Some(event) = self.cx.event_queue.advance(end) else { return false };
+        let Some(event) = self.cx.event_queue.advance(end) else {
+            return false;
+        };
 
         match event {
             ScheduledEvent::Arrive(datagram) => self.fabric.arrive(datagram, &mut self.cx),
             ScheduledEvent::Deliver(datagram) => self.deliver(datagram),
             ScheduledEvent::WakeUp { party, number } => self.wake_if_due(party, number),
             ScheduledEvent::Read { node, generation } => self.node_mut(node).end_read(generation),
-            ScheduledEvent::ProcessExit { to, process, member, boot_id } => {
+            ScheduledEvent::ProcessExit {
+                to,
+                process,
+                member,
+                boot_id,
+            } => {
                 self.node_mut(to).handle_exit(process, member, boot_id);
             }
-            ScheduledEvent::Stored { id, process, notice } => self.node_mut(id).end_storage_work(process, notice),
+            ScheduledEvent::Stored {
+                id,
+                process,
+                notice,
+            } => self.node_mut(id).end_storage_work(process, notice),
             ScheduledEvent::Start { id } => self.node_mut(id).wake_starter(),
             ScheduledEvent::Applied { id } => self.node_mut(id).report_applied(),
         }
@@ -255,7 +294,11 @@ impl World {
             Party::Aggregator(number) if number >= self.cx.config.aggregators => {}
             Party::Aggregator(number) => self.aggregator_mut(number).receive(datagram),
             Party::Gateway => self.gateway_mut().receive(datagram),
-            Party::Raw => self.fabric.outside_mut().receive(datagram.from, datagram.address, datagram.wire().clone()),
+            Party::Raw => self.fabric.outside_mut().receive(
+                datagram.from,
+                datagram.address,
+                datagram.wire().clone(),
+            ),
         }
     }
 
@@ -285,7 +328,10 @@ impl World {
         let timer = match party {
             Party::Node(id) => Some(self.nodes[id].timer()),
             Party::Client(number) => Some(self.clients.host(number).timer()),
-            Party::Aggregator(number) => self.aggregators.get(usize::from(number)).map(RoleHost::timer),
+            Party::Aggregator(number) => self
+                .aggregators
+                .get(usize::from(number))
+                .map(RoleHost::timer),
             Party::Gateway => Some(self.gateway.timer()),
             Party::Raw => None,
         };
@@ -305,7 +351,13 @@ impl World {
 
     /// Returns a handle for the clocks of all processes.
     pub fn clocks_mut(&mut self) -> ClocksMut<'_> {
-        ClocksMut::new(&mut self.nodes, &mut self.clients, &mut self.aggregators, &mut self.gateway, &mut self.cx)
+        ClocksMut::new(
+            &mut self.nodes,
+            &mut self.clients,
+            &mut self.aggregators,
+            &mut self.gateway,
+            &mut self.cx,
+        )
     }
 
     // Nodes.
@@ -338,12 +390,19 @@ impl World {
     /// Returns the service of a running node, which must be an `M`.
     #[track_caller]
     pub fn service<M: StateMachine>(&self, id: u16) -> &M {
-        self.applier(id).unwrap_or_else(|| panic!("n{id} does not run")).service().downcast()
+        self.applier(id)
+            .unwrap_or_else(|| panic!("n{id} does not run"))
+            .service()
+            .downcast()
     }
 
     /// Returns the ids of all running nodes.
     pub fn running(&self) -> Vec<u16> {
-        self.nodes.iter().filter(|host| host.node().is_some()).map(Host::id).collect()
+        self.nodes
+            .iter()
+            .filter(|host| host.node().is_some())
+            .map(Host::id)
+            .collect()
     }
 
     /// Returns the leader with the highest term among the nodes that run and are not paused.
@@ -368,7 +427,12 @@ impl World {
 
     /// Returns a handle for the cluster as a whole.
     pub fn cluster_mut(&mut self) -> ClusterMut<'_> {
-        ClusterMut::new(&mut self.nodes, &mut self.clients, &mut self.fabric, &mut self.cx)
+        ClusterMut::new(
+            &mut self.nodes,
+            &mut self.clients,
+            &mut self.fabric,
+            &mut self.cx,
+        )
     }
 
     // Clients.
@@ -418,7 +482,12 @@ impl World {
     /// Returns a handle for the aggregator on one of the [hosts for
     /// them](WorldConfig::aggregators).
     pub fn aggregator_mut(&mut self, number: u16) -> AggregatorMut<'_> {
-        AggregatorMut::new(number, &mut self.aggregators[usize::from(number)], &mut self.fabric, &mut self.cx)
+        AggregatorMut::new(
+            number,
+            &mut self.aggregators[usize::from(number)],
+            &mut self.fabric,
+            &mut self.cx,
+        )
     }
 
     /// Returns the gateway's core, if there is a gateway and it runs.
@@ -433,7 +502,12 @@ impl World {
 
     /// Returns a handle for the gateway or router.
     pub fn gateway_mut(&mut self) -> GatewayMut<'_> {
-        GatewayMut::new(&mut self.gateway, &self.nodes, &mut self.fabric, &mut self.cx)
+        GatewayMut::new(
+            &mut self.gateway,
+            &self.nodes,
+            &mut self.fabric,
+            &mut self.cx,
+        )
     }
 
     // Results.
@@ -473,10 +547,20 @@ impl World {
     /// ended processes are included. Names of client counters start with `client_`.
     pub fn counter_totals(&self) -> CounterTotals {
         let mut totals = self.cx.tally.totals().clone();
-        self.nodes.iter().filter_map(Host::process).for_each(|process| process.add_counters(&mut totals));
-        self.clients.iter().for_each(|client| tally::add_client(&mut totals, client.counters()));
-        self.nodes.iter().for_each(|host| host.volume().add_counters(&mut totals));
-        totals.insert("snapshots_interleaved", self.checkers().snapshots().interleavings());
+        self.nodes
+            .iter()
+            .filter_map(Host::process)
+            .for_each(|process| process.add_counters(&mut totals));
+        self.clients
+            .iter()
+            .for_each(|client| tally::add_client(&mut totals, client.counters()));
+        self.nodes
+            .iter()
+            .for_each(|host| host.volume().add_counters(&mut totals));
+        totals.insert(
+            "snapshots_interleaved",
+            self.checkers().snapshots().interleavings(),
+        );
 
         // The counters of aggregators have their names also in a world without any.
         tally::add_aggregator(&mut totals, &Default::default());
@@ -494,6 +578,9 @@ impl World {
 impl fmt::Debug for World {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let nodes: Vec<&Node> = self.nodes.iter().filter_map(Host::node).collect();
-        f.debug_struct("World").field("now", &self.now()).field("nodes", &nodes).finish_non_exhaustive()
+        f.debug_struct("World")
+            .field("now", &self.now())
+            .field("nodes", &nodes)
+            .finish_non_exhaustive()
     }
 }

@@ -37,8 +37,15 @@ impl Program {
     /// If the encoding cannot carry a type of the service.
     pub fn by_node<M: StateMachine>(make: impl Fn(u16) -> M + 'static) -> Self {
         let sample: Box<dyn Machine> = make(0).into();
-        let versions = sample.versions(SERVICE_NAME).unwrap_or_else(|error| panic!("{error}"));
-        Self::erased(Box::new(move |id| make(id).into()), Arc::new(versions), sample.classifier(), Probe::NONE)
+        let versions = sample
+            .versions(SERVICE_NAME)
+            .unwrap_or_else(|error| panic!("{error}"));
+        Self::erased(
+            Box::new(move |id| make(id).into()),
+            Arc::new(versions),
+            sample.classifier(),
+            Probe::NONE,
+        )
     }
 
     /// Creates a program from the parts of a service whose type is erased.
@@ -48,7 +55,12 @@ impl Program {
         classify: fn(u32, &[u8]) -> Class,
         probe: Probe,
     ) -> Self {
-        Self { make, versions, classify, probe }
+        Self {
+            make,
+            versions,
+            classify,
+            probe,
+        }
     }
 
     /// Makes this a program of a made-up later release, which supports the next format version. Its
@@ -56,7 +68,13 @@ impl Program {
     /// change.
     #[must_use]
     pub fn with_next_format(self) -> Self {
-        Self { versions: Arc::new(self.versions.with_format(self.versions.own().format().next())), ..self }
+        Self {
+            versions: Arc::new(
+                self.versions
+                    .with_format(self.versions.own().format().next()),
+            ),
+            ..self
+        }
     }
 
     /// Returns the versions of the service that the program can execute.
@@ -71,7 +89,10 @@ impl Program {
 
     /// Creates an applier that belongs to no node, into which a command can load a backup.
     pub(crate) fn offline_applier(&self, me: NodeId) -> Applier {
-        let mut config = ApplierConfig { format: self.versions.own().format(), ..ApplierConfig::new(me) };
+        let mut config = ApplierConfig {
+            format: self.versions.own().format(),
+            ..ApplierConfig::new(me)
+        };
         config.settings.service = Arc::new(self.versions.own().with_version(0));
         Applier::new(self.make(0), config)
     }
@@ -89,6 +110,8 @@ impl Program {
 
 impl fmt::Debug for Program {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Program").field("version", &self.versions.version()).finish_non_exhaustive()
+        f.debug_struct("Program")
+            .field("version", &self.versions.version())
+            .finish_non_exhaustive()
     }
 }

@@ -26,18 +26,26 @@ const CRASH_ONCE_IN: u32 = 4_000;
 
 /// Starts the clients. They wait for the first round.
 pub fn start(setup: &Setup, options: &ClientOptions, clock: Clock) -> Clients {
-    let (seed, options) = (setup.seed, options.clone());
+    let seed = setup.seed;
+    let options = options.clone();
     let options = move |number: u64| {
         let explain = |error| io::Error::other(format!("cannot enter its namespace: {error}"));
         Namespaces::move_thread(Host::Clients).map_err(explain)?;
         // Client 0 sends the final reads, which must not time out early.
-        let short_timeout = Duration::from_millis(stream(seed, "client", number).random_range(300..3_000));
+        let short_timeout =
+            Duration::from_millis(stream(seed, "client", number).random_range(300..3_000));
         Ok(ClientOptions {
-            timeout: if number.is_multiple_of(2) { LONG_TIMEOUT } else { short_timeout },
+            timeout: if number.is_multiple_of(2) {
+                LONG_TIMEOUT
+            } else {
+                short_timeout
+            },
             ..options.clone()
         })
     };
-    let may_submit = |it: Progress| it.all as f64 <= (it.elapsed.as_secs_f64() + 0.5) * OPERATIONS_PER_SECOND_MAX;
+    let may_submit = |it: Progress| {
+        it.all as f64 <= (it.elapsed.as_secs_f64() + 0.5) * OPERATIONS_PER_SECOND_MAX
+    };
     Clients::start(Plan {
         clock,
         clients: setup.clients,
@@ -54,7 +62,13 @@ pub fn load(setup: &Setup, round: u64) -> Arc<dyn CheckedLoad> {
     Arc::new(Load::from(Mix {
         prefix: format!("{round}-"),
         seed: stream(setup.seed, "round", round).random(),
-        shares: Shares { incr: 22, count: 8, set: 20, cas: 15, del: 3 },
+        shares: Shares {
+            incr: 22,
+            count: 8,
+            set: 20,
+            cas: 15,
+            del: 3,
+        },
         registers: 8,
         operations_per_key: 400,
         // So even a slow run has keys whose operations are all answered. Only those can be read

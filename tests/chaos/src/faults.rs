@@ -49,26 +49,53 @@ impl Faults {
         let result = match timed.fault {
             Fault::Kill { target, down } => kill(testbed, supervisor, target, down)?,
             Fault::KillAll { down } => kill_all(testbed, down),
-            Fault::Restart { target } => restart(testbed, supervisor, target).or(Some(FaultResult::Skipped)),
+            Fault::Restart { target } => {
+                restart(testbed, supervisor, target).or(Some(FaultResult::Skipped))
+            }
             Fault::Wipe { target, down } => wipe(testbed, supervisor, target, down)?,
             Fault::Pause { target, span } => testbed
                 .resolve(target)
                 .and_then(|id| self.pause(testbed, Host::Node(id), span))
                 .or(Some(FaultResult::Skipped)),
             Fault::Hog { count, forks, span } => self.hog(testbed, count, forks, span)?,
-            Fault::Cut { target, between, direction, cast, percent, span } => match testbed.resolve(target) {
+            Fault::Cut {
+                target,
+                between,
+                direction,
+                cast,
+                percent,
+                span,
+            } => match testbed.resolve(target) {
                 Some(id) => {
                     let others = others(testbed, id, between);
-                    self.cut(testbed, Host::Node(id), &others, Losses { direction, cast, percent }, span)?
+                    self.cut(
+                        testbed,
+                        Host::Node(id),
+                        &others,
+                        Losses {
+                            direction,
+                            cast,
+                            percent,
+                        },
+                        span,
+                    )?
                 }
                 None => Some(FaultResult::Skipped),
             },
-            Fault::Slow { target, delay, span } => self.add_delay(testbed, target, delay, span)?,
+            Fault::Slow {
+                target,
+                delay,
+                span,
+            } => self.add_delay(testbed, target, delay, span)?,
             Fault::Move { target } => self.move_node(testbed, target)?,
             Fault::Transfer { to } => supervisor.transfer(testbed, to)?,
-            Fault::Replace { target, announced } => supervisor.replace(testbed, target, announced)?,
+            Fault::Replace { target, announced } => {
+                supervisor.replace(testbed, target, announced)?
+            }
             Fault::Snapshot => supervisor.command(testbed, Kind::Snapshot, &["snapshot"], None)?,
-            Fault::Role { role, role_fault } => self.inject_role_fault(testbed, role, role_fault)?,
+            Fault::Role { role, role_fault } => {
+                self.inject_role_fault(testbed, role, role_fault)?
+            }
         };
         // The window starts only now, after the fault: a process that is killed while its disk is
         // busy takes seconds to end.
@@ -88,26 +115,38 @@ impl Faults {
     fn move_node(&self, testbed: &mut Testbed, target: Target) -> io::Result<Option<FaultResult>> {
         // A delay belongs to the port of the bridge, which a move replaces.
         let is_delayed = |id: u16| {
-            self.undo.iter().any(|(_, undo)| matches!(undo, Undo::RemoveDelay(host) if *host == Host::Node(id)))
+            self.undo
+                .iter()
+                .any(|(_, undo)| matches!(undo, Undo::RemoveDelay(host) if *host == Host::Node(id)))
         };
         let Some(id) = testbed.resolve(target).filter(|id| !is_delayed(*id)) else {
             return Ok(Some(FaultResult::Skipped));
         };
         // The host has no interface for a moment, and a node rightly refuses to start without one.
-        if testbed.group.process(Host::Node(id)).is_some_and(|process| process.is_running() && !process.has_started) {
+        if testbed
+            .group
+            .process(Host::Node(id))
+            .is_some_and(|process| process.is_running() && !process.has_started)
+        {
             return Ok(Some(FaultResult::Skipped));
         }
         testbed.report.leaders.expect(testbed.clock.now());
         let ip = testbed.namespaces.move_host(Host::Node(id))?;
         testbed.note(&format!("n{id} has moved to {ip}"));
-        testbed.options.nodes.iter_mut().filter(|(node, _)| node.0 == id).for_each(|(_, at)| at.set_ip(ip));
+        testbed
+            .options
+            .nodes
+            .iter_mut()
+            .filter(|(node, _)| node.0 == id)
+            .for_each(|(_, at)| at.set_ip(ip));
         Ok(Some(FaultResult::Done))
     }
 
     fn pause(&mut self, testbed: &mut Testbed, host: Host, span: Duration) -> Option<FaultResult> {
         testbed.note(&format!("SIGSTOP {} for {span:?}", host.name()));
         let stopped = testbed.group.process(host)?.signal(libc::SIGSTOP);
-        self.undo.push((testbed.clock.now() + span, Undo::Continue(host)));
+        self.undo
+            .push((testbed.clock.now() + span, Undo::Continue(host)));
         stopped.then_some(FaultResult::Done)
     }
 
@@ -124,14 +163,31 @@ impl Faults {
                 Some(FaultResult::Done)
             }
             RoleFault::Restart => match testbed.group.process(role) {
-                Some(process) if process.is_running() && !process.paused => restart_process(testbed, role),
+                Some(process) if process.is_running() && !process.paused => {
+                    restart_process(testbed, role)
+                }
                 _ => None,
             },
             RoleFault::Pause { span } => self.pause(testbed, role, span),
-            RoleFault::Cut { direction, cast, percent, span } => {
+            RoleFault::Cut {
+                direction,
+                cast,
+                percent,
+                span,
+            } => {
                 let mut others: Vec<Host> = testbed.plan.setup.ids().map(Host::Node).collect();
                 others.extend((role == Host::Gateway).then_some(Host::Clients));
-                self.cut(testbed, role, &others, Losses { direction, cast, percent }, span)?
+                self.cut(
+                    testbed,
+                    role,
+                    &others,
+                    Losses {
+                        direction,
+                        cast,
+                        percent,
+                    },
+                    span,
+                )?
             }
         };
         Ok(done.or(Some(FaultResult::Skipped)))
@@ -148,10 +204,15 @@ impl Faults {
             "{count} processes use the processor for {span:?}{}",
             if forks { ", starting others" } else { "" }
         ));
-        let script = if forks { "while :; do /bin/true; done" } else { "while :; do :; done" };
+        let script = if forks {
+            "while :; do /bin/true; done"
+        } else {
+            "while :; do :; done"
+        };
         let hog = || Process::spawn(Command::new("sh").args(["-c", script]).stdin(Stdio::null()));
         let hogs = (0..count).map(|_| hog()).collect::<io::Result<_>>()?;
-        self.undo.push((testbed.clock.now() + span, Undo::Hogs(hogs)));
+        self.undo
+            .push((testbed.clock.now() + span, Undo::Hogs(hogs)));
         Ok(Some(FaultResult::Done))
     }
 
@@ -163,24 +224,41 @@ impl Faults {
         losses: Losses,
         span: Duration,
     ) -> io::Result<Option<FaultResult>> {
-        let Losses { direction, cast, percent } = losses;
+        let Losses {
+            direction,
+            cast,
+            percent,
+        } = losses;
         let mut rules = Vec::new();
         for &other in others {
             if direction != Direction::Out {
-                rules.push(Rule { from: other, to: one, cast, percent });
+                rules.push(Rule {
+                    from: other,
+                    to: one,
+                    cast,
+                    percent,
+                });
             }
             if direction != Direction::In {
-                rules.push(Rule { from: one, to: other, cast, percent });
+                rules.push(Rule {
+                    from: one,
+                    to: other,
+                    cast,
+                    percent,
+                });
             }
         }
         let names: Vec<_> = others.iter().map(|host| host.name()).collect();
-        let (one, names) = (one.name(), names.join(", "));
+        let one = one.name();
+        let names = names.join(", ");
         testbed.note(&format!(
-            "drop {percent} % of {cast:?} datagrams between {one} and {names} (direction: {direction:?}) for {span:?}"
+            "drop {percent} % of {cast:?} datagrams between {one} and {names} (direction: \
+             {direction:?}) for {span:?}"
         ));
         let rule = self.links.add(rules);
         testbed.namespaces.filter(&self.links)?;
-        self.undo.push((testbed.clock.now() + span, Undo::Links(rule)));
+        self.undo
+            .push((testbed.clock.now() + span, Undo::Links(rule)));
         Ok(Some(FaultResult::Done))
     }
 
@@ -191,17 +269,26 @@ impl Faults {
         delay: Duration,
         span: Duration,
     ) -> io::Result<Option<FaultResult>> {
-        let Some(id) = testbed.resolve(target).filter(|_| testbed.namespaces.delays != Delays::None) else {
+        let Some(id) = testbed
+            .resolve(target)
+            .filter(|_| testbed.namespaces.delays != Delays::None)
+        else {
             return Ok(Some(FaultResult::Skipped));
         };
         let host = Host::Node(id);
-        let is_slow = self.undo.iter().any(|(_, undo)| matches!(undo, Undo::RemoveDelay(other) if *other == host));
+        let is_slow = self
+            .undo
+            .iter()
+            .any(|(_, undo)| matches!(undo, Undo::RemoveDelay(other) if *other == host));
         if is_slow {
             return Ok(Some(FaultResult::Skipped));
         }
-        testbed.note(&format!("delay datagrams of n{id} by up to {delay:?} for {span:?}"));
+        testbed.note(&format!(
+            "delay datagrams of n{id} by up to {delay:?} for {span:?}"
+        ));
         testbed.namespaces.add_delay(host, delay)?;
-        self.undo.push((testbed.clock.now() + span, Undo::RemoveDelay(host)));
+        self.undo
+            .push((testbed.clock.now() + span, Undo::RemoveDelay(host)));
         Ok(Some(FaultResult::Done))
     }
 
@@ -219,7 +306,12 @@ impl Faults {
                     self.links.remove(rule);
                     testbed.namespaces.filter(&self.links)?;
                 }
-                Undo::Continue(host) => _ = testbed.group.process(host).map(|process| process.signal(libc::SIGCONT)),
+                Undo::Continue(host) => {
+                    _ = testbed
+                        .group
+                        .process(host)
+                        .map(|process| process.signal(libc::SIGCONT))
+                }
                 Undo::Hogs(hogs) => drop(hogs),
                 Undo::RemoveDelay(host) => testbed.namespaces.remove_delay(host)?,
             }
@@ -231,7 +323,8 @@ impl Faults {
 /// Whether this node may lose all its state.
 fn may_lose_state(testbed: &mut Testbed, supervisor: &Supervisor, id: u16) -> bool {
     // A node that is lost already has no state left to lose.
-    testbed.group.node(id).lost.is_some() || supervisor.view(testbed).is_some_and(View::may_lose_one)
+    testbed.group.node(id).lost.is_some()
+        || supervisor.view(testbed).is_some_and(View::may_lose_one)
 }
 
 fn kill(
@@ -240,7 +333,9 @@ fn kill(
     target: Target,
     down: Duration,
 ) -> io::Result<Option<FaultResult>> {
-    let Some(id) = testbed.resolve(target) else { return Ok(Some(FaultResult::Skipped)) };
+    let Some(id) = testbed.resolve(target) else {
+        return Ok(Some(FaultResult::Skipped));
+    };
     if !testbed.is_durable() {
         if !may_lose_state(testbed, supervisor, id) {
             return Ok(Some(FaultResult::Skipped));
@@ -308,7 +403,9 @@ fn wipe(
         return Ok(Some(FaultResult::Skipped));
     }
     testbed.mark_as_lost(id);
-    testbed.note(&format!("kill -9 n{id} and remove its data, down for {down:?}"));
+    testbed.note(&format!(
+        "kill -9 n{id} and remove its data, down for {down:?}"
+    ));
     kill_process(testbed, Host::Node(id), down);
     testbed.group.wipe(id)?;
     Ok(Some(FaultResult::Done))

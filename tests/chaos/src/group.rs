@@ -59,9 +59,17 @@ impl Group {
     ///
     /// # Errors
     /// If the configuration cannot be written.
-    pub fn new(setup: &Setup, config: &ClusterConfig, program: &Path, directory: &Path) -> io::Result<Self> {
+    pub fn new(
+        setup: &Setup,
+        config: &ClusterConfig,
+        program: &Path,
+        directory: &Path,
+    ) -> io::Result<Self> {
         for host in setup.hosts() {
-            let own = ClusterConfig { datapath: setup.datapath(host).to_owned(), ..config.clone() };
+            let own = ClusterConfig {
+                datapath: setup.datapath(host).to_owned(),
+                ..config.clone()
+            };
             fs::write(config_of(host, directory), setup.with_names(&own))?;
         }
         let node = |id| Node {
@@ -75,7 +83,11 @@ impl Group {
         };
         Ok(Self {
             nodes: setup.ids().map(node).collect(),
-            roles: setup.roles().into_iter().map(|role| Process::new(role, directory)).collect(),
+            roles: setup
+                .roles()
+                .into_iter()
+                .map(|role| Process::new(role, directory))
+                .collect(),
             program: program.to_owned(),
             directory: directory.to_owned(),
             config: config_of(Host::Clients, directory),
@@ -96,12 +108,19 @@ impl Group {
     }
 
     fn processes(&mut self) -> impl Iterator<Item = &mut Process> {
-        self.nodes.iter_mut().map(|node| &mut node.process).chain(&mut self.roles)
+        self.nodes
+            .iter_mut()
+            .map(|node| &mut node.process)
+            .chain(&mut self.roles)
     }
 
     /// Ids of the nodes whose processes run, including paused ones.
     pub fn running(&self) -> Vec<u16> {
-        self.nodes.iter().filter(|node| node.process.is_running()).map(|node| node.id).collect()
+        self.nodes
+            .iter()
+            .filter(|node| node.process.is_running())
+            .map(|node| node.id)
+            .collect()
     }
 
     /// Path of the configuration file of clients and operators.
@@ -123,10 +142,18 @@ impl Group {
     pub fn start_wanted(&mut self, now: Instant) -> io::Result<Vec<Host>> {
         let mut started = Vec::new();
         let is_due = |process: &Process| !process.is_running() && process.not_before <= now;
-        for node in self.nodes.iter_mut().filter(|node| node.wanted && is_due(&node.process)) {
+        for node in self
+            .nodes
+            .iter_mut()
+            .filter(|node| node.wanted && is_due(&node.process))
+        {
             // Only a node that the group has removed needs an option to return.
             let options: &[&str] = if node.was_removed { &["--join"] } else { &[] };
-            node.process.start(&self.program, &config_of(node.process.host, &self.directory), options)?;
+            node.process.start(
+                &self.program,
+                &config_of(node.process.host, &self.directory),
+                options,
+            )?;
             started.push(node.process.host);
         }
         for role in self.roles.iter_mut().filter(|role| is_due(role)) {
@@ -149,7 +176,13 @@ impl Group {
 
     /// Processes that have ended without being killed.
     pub fn ended(&mut self) -> Vec<Ended> {
-        let ended = |it: &mut Process| Some(Ended { host: it.host, status: it.ended()?, log_tail: it.log_tail() });
+        let ended = |it: &mut Process| {
+            Some(Ended {
+                host: it.host,
+                status: it.ended()?,
+                log_tail: it.log_tail(),
+            })
+        };
         self.processes().filter_map(ended).collect()
     }
 

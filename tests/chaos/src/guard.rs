@@ -37,14 +37,22 @@ mod tests {
     use super::*;
 
     fn view(voters: usize, leaving: usize, lost: usize) -> View {
-        View { voters, leaving, lost }
+        View {
+            voters,
+            leaving,
+            lost,
+        }
     }
 
     #[test]
     fn a_minority_may_be_lost() {
         for (voters, most) in [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2), (7, 3)] {
             for lost in 0..voters {
-                assert_eq!(view(voters, 0, lost).may_lose_one(), lost < most, "{lost} of {voters}");
+                assert_eq!(
+                    view(voters, 0, lost).may_lose_one(),
+                    lost < most,
+                    "{lost} of {voters}"
+                );
             }
         }
     }

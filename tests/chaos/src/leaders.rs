@@ -46,7 +46,10 @@ impl Leaders {
     /// A term with two leaders, which would violate the protocol.
     pub fn disputed(&self) -> Option<u64> {
         let terms: Vec<u64> = self.led.iter().map(|(term, _)| *term).collect();
-        terms.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0])
+        terms
+            .windows(2)
+            .find(|pair| pair[0] == pair[1])
+            .map(|pair| pair[0])
     }
 }
 
@@ -61,13 +64,19 @@ mod tests {
     #[test]
     fn changes_long_after_the_last_fault_are_unexplained() {
         let mut leaders = Leaders::default();
-        assert!(!leaders.lead(at(50), 1, 1), "the first leader is not a change");
+        assert!(
+            !leaders.lead(at(50), 1, 1),
+            "the first leader is not a change"
+        );
         leaders.expect(at(60));
         leaders.expect(at(55));
         assert!(!leaders.lead(at(61), 2, 3));
         assert!(leaders.lead(at(70), 3, 1));
         assert!(!leaders.lead(at(71), 3, 1), "this leader is already known");
-        assert_eq!((leaders.changes(), leaders.unexplained(), leaders.disputed()), (2, 1, None));
+        assert_eq!(
+            (leaders.changes(), leaders.unexplained(), leaders.disputed()),
+            (2, 1, None)
+        );
         leaders.lead(at(72), 2, 2);
         assert_eq!(leaders.disputed(), Some(2));
     }

@@ -61,11 +61,9 @@ impl Links {
     /// The complete nftables script for the bridge, which replaces the previous rules. Counters of
     /// dropped datagrams are kept.
     pub fn script(&self, network: Network) -> String {
-        let mut script = "add table bridge chaos\n\
-            add counter bridge chaos multicast\n\
-            add counter bridge chaos unicast\n\
-            add chain bridge chaos links { type filter hook forward priority 0; }\n\
-            flush chain bridge chaos links\n"
+        let mut script = "add table bridge chaos\nadd counter bridge chaos multicast\nadd counter \
+                          bridge chaos unicast\nadd chain bridge chaos links { type filter hook \
+                          forward priority 0; }\nflush chain bridge chaos links\n"
             .to_owned();
         for rule in self.rules.values().flatten() {
             let casts: &[Cast] = match &rule.cast {
@@ -73,10 +71,15 @@ impl Links {
                 one => std::slice::from_ref(one),
             };
             for cast in casts {
-                let (is, counter) = if *cast == Cast::Multicast { ("", "multicast") } else { (" !=", "unicast") };
+                let (is, counter) = if *cast == Cast::Multicast {
+                    ("", "multicast")
+                } else {
+                    (" !=", "unicast")
+                };
                 _ = write!(
                     script,
-                    "add rule bridge chaos links oifname \"{}\" ip saddr & 255.255.0.255 == {} ip daddr{is} 224.0.0.0/4",
+                    "add rule bridge chaos links oifname \"{}\" ip saddr & 255.255.0.255 == {} ip \
+                     daddr{is} 224.0.0.0/4",
                     network.port(rule.to),
                     address(rule.from)
                 );
@@ -93,7 +96,8 @@ impl Links {
 /// Number of multicast and unicast datagrams that nftables dropped, parsed from the output of
 /// `nft list counters`.
 pub fn dropped(listing: &str) -> (u64, u64) {
-    let (mut multicast, mut unicast) = (0, 0);
+    let mut multicast = 0;
+    let mut unicast = 0;
     let mut words = listing.split_whitespace();
     let mut name = "";
     while let Some(word) = words.next() {
@@ -117,12 +121,21 @@ mod tests {
     use super::*;
 
     fn rule(from: Host, to: Host, cast: Cast, percent: u8) -> Rule {
-        Rule { from, to, cast, percent }
+        Rule {
+            from,
+            to,
+            cast,
+            percent,
+        }
     }
 
     fn rules(links: &Links) -> Vec<String> {
         let script = links.script(Network::Nat);
-        script.lines().filter_map(|line| line.strip_prefix("add rule bridge chaos links ")).map(str::to_owned).collect()
+        script
+            .lines()
+            .filter_map(|line| line.strip_prefix("add rule bridge chaos links "))
+            .map(str::to_owned)
+            .collect()
     }
 
     #[test]
@@ -149,8 +162,8 @@ mod tests {
 
     #[test]
     fn drop_counters_are_parsed() {
-        let listing = "table bridge chaos {\n\tcounter multicast {\n\t\tpackets 12 bytes 3400\n\t}\n\tcounter unicast {\n\t\t\
-            packets 5 bytes 340\n\t}\n}\n";
+        let listing = "table bridge chaos {\n\tcounter multicast {\n\t\tpackets 12 bytes \
+                       3400\n\t}\n\tcounter unicast {\n\t\tpackets 5 bytes 340\n\t}\n}\n";
         assert_eq!(dropped(listing), (12, 5));
         assert_eq!(dropped(""), (0, 0));
     }

@@ -17,16 +17,22 @@ use super::links::{self, Links};
 use super::setup::{Host, INTERFACE, Network, OPERATOR, address};
 
 /// Required tools, with the Debian packages that provide them.
-const TOOLS: [(&str, &str); 4] =
-    [("ip", "iproute2"), ("nft", "nftables"), ("unshare", "util-linux"), ("nsenter", "util-linux")];
+const TOOLS: [(&str, &str); 4] = [
+    ("ip", "iproute2"),
+    ("nft", "nftables"),
+    ("unshare", "util-linux"),
+    ("nsenter", "util-linux"),
+];
 
 /// File with the present addresses of the names `HOST.test`. It replaces /etc/hosts.
 pub const HOSTS: &str = "/run/hosts";
 
 /// Short script that succeeds only if the namespaces permit all that a run needs.
-const TRIAL: &str = "mount -t tmpfs tmpfs /run && mkdir /run/netns && ip link add trial0 type bridge && ip netns add trial \
-    && ip link add trial1 type veth peer name trial2 netns trial && ip netns exec trial nft add table ip trial \
-    && nft 'add table bridge trial; add chain bridge trial links { type filter hook forward priority 0; }'";
+const TRIAL: &str = "mount -t tmpfs tmpfs /run && mkdir /run/netns && ip link add trial0 type \
+                     bridge && ip netns add trial && ip link add trial1 type veth peer name \
+                     trial2 netns trial && ip netns exec trial nft add table ip trial && nft 'add \
+                     table bridge trial; add chain bridge trial links { type filter hook forward \
+                     priority 0; }'";
 
 /// Returns the command prefix that runs a program in new namespaces with all necessary permissions.
 ///
@@ -34,8 +40,9 @@ const TRIAL: &str = "mount -t tmpfs tmpfs /run && mkdir /run/netns && ip link ad
 /// A description in one line if that is not possible.
 pub fn namespace_command() -> Result<Vec<OsString>, String> {
     for (tool, package) in TOOLS {
-        let found = std::env::var_os("PATH")
-            .is_some_and(|path| std::env::split_paths(&path).any(|folder| folder.join(tool).is_file()));
+        let found = std::env::var_os("PATH").is_some_and(|path| {
+            std::env::split_paths(&path).any(|folder| folder.join(tool).is_file())
+        });
         if !found {
             return Err(format!("'{tool}' is missing (package {package})"));
         }
@@ -46,17 +53,34 @@ pub fn namespace_command() -> Result<Vec<OsString>, String> {
         if !as_root {
             words.extend(["--user", "--map-root-user"].map(OsString::from));
         }
-        let kinds = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "--"];
+        let kinds = [
+            "--net",
+            "--mount",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+            "--",
+        ];
         words.extend(kinds.map(OsString::from));
         let mut trial = Command::new(&words[0]);
-        trial.args(&words[1..]).args(["sh", "-c", TRIAL]).stdin(Stdio::null());
+        trial
+            .args(&words[1..])
+            .args(["sh", "-c", TRIAL])
+            .stdin(Stdio::null());
         match trial.output() {
             Ok(output) if output.status.success() => return Ok(words),
-            Ok(output) => why = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; "),
+            Ok(output) => {
+                why = String::from_utf8_lossy(&output.stderr)
+                    .trim()
+                    .replace('\n', "; ")
+            }
             Err(error) => why = error.to_string(),
         }
     }
-    Err(format!("the system does not permit network namespaces: {why}"))
+    Err(format!(
+        "the system does not permit network namespaces: {why}"
+    ))
 }
 
 /// Checks that this process may use the `xdp` datapath, by attaching to an interface in a new
@@ -68,10 +92,17 @@ pub fn namespace_command() -> Result<Vec<OsString>, String> {
 pub fn check_xdp() -> io::Result<()> {
     let trial = || {
         hovercraft_platform::network::enter_namespace(None)?;
-        sh(&format!("ip link add {INTERFACE} up type veth peer name peer"))?;
-        r2p2_xdp::provider().attach(INTERFACE).map(drop).map_err(io::Error::other)
+        sh(&format!(
+            "ip link add {INTERFACE} up type veth peer name peer"
+        ))?;
+        r2p2_xdp::provider()
+            .attach(INTERFACE)
+            .map(drop)
+            .map_err(io::Error::other)
     };
-    std::thread::spawn(trial).join().expect("the trial does not panic")
+    std::thread::spawn(trial)
+        .join()
+        .expect("the trial does not panic")
 }
 
 /// Reports that this system has no `xdp` datapath.
@@ -124,27 +155,40 @@ impl Namespaces {
         sh("mount -t tmpfs tmpfs /run && mkdir -p /run/netns && ip link set lo up")?;
         // The operator's clients find the interface by its name.
         sh(&format!(
-            "ip link add {INTERFACE} type bridge mcast_snooping 0 && ip addr add {OPERATOR}/16 dev {INTERFACE} && ip link set {INTERFACE} up"
+            "ip link add {INTERFACE} type bridge mcast_snooping 0 && ip addr add {OPERATOR}/16 \
+             dev {INTERFACE} && ip link set {INTERFACE} up"
         ))?;
         let addresses = hosts.iter().map(|host| (*host, address(*host))).collect();
-        let mut namespaces = Self { delays: Delays::None, network, addresses };
+        let mut namespaces = Self {
+            delays: Delays::None,
+            network,
+            addresses,
+        };
         // A bridge takes the lowest hardware address of its ports unless it has one of its own.
         sh(&format!(
-            "ip link set {INTERFACE} address 02:00:00:00:00:01 && touch {HOSTS} && mount --bind {HOSTS} /etc/hosts"
+            "ip link set {INTERFACE} address 02:00:00:00:00:01 && touch {HOSTS} && mount --bind \
+             {HOSTS} /etc/hosts"
         ))?;
         namespaces.write_names()?;
         for host in hosts {
             add_namespace(&host.name())?;
             if (network, *host) == (Network::Nat, Host::Clients) {
                 // Behind a symmetric NAT, replies to requests through a gateway cannot arrive.
-                namespaces.add_nat(if hosts.contains(&Host::Gateway) { "" } else { "fully-random" })?;
+                namespaces.add_nat(if hosts.contains(&Host::Gateway) {
+                    ""
+                } else {
+                    "fully-random"
+                })?;
             } else {
                 namespaces.plug(&host.name(), address(*host))?;
             }
         }
         for delays in [Delays::Netem, Delays::Slow] {
             namespaces.delays = delays;
-            if namespaces.add_delay(hosts[0], Duration::from_millis(1)).is_ok() {
+            if namespaces
+                .add_delay(hosts[0], Duration::from_millis(1))
+                .is_ok()
+            {
                 namespaces.remove_delay(hosts[0])?;
                 // The frames of this trial must not count as delayed.
                 sh(&format!("ip link del {}", detour(hosts[0])))?;
@@ -161,19 +205,25 @@ impl Namespaces {
         let number = at.octets()[3];
         sh(&match self.network {
             Network::Vxlan => format!(
-                "ip link add u-{name} up type veth peer name under netns {name} \
-                 && ip addr add 10.78.{number}.1/24 dev u-{name} \
-                 && ip -n {name} addr add 10.78.{number}.2/24 dev under && ip -n {name} link set under up \
-                 && ip link add v-{name} type vxlan id {number} dstport 4789 remote 10.78.{number}.2 dev u-{name} \
-                 && ip -n {name} link add {INTERFACE} type vxlan id {number} dstport 4789 remote 10.78.{number}.1 dev under"
+                "ip link add u-{name} up type veth peer name under netns {name} && ip addr add \
+                 10.78.{number}.1/24 dev u-{name} && ip -n {name} addr add 10.78.{number}.2/24 \
+                 dev under && ip -n {name} link set under up && ip link add v-{name} type vxlan \
+                 id {number} dstport 4789 remote 10.78.{number}.2 dev u-{name} && ip -n {name} \
+                 link add {INTERFACE} type vxlan id {number} dstport 4789 remote 10.78.{number}.1 \
+                 dev under"
             ),
             _ => format!("ip link add v-{name} type veth peer name {INTERFACE} netns {name}"),
         })?;
-        let flood = if self.network == Network::NoMulticast { "off" } else { "on" };
+        let flood = if self.network == Network::NoMulticast {
+            "off"
+        } else {
+            "on"
+        };
         sh(&format!(
-            "ip link set v-{name} master {INTERFACE} up && bridge link set dev v-{name} mcast_flood {flood} \
-             && ip -n {name} addr add {at}/16 dev {INTERFACE} && ip -n {name} link set {INTERFACE} up \
-             && (ip -n {name} addr add fd77::{number}/64 dev {INTERFACE} nodad || true)"
+            "ip link set v-{name} master {INTERFACE} up && bridge link set dev v-{name} \
+             mcast_flood {flood} && ip -n {name} addr add {at}/16 dev {INTERFACE} && ip -n {name} \
+             link set {INTERFACE} up && (ip -n {name} addr add fd77::{number}/64 dev {INTERFACE} \
+             nodad || true)"
         ))
     }
 
@@ -182,13 +232,14 @@ impl Namespaces {
         add_namespace("nat")?;
         self.plug("nat", address(Host::Clients))?;
         sh(&format!(
-            "ip -n nat link add inside up type veth peer name {INTERFACE} netns clients \
-             && ip -n nat addr add 192.168.77.1/24 dev inside && ip -n clients addr add 192.168.77.2/24 dev {INTERFACE} \
-             && ip -n clients link set {INTERFACE} up && ip -n clients route add default via 192.168.77.1 \
-             && ip netns exec nat sh -c 'echo 1 > /proc/sys/net/ipv4/ip_forward' \
-             && ip netns exec nat nft 'add table ip nat; \
-                add chain ip nat own {{ type filter hook input priority 0; policy drop; }}; \
-                add chain ip nat out {{ type nat hook postrouting priority 100; }}; add rule ip nat out masquerade {flags}'"
+            "ip -n nat link add inside up type veth peer name {INTERFACE} netns clients && ip -n \
+             nat addr add 192.168.77.1/24 dev inside && ip -n clients addr add 192.168.77.2/24 \
+             dev {INTERFACE} && ip -n clients link set {INTERFACE} up && ip -n clients route add \
+             default via 192.168.77.1 && ip netns exec nat sh -c 'echo 1 > \
+             /proc/sys/net/ipv4/ip_forward' && ip netns exec nat nft 'add table ip nat; add chain \
+             ip nat own {{ type filter hook input priority 0; policy drop; }}; add chain ip nat \
+             out {{ type nat hook postrouting priority 100; }}; add rule ip nat out masquerade \
+             {flags}'"
         ))
     }
 
@@ -197,9 +248,17 @@ impl Namespaces {
     /// # Errors
     /// If a command fails.
     pub fn move_host(&mut self, host: Host) -> io::Result<Ipv4Addr> {
-        let (name, [a, b, moves, d]) = (host.name(), self.addresses[&host].octets());
+        let name = host.name();
+        let [a, b, moves, d] = self.addresses[&host].octets();
         let at = Ipv4Addr::new(a, b, moves.wrapping_add(1), d);
-        sh(&format!("ip link del {}-{name}", if self.network == Network::Vxlan { "u" } else { "v" }))?;
+        sh(&format!(
+            "ip link del {}-{name}",
+            if self.network == Network::Vxlan {
+                "u"
+            } else {
+                "v"
+            }
+        ))?;
         self.plug(&name, at)?;
         self.addresses.insert(host, at);
         self.write_names()?;
@@ -208,13 +267,23 @@ impl Namespaces {
 
     /// Overwrites the file with as many bytes, so that no reader finds it empty.
     fn write_names(&self) -> io::Result<()> {
-        let lines = self.addresses.iter().map(|(host, at)| format!("{at:<15} {}.test\n", host.name()));
-        File::options().write(true).open(HOSTS)?.write_all(lines.collect::<String>().as_bytes())
+        let lines = self
+            .addresses
+            .iter()
+            .map(|(host, at)| format!("{at:<15} {}.test\n", host.name()));
+        File::options()
+            .write(true)
+            .open(HOSTS)?
+            .write_all(lines.collect::<String>().as_bytes())
     }
 
     /// Returns the command prefix that runs a program on this host.
     pub fn enter(host: Host) -> Vec<OsString> {
-        vec!["nsenter".into(), format!("--net={}", path(host)).into(), "--".into()]
+        vec![
+            "nsenter".into(),
+            format!("--net={}", path(host)).into(),
+            "--".into(),
+        ]
     }
 
     /// Moves the calling thread to this host. Sockets that it opens from now on belong there.
@@ -230,7 +299,11 @@ impl Namespaces {
     /// # Errors
     /// The error output of nftables.
     pub fn filter(&self, links: &Links) -> io::Result<()> {
-        finish(Command::new("nft").args(["-f", "-"]), links.script(self.network).as_bytes()).map(drop)
+        finish(
+            Command::new("nft").args(["-f", "-"]),
+            links.script(self.network).as_bytes(),
+        )
+        .map(drop)
     }
 
     /// Number of datagrams that the bridge has dropped: multicast, unicast.
@@ -251,7 +324,11 @@ impl Namespaces {
             // A quarter of the delay is jitter.
             Delays::Netem => format!("netem delay {}us {}us limit 10000", us * 3 / 4, us / 4),
             Delays::Slow => format!("tbf rate 8mbit burst 16kb latency {us}us"),
-            Delays::None => return Err(io::Error::other("the kernel has no ifb, or neither netem nor tbf")),
+            Delays::None => {
+                return Err(io::Error::other(
+                    "the kernel has no ifb, or neither netem nor tbf",
+                ));
+            }
         };
 
         // Only outgoing frames can be queued, so those that arrive at the port take a detour
@@ -259,10 +336,10 @@ impl Namespaces {
         let port = self.network.port(host);
         let detour = detour(host);
         sh(&format!(
-            "(ip link show {detour} 2>/dev/null || ip link add {detour} up type ifb) \
-             && tc qdisc replace dev {detour} root {how} && tc qdisc add dev {port} ingress \
-             && tc filter add dev {port} ingress protocol all u32 match u32 0 0 action mirred egress redirect dev {detour} \
-             || {{ tc qdisc del dev {port} ingress 2>/dev/null; false; }}"
+            "(ip link show {detour} 2>/dev/null || ip link add {detour} up type ifb) && tc qdisc \
+             replace dev {detour} root {how} && tc qdisc add dev {port} ingress && tc filter add \
+             dev {port} ingress protocol all u32 match u32 0 0 action mirred egress redirect dev \
+             {detour} || {{ tc qdisc del dev {port} ingress 2>/dev/null; false; }}"
         ))
     }
 
@@ -271,7 +348,10 @@ impl Namespaces {
     /// # Errors
     /// If the command fails.
     pub fn remove_delay(&self, host: Host) -> io::Result<()> {
-        sh(&format!("tc qdisc del dev {} ingress", self.network.port(host)))
+        sh(&format!(
+            "tc qdisc del dev {} ingress",
+            self.network.port(host)
+        ))
     }
 
     /// Number of frames that have passed through a delay.
@@ -279,8 +359,12 @@ impl Namespaces {
     /// # Errors
     /// If the command fails.
     pub fn delayed(&self) -> io::Result<u64> {
-        let detours: Vec<Value> = serde_json::from_str(&output("ip -json -stats link show type ifb")?)?;
-        Ok(detours.iter().filter_map(|detour| detour["stats64"]["tx"]["packets"].as_u64()).sum())
+        let detours: Vec<Value> =
+            serde_json::from_str(&output("ip -json -stats link show type ifb")?)?;
+        Ok(detours
+            .iter()
+            .filter_map(|detour| detour["stats64"]["tx"]["packets"].as_u64())
+            .sum())
     }
 }
 
@@ -294,7 +378,9 @@ fn path(host: Host) -> String {
 }
 
 fn add_namespace(name: &str) -> io::Result<()> {
-    sh(&format!("ip netns add {name} && ip -n {name} link set lo up"))
+    sh(&format!(
+        "ip netns add {name} && ip -n {name} link set lo up"
+    ))
 }
 
 /// Runs a shell script.
@@ -310,15 +396,26 @@ pub fn sh(script: &str) -> io::Result<()> {
 /// # Errors
 /// The script and its error output.
 pub fn output(script: &str) -> io::Result<String> {
-    finish(Command::new("sh").args(["-c", script]), b"").map_err(|error| io::Error::other(format!("{script}: {error}")))
+    finish(Command::new("sh").args(["-c", script]), b"")
+        .map_err(|error| io::Error::other(format!("{script}: {error}")))
 }
 
 fn finish(command: &mut Command, input: &[u8]) -> io::Result<String> {
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    child.stdin.take().expect("the stream is piped").write_all(input)?;
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    child
+        .stdin
+        .take()
+        .expect("the stream is piped")
+        .write_all(input)?;
     let output = child.wait_with_output()?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned())),
+        false => Err(io::Error::other(
+            String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        )),
     }
 }

@@ -47,7 +47,8 @@ impl Process {
             Host::Gateway => Role::Gateway,
             Host::Clients => panic!("the clients are threads"),
         };
-        let (not_before, directory) = (Instant::ZERO, directory.to_owned());
+        let not_before = Instant::ZERO;
+        let directory = directory.to_owned();
         Self {
             host,
             role,
@@ -79,8 +80,15 @@ impl Process {
         let mut command = processes::wrapped(&Namespaces::enter(self.host), program);
         command.args(self.role.arguments(config)).args(options);
         // Without a log the process would run, and the checks of its log would pass on nothing.
-        File::options().create(true).append(true).open(self.role.log(&self.directory))?;
-        self.current = Some(processes::Process::launch(self.role, &mut command, &self.directory)?);
+        File::options()
+            .create(true)
+            .append(true)
+            .open(self.role.log(&self.directory))?;
+        self.current = Some(processes::Process::launch(
+            self.role,
+            &mut command,
+            &self.directory,
+        )?);
         (self.paused, self.stopping, self.has_started) = (false, false, false);
         Ok(())
     }
@@ -97,17 +105,26 @@ impl Process {
             libc::SIGCONT => self.paused = false,
             _ => {}
         }
-        self.current.as_ref().is_some_and(|process| process.signal(number))
+        self.current
+            .as_ref()
+            .is_some_and(|process| process.signal(number))
     }
 
     /// Exit status, if the process has ended since the last call without being killed.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.current.as_mut()?.just_ended().inspect(|_| self.paused = false)
+        self.current
+            .as_mut()?
+            .just_ended()
+            .inspect(|_| self.paused = false)
     }
 
     /// Last log lines of the current process.
     pub fn log_tail(&self) -> String {
-        let tail = self.current.as_ref().map(processes::Process::log_tail).unwrap_or_default();
+        let tail = self
+            .current
+            .as_ref()
+            .map(processes::Process::log_tail)
+            .unwrap_or_default();
         let lines: Vec<_> = tail.lines().collect();
         lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
     }
@@ -117,13 +134,21 @@ impl Process {
     /// # Errors
     /// If the log cannot be read.
     pub fn new_lines(&mut self) -> io::Result<Vec<String>> {
-        let Ok(mut file) = File::open(self.role.log(&self.directory)) else { return Ok(Vec::new()) };
+        let Ok(mut file) = File::open(self.role.log(&self.directory)) else {
+            return Ok(Vec::new());
+        };
         file.seek(io::SeekFrom::Start(self.log_read))?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
         // An incomplete last line is left for the next call.
-        let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+        let whole = bytes
+            .iter()
+            .rposition(|byte| *byte == b'\n')
+            .map_or(0, |last| last + 1);
         self.log_read += whole as u64;
-        Ok(String::from_utf8_lossy(&bytes[..whole]).lines().map(str::to_owned).collect())
+        Ok(String::from_utf8_lossy(&bytes[..whole])
+            .lines()
+            .map(str::to_owned)
+            .collect())
     }
 }

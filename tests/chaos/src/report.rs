@@ -121,26 +121,43 @@ impl Report {
 
     /// Number of faults with this result.
     pub fn count(&self, result: FaultResult) -> u64 {
-        self.faults.iter().filter(|((_, other), _)| *other == result).map(|(_, count)| count).sum()
+        self.faults
+            .iter()
+            .filter(|((_, other), _)| *other == result)
+            .map(|(_, count)| count)
+            .sum()
     }
 
     /// Describes what the run was meant to test, and has not tested according to the counters.
     pub fn missing_evidence(&self) -> Vec<String> {
-        let done = |kind| self.faults.get(&(kind, FaultResult::Done)).copied().unwrap_or(0);
+        let done = |kind| {
+            self.faults
+                .get(&(kind, FaultResult::Done))
+                .copied()
+                .unwrap_or(0)
+        };
         let mut missing = Vec::new();
 
         let cuts = done(Kind::Loss) + done(Kind::Partition);
         if cuts >= CUTS_WITH_EFFECT && self.dropped == (0, 0) {
-            missing.push(format!("{cuts} losses and partitions have dropped no datagram"));
+            missing.push(format!(
+                "{cuts} losses and partitions have dropped no datagram"
+            ));
         }
         let delays = done(Kind::Slow);
         if delays >= DELAYS_WITH_EFFECT && self.delayed == 0 {
             missing.push(format!("{delays} slow links have delayed no frame"));
         }
 
-        for (verb, share) in [("received", self.rings.received()), ("transmitted", self.rings.transmitted())] {
+        for (verb, share) in [
+            ("received", self.rings.received()),
+            ("transmitted", self.rings.transmitted()),
+        ] {
             if self.setup.datapaths.has_xdp() && share.ring == 0 {
-                missing.push(format!("the nodes with xdp have {verb} none of {} datagrams through a ring", share.all));
+                missing.push(format!(
+                    "the nodes with xdp have {verb} none of {} datagrams through a ring",
+                    share.all
+                ));
             }
         }
         missing
@@ -153,7 +170,11 @@ impl Report {
 
     /// Descriptions of all violations.
     pub fn all_violations(&self) -> Vec<String> {
-        let keys = self.judgement.violations.iter().map(|finding| finding.what.clone());
+        let keys = self
+            .judgement
+            .violations
+            .iter()
+            .map(|finding| finding.what.clone());
         self.violations.iter().cloned().chain(keys).collect()
     }
 
@@ -161,7 +182,10 @@ impl Report {
     pub fn to_json(&self) -> Value {
         let mut faults = BTreeMap::<_, BTreeMap<_, u64>>::new();
         for ((kind, result), count) in &self.faults {
-            faults.entry(kind.name()).or_default().insert(result.name(), *count);
+            faults
+                .entry(kind.name())
+                .or_default()
+                .insert(result.name(), *count);
         }
         let judgement = &self.judgement;
         json!({
@@ -210,14 +234,32 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let judgement = &self.judgement;
-        let operations = self.outcomes.iter().map(|(outcome, count)| format!("{count} {outcome}"));
+        let operations = self
+            .outcomes
+            .iter()
+            .map(|(outcome, count)| format!("{count} {outcome}"));
         let operations: Vec<_> = operations.collect();
         writeln!(f, "run              {}", self.setup)?;
-        writeln!(f, "rounds           {} in {:.0} s", self.rounds, self.took.as_secs_f64())?;
-        writeln!(f, "faults           {} (delays by {})", self.count(FaultResult::Done), self.delays)?;
+        writeln!(
+            f,
+            "rounds           {} in {:.0} s",
+            self.rounds,
+            self.took.as_secs_f64()
+        )?;
+        writeln!(
+            f,
+            "faults           {} (delays by {})",
+            self.count(FaultResult::Done),
+            self.delays
+        )?;
         for kind in Kind::ALL {
             let of = |result| self.faults.get(&(kind, result)).copied().unwrap_or(0);
-            let counts = [FaultResult::Done, FaultResult::Skipped, FaultResult::Refused].map(of);
+            let counts = [
+                FaultResult::Done,
+                FaultResult::Skipped,
+                FaultResult::Refused,
+            ]
+            .map(of);
             if counts != [0; 3] {
                 let [done, skipped, refused] = counts;
                 write!(f, "  {:<14} {done}", kind.name())?;
@@ -229,7 +271,11 @@ impl fmt::Display for Report {
                 writeln!(f)?;
             }
         }
-        writeln!(f, "dropped          {} multicast and {} unicast datagrams", self.dropped.0, self.dropped.1)?;
+        writeln!(
+            f,
+            "dropped          {} multicast and {} unicast datagrams",
+            self.dropped.0, self.dropped.1
+        )?;
         writeln!(f, "delayed          {} frames", self.delayed)?;
         if self.setup.datapaths.has_xdp() {
             let received = self.rings.received();
@@ -241,7 +287,11 @@ impl fmt::Display for Report {
             )?;
         }
         writeln!(f, "operations       {}", operations.join(", "))?;
-        writeln!(f, "                 {} retransmissions, {} client crashes", self.retransmitted, self.client_crashes)?;
+        writeln!(
+            f,
+            "                 {} retransmissions, {} client crashes",
+            self.retransmitted, self.client_crashes
+        )?;
         writeln!(
             f,
             "longest gap      {:.0} ms without a completed operation, ending at {:.1} s",
@@ -278,14 +328,22 @@ impl fmt::Display for Report {
             0 => String::new(),
             count => format!(" ({count} of {} keys undecided)", judgement.keys),
         };
-        let linearizable = if judgement.violations.is_empty() { "yes" } else { "NO" };
+        let linearizable = if judgement.violations.is_empty() {
+            "yes"
+        } else {
+            "NO"
+        };
         writeln!(f, "linearizable     {linearizable}{undecided}")?;
         let violations = self.all_violations();
         for violation in violations.iter().take(SHOWN_MAX) {
             writeln!(f, "VIOLATION        {violation}")?;
         }
         if violations.len() > SHOWN_MAX {
-            writeln!(f, "                 and {} more", violations.len() - SHOWN_MAX)?;
+            writeln!(
+                f,
+                "                 and {} more",
+                violations.len() - SHOWN_MAX
+            )?;
         }
         write!(f, "{}", if self.passed() { "PASSED" } else { "FAILED" })
     }
@@ -301,7 +359,10 @@ mod tests {
 
     #[test]
     fn faults_without_an_effect_and_unused_rings_are_reported() {
-        let overrides = Overrides { datapaths: Some(Datapaths::Xdp), ..Overrides::default() };
+        let overrides = Overrides {
+            datapaths: Some(Datapaths::Xdp),
+            ..Overrides::default()
+        };
         let mut report = Report::new(Setup::draw(7, overrides));
         for _ in 0..CUTS_WITH_EFFECT {
             report.fault(Kind::Partition, FaultResult::Done);
@@ -311,9 +372,17 @@ mod tests {
 
         report.dropped = (0, 1);
         report.delayed = 1;
-        let counters = ["ring_received", "received", "transmitted"]
-            .map(|name| CounterValue { name: format!("socket.{name}_datagrams.peers"), value: 5 });
-        report.rings.record(1, &StatusReport { counters: counters.into(), ..StatusReport::default() });
+        let counters = ["ring_received", "received", "transmitted"].map(|name| CounterValue {
+            name: format!("socket.{name}_datagrams.peers"),
+            value: 5,
+        });
+        report.rings.record(
+            1,
+            &StatusReport {
+                counters: counters.into(),
+                ..StatusReport::default()
+            },
+        );
         assert_eq!(
             report.missing_evidence(),
             ["the nodes with xdp have transmitted none of 5 datagrams through a ring"]
@@ -333,14 +402,27 @@ mod tests {
         }
         assert!(report.passed());
         let text = report.to_string();
-        assert!(text.ends_with("PASSED") && text.contains("  kill           2, 1 skipped\n"), "{text}");
+        assert!(
+            text.ends_with("PASSED") && text.contains("  kill           2, 1 skipped\n"),
+            "{text}"
+        );
         let json = report.to_json();
-        assert_eq!((&json["faults"]["kill"]["done"], &json["faults_injected"]), (&json!(2), &json!(2)));
-        assert_eq!((&json["leader_changes"], &json["passed"]), (&json!(2), &json!(true)));
+        assert_eq!(
+            (&json["faults"]["kill"]["done"], &json["faults_injected"]),
+            (&json!(2), &json!(2))
+        );
+        assert_eq!(
+            (&json["leader_changes"], &json["passed"]),
+            (&json!(2), &json!(true))
+        );
 
         report.violations.push("n2 panicked".to_owned());
         assert!(!report.passed());
-        assert!(report.to_string().contains("VIOLATION        n2 panicked\n"));
+        assert!(
+            report
+                .to_string()
+                .contains("VIOLATION        n2 panicked\n")
+        );
         assert_eq!(report.to_json()["violations"], json!(["n2 panicked"]));
     }
 }

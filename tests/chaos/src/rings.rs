@@ -17,13 +17,24 @@ pub struct Share {
 impl Share {
     fn of(status: &StatusReport, counter: &str) -> Self {
         let sum = |prefix: String| {
-            status.counters.iter().filter(|it| it.name.starts_with(&prefix)).map(|it| it.value).sum::<u64>()
+            status
+                .counters
+                .iter()
+                .filter(|it| it.name.starts_with(&prefix))
+                .map(|it| it.value)
+                .sum::<u64>()
         };
-        Self { ring: sum(format!("socket.ring_{counter}.")), all: sum(format!("socket.{counter}.")) }
+        Self {
+            ring: sum(format!("socket.ring_{counter}.")),
+            all: sum(format!("socket.{counter}.")),
+        }
     }
 
     fn add(self, other: Self) -> Self {
-        Self { ring: self.ring + other.ring, all: self.all + other.all }
+        Self {
+            ring: self.ring + other.ring,
+            all: self.all + other.all,
+        }
     }
 }
 
@@ -37,17 +48,25 @@ pub struct Rings {
 impl Rings {
     /// Records the status of the process with this id.
     pub fn record(&mut self, pid: u32, status: &StatusReport) {
-        self.received.insert(pid, Share::of(status, "received_datagrams"));
-        self.transmitted.insert(pid, Share::of(status, "transmitted_datagrams"));
+        self.received
+            .insert(pid, Share::of(status, "received_datagrams"));
+        self.transmitted
+            .insert(pid, Share::of(status, "transmitted_datagrams"));
     }
 
     /// The datagrams that all processes have received.
     pub fn received(&self) -> Share {
-        self.received.values().copied().fold(Share::default(), Share::add)
+        self.received
+            .values()
+            .copied()
+            .fold(Share::default(), Share::add)
     }
 
     /// The datagrams that all processes have transmitted.
     pub fn transmitted(&self) -> Share {
-        self.transmitted.values().copied().fold(Share::default(), Share::add)
+        self.transmitted
+            .values()
+            .copied()
+            .fold(Share::default(), Share::add)
     }
 }

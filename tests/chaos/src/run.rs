@@ -93,15 +93,20 @@ impl Chaos {
         let plan = &self.testbed.plan;
         let length = plan.round;
         let schedule = schedule::round(plan.setup.seed, number, length, &plan.kinds, plan.always);
-        self.testbed.note(&format!("round {number}: {} faults scheduled", schedule.len()));
+        self.testbed.note(&format!(
+            "round {number}: {} faults scheduled",
+            schedule.len()
+        ));
         let began = self.testbed.clock.now();
-        self.load.begin(&clients::load(&self.testbed.plan.setup, number));
+        self.load
+            .begin(&clients::load(&self.testbed.plan.setup, number));
         let mut next = schedule.iter().peekable();
         loop {
             self.turn()?;
             let since = self.testbed.clock.now().since(began);
             while let Some(timed) = next.next_if(|timed| timed.at <= since) {
-                self.faults.inject(&mut self.testbed, &mut self.supervisor, timed)?;
+                self.faults
+                    .inject(&mut self.testbed, &mut self.supervisor, timed)?;
             }
             let now = self.testbed.clock.now();
             self.faults.undo_due(&mut self.testbed, now)?;
@@ -115,7 +120,8 @@ impl Chaos {
         self.testbed.report.rounds += 1;
         let minutes = |time: Duration| time.as_secs_f64() / 60.0;
         self.testbed.note(&format!(
-            "{:.1} of {:.1} minutes: {} rounds, {} faults, {} leader changes ({} unexplained), {} violations",
+            "{:.1} of {:.1} minutes: {} rounds, {} faults, {} leader changes ({} unexplained), {} \
+             violations",
             minutes(self.testbed.clock.now().since(Instant::ZERO)),
             minutes(self.testbed.plan.length),
             self.testbed.report.rounds,
@@ -134,21 +140,33 @@ impl Chaos {
         let healed = self.testbed.clock.now();
         let served = self.until("some clients still get no replies", |chaos| {
             let now = chaos.load.answered();
-            Ok(now.iter().zip(&before).all(|(now, before)| *now >= before + ANSWERED_AGAIN))
+            Ok(now
+                .iter()
+                .zip(&before)
+                .all(|(now, before)| *now >= before + ANSWERED_AGAIN))
         })?;
-        self.testbed.report.longest_recovery =
-            self.testbed.report.longest_recovery.max(self.testbed.clock.now().since(healed));
-        let commands = self
-            .until("a cluster command or a node replacement has not ended", |chaos| Ok(chaos.supervisor.is_idle()))?;
+        self.testbed.report.longest_recovery = self
+            .testbed
+            .report
+            .longest_recovery
+            .max(self.testbed.clock.now().since(healed));
+        let commands = self.until(
+            "a cluster command or a node replacement has not ended",
+            |chaos| Ok(chaos.supervisor.is_idle()),
+        )?;
         // A replacement that hangs is reported once, and must not prevent later ones.
         self.supervisor.abandon_replacement();
         self.load.pause();
         let mut record = Record::default();
-        self.until("some clients still have operations in flight", |chaos| Ok(chaos.load.collect(&mut record)))?;
+        self.until("some clients still have operations in flight", |chaos| {
+            Ok(chaos.load.collect(&mut record))
+        })?;
         let mut last = String::new();
         let settled = served
             && commands
-            && self.until("the membership is not stable", |chaos| stability::settled(&mut chaos.testbed, &mut last))?;
+            && self.until("the membership is not stable", |chaos| {
+                stability::settled(&mut chaos.testbed, &mut last)
+            })?;
         if !settled {
             self.testbed.note(&last);
         }
@@ -169,14 +187,19 @@ impl Chaos {
     }
 
     /// Waits until a condition holds. Otherwise records a violation and returns false.
-    fn until(&mut self, what: &str, mut is_so: impl FnMut(&mut Self) -> io::Result<bool>) -> io::Result<bool> {
+    fn until(
+        &mut self,
+        what: &str,
+        mut is_so: impl FnMut(&mut Self) -> io::Result<bool>,
+    ) -> io::Result<bool> {
         let end = self.testbed.clock.now() + HANG;
         while !is_so(self)? {
             if self.has_enough_violations() {
                 return Ok(false);
             }
             if self.testbed.clock.now() > end {
-                self.testbed.violation(format!("{HANG:?} after all faults were healed: {what}"));
+                self.testbed
+                    .violation(format!("{HANG:?} after all faults were healed: {what}"));
                 return Ok(false);
             }
             self.turn()?;
@@ -190,12 +213,14 @@ impl Chaos {
         // The run has failed already. Without the last replies, writes would look lost that are
         // not.
         if self.has_enough_violations()
-            || !self
-                .until("the final reads of the round have not ended", |chaos| Ok(chaos.load.collect(&mut record)))?
+            || !self.until("the final reads of the round have not ended", |chaos| {
+                Ok(chaos.load.collect(&mut record))
+            })?
         {
             return Ok(());
         }
-        self.testbed.note(&format!("round {round}: {:?}", record.outcomes));
+        self.testbed
+            .note(&format!("round {round}: {:?}", record.outcomes));
         history.append(self.decode(&mut record));
         for (outcome, count) in record.outcomes {
             *self.testbed.report.outcomes.entry(outcome).or_default() += count;
@@ -210,23 +235,38 @@ impl Chaos {
     /// Takes the history out of a record. Its errors and its invalid replies are violations.
     fn decode(&mut self, record: &mut Record) -> KvHistory {
         let (history, invalid) = checked::decode(&std::mem::take(&mut record.history));
-        record.errors.drain(..).chain(invalid).for_each(|error| self.testbed.violation(error));
+        record
+            .errors
+            .drain(..)
+            .chain(invalid)
+            .for_each(|error| self.testbed.violation(error));
         history
     }
 
     /// Collects the result for the previous round, which a thread checks in the background.
     fn judged(&mut self) {
-        let Some((round, thread)) = self.judging.take() else { return };
+        let Some((round, thread)) = self.judging.take() else {
+            return;
+        };
         match thread.join() {
             Ok(judgement) => {
-                for (number, Finding { what, history }) in judgement.violations.iter().take(SHOWN_MAX).enumerate() {
-                    self.testbed.note(&format!("VIOLATION in round {round}: {what}"));
-                    let path = self.testbed.plan.directory.join(format!("violation-{round}-{number}.txt"));
+                for (number, Finding { what, history }) in
+                    judgement.violations.iter().take(SHOWN_MAX).enumerate()
+                {
+                    self.testbed
+                        .note(&format!("VIOLATION in round {round}: {what}"));
+                    let path = self
+                        .testbed
+                        .plan
+                        .directory
+                        .join(format!("violation-{round}-{number}.txt"));
                     _ = fs::write(path, format!("{what}\n\n{history}"));
                 }
                 self.testbed.report.judgement.add(judgement);
             }
-            Err(_) => self.testbed.violation(format!("the check of round {round} panicked")),
+            Err(_) => self
+                .testbed
+                .violation(format!("the check of round {round} panicked")),
         }
     }
 
@@ -236,16 +276,27 @@ impl Chaos {
         self.testbed.report.read_again = settled.len() as u64;
         self.load.read(&settled);
         let mut record = Record::default();
-        self.until("the reads at the end of the run have not ended", |chaos| Ok(chaos.load.collect(&mut record)))?;
+        self.until("the reads at the end of the run have not ended", |chaos| {
+            Ok(chaos.load.collect(&mut record))
+        })?;
         for operation in self.decode(&mut record).operations() {
-            let Op::Key { key, op: KeyOp::Get } = &operation.input else { continue };
+            let Op::Key {
+                key,
+                op: KeyOp::Get,
+            } = &operation.input
+            else {
+                continue;
+            };
             // A round that was given up may have left its reads.
-            let Some(before) = self.testbed.report.judgement.settled.get(key) else { continue };
+            let Some(before) = self.testbed.report.judgement.settled.get(key) else {
+                continue;
+            };
             match &operation.output {
                 Some(Ret::Value(value)) if value == before => {}
                 now => {
                     let what = format!(
-                        "key {}: its value was {before:?} after its round, but {now:?} at the end of the run",
+                        "key {}: its value was {before:?} after its round, but {now:?} at the end \
+                         of the run",
                         key.escape_ascii()
                     );
                     self.testbed.report.violations.push(what);
@@ -263,7 +314,10 @@ impl Chaos {
         self.testbed.report.took = self.testbed.clock.now().since(Instant::ZERO);
         let text = self.testbed.report.to_string();
         fs::write(self.testbed.plan.directory.join("report.txt"), &text)?;
-        fs::write(self.testbed.plan.directory.join("report.json"), self.testbed.report.to_json().to_string())?;
+        fs::write(
+            self.testbed.plan.directory.join("report.json"),
+            self.testbed.report.to_json().to_string(),
+        )?;
         Ok(self.testbed.report)
     }
 }
@@ -273,8 +327,10 @@ impl Chaos {
 /// # Errors
 /// If it cannot be created.
 pub fn make_directory(wanted: Option<&Path>) -> io::Result<PathBuf> {
-    let path = wanted
-        .map_or_else(|| std::env::temp_dir().join(format!("hovercraft-chaos-{}", std::process::id())), Path::to_owned);
+    let path = wanted.map_or_else(
+        || std::env::temp_dir().join(format!("hovercraft-chaos-{}", std::process::id())),
+        Path::to_owned,
+    );
     fs::create_dir_all(&path)?;
     fs::canonicalize(path)
 }

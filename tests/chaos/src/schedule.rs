@@ -103,9 +103,13 @@ impl Kind {
         match self {
             Self::KillAll | Self::Replace => (6_000, 12_000),
             Self::Wipe | Self::Restart | Self::Move | Self::Hog => (3_000, 8_000),
-            Self::Kill | Self::Pause | Self::Loss | Self::Partition | Self::Slow | Self::Aggregator | Self::Gateway => {
-                (800, 4_000)
-            }
+            Self::Kill
+            | Self::Pause
+            | Self::Loss
+            | Self::Partition
+            | Self::Slow
+            | Self::Aggregator
+            | Self::Gateway => (800, 4_000),
             Self::Transfer | Self::Snapshot => (1_000, 5_000),
         }
     }
@@ -270,12 +274,15 @@ impl Fault {
     /// operator commands, the time is extended while they run.
     pub fn leader_change_window(&self) -> Option<Duration> {
         match *self {
-            Self::Kill { down, .. } | Self::KillAll { down } | Self::Wipe { down, .. } => Some(down),
+            Self::Kill { down, .. } | Self::KillAll { down } | Self::Wipe { down, .. } => {
+                Some(down)
+            }
             Self::Pause { span, .. } => Some(span).filter(|span| *span > PAUSE_SURVIVED),
             Self::Cut { span, .. } => Some(span),
-            Self::Restart { .. } | Self::Move { .. } | Self::Transfer { .. } | Self::Replace { .. } => {
-                Some(Duration::ZERO)
-            }
+            Self::Restart { .. }
+            | Self::Move { .. }
+            | Self::Transfer { .. }
+            | Self::Replace { .. } => Some(Duration::ZERO),
             Self::Hog { .. } | Self::Slow { .. } | Self::Snapshot | Self::Role { .. } => None,
         }
     }
@@ -300,7 +307,13 @@ pub struct Timed {
 
 /// Returns the faults of a round of this length in order of time. Only the kinds in `wanted` occur.
 /// With `always`, every round has all of them; otherwise each kind occurs in half of the rounds.
-pub fn round(seed: u64, number: u64, length: Duration, wanted: &[Kind], always: bool) -> Vec<Timed> {
+pub fn round(
+    seed: u64,
+    number: u64,
+    length: Duration,
+    wanted: &[Kind],
+    always: bool,
+) -> Vec<Timed> {
     let mut all = Vec::new();
     for &kind in wanted {
         let mut rng = stream(seed, kind.name(), number);
@@ -311,7 +324,11 @@ pub fn round(seed: u64, number: u64, length: Duration, wanted: &[Kind], always: 
         let every = rng.random_range(least..=most);
         let mut at = rng.random_range(0..=every);
         while u128::from(at) < length.as_millis() {
-            all.push(Timed { at: Duration::from_millis(at), kind, fault: draw(kind, &mut rng) });
+            all.push(Timed {
+                at: Duration::from_millis(at),
+                kind,
+                fault: draw(kind, &mut rng),
+            });
             at += rng.random_range(every / 2..=every * 3 / 2);
         }
     }
@@ -321,43 +338,87 @@ pub fn round(seed: u64, number: u64, length: Duration, wanted: &[Kind], always: 
 
 fn draw(kind: Kind, rng: &mut SmallRng) -> Fault {
     match kind {
-        Kind::Kill => Fault::Kill { target: target(rng), down: between(rng, 50, 3_000) },
-        Kind::KillAll => Fault::KillAll { down: between(rng, 50, 1_500) },
-        Kind::Move => Fault::Move { target: target(rng) },
-        Kind::Restart => Fault::Restart { target: target(rng) },
-        Kind::Wipe => Fault::Wipe { target: target(rng), down: between(rng, 50, 2_000) },
+        Kind::Kill => Fault::Kill {
+            target: target(rng),
+            down: between(rng, 50, 3_000),
+        },
+        Kind::KillAll => Fault::KillAll {
+            down: between(rng, 50, 1_500),
+        },
+        Kind::Move => Fault::Move {
+            target: target(rng),
+        },
+        Kind::Restart => Fault::Restart {
+            target: target(rng),
+        },
+        Kind::Wipe => Fault::Wipe {
+            target: target(rng),
+            down: between(rng, 50, 2_000),
+        },
         // Half of the pauses are short: about one election timeout at most.
         Kind::Pause => {
             let short: bool = rng.random();
-            let span = if short { between(rng, 5, 120) } else { between(rng, 200, 4_000) };
-            Fault::Pause { target: target(rng), span }
+            let span = if short {
+                between(rng, 5, 120)
+            } else {
+                between(rng, 200, 4_000)
+            };
+            Fault::Pause {
+                target: target(rng),
+                span,
+            }
         }
-        Kind::Hog => {
-            Fault::Hog { count: rng.random_range(1..=16), forks: rng.random(), span: between(rng, 500, 12_000) }
-        }
+        Kind::Hog => Fault::Hog {
+            count: rng.random_range(1..=16),
+            forks: rng.random(),
+            span: between(rng, 500, 12_000),
+        },
         Kind::Loss => cut(rng, |rng| rng.random_range(1..=40)),
         Kind::Partition => cut(rng, |_| 100),
-        Kind::Slow => Fault::Slow { target: target(rng), delay: between(rng, 1, 60), span: between(rng, 500, 4_000) },
+        Kind::Slow => Fault::Slow {
+            target: target(rng),
+            delay: between(rng, 1, 60),
+            span: between(rng, 500, 4_000),
+        },
         Kind::Transfer => {
             let unspecified: bool = rng.random();
-            Fault::Transfer { to: (!unspecified).then(|| Target::Any(rng.random())) }
+            Fault::Transfer {
+                to: (!unspecified).then(|| Target::Any(rng.random())),
+            }
         }
-        Kind::Replace => Fault::Replace { target: target(rng), announced: rng.random() },
+        Kind::Replace => Fault::Replace {
+            target: target(rng),
+            announced: rng.random(),
+        },
         Kind::Snapshot => Fault::Snapshot,
-        Kind::Aggregator => Fault::Role { role: Host::Aggregator, role_fault: role_fault(rng) },
-        Kind::Gateway => Fault::Role { role: Host::Gateway, role_fault: role_fault(rng) },
+        Kind::Aggregator => Fault::Role {
+            role: Host::Aggregator,
+            role_fault: role_fault(rng),
+        },
+        Kind::Gateway => Fault::Role {
+            role: Host::Gateway,
+            role_fault: role_fault(rng),
+        },
     }
 }
 
 fn role_fault(rng: &mut SmallRng) -> RoleFault {
     match rng.random_range(0..4) {
-        0 => RoleFault::Kill { down: between(rng, 0, 3_000) },
+        0 => RoleFault::Kill {
+            down: between(rng, 0, 3_000),
+        },
         1 => RoleFault::Restart,
-        2 => RoleFault::Pause { span: between(rng, 1, 3_000) },
+        2 => RoleFault::Pause {
+            span: between(rng, 1, 3_000),
+        },
         _ => RoleFault::Cut {
             direction: direction(rng),
             cast: cast(rng),
-            percent: if rng.random() { 100 } else { rng.random_range(1..=40) },
+            percent: if rng.random() {
+                100
+            } else {
+                rng.random_range(1..=40)
+            },
             span: between(rng, 100, 4_000),
         },
     }
@@ -372,7 +433,11 @@ fn cast(rng: &mut SmallRng) -> Cast {
 }
 
 fn target(rng: &mut SmallRng) -> Target {
-    if rng.random_bool(0.4) { Target::Leader } else { Target::Any(rng.random()) }
+    if rng.random_bool(0.4) {
+        Target::Leader
+    } else {
+        Target::Any(rng.random())
+    }
 }
 
 fn between(rng: &mut SmallRng, least_ms: u64, most_ms: u64) -> Duration {
@@ -382,7 +447,12 @@ fn between(rng: &mut SmallRng, least_ms: u64, most_ms: u64) -> Duration {
 fn cut(rng: &mut SmallRng, percent: impl Fn(&mut SmallRng) -> u8) -> Fault {
     Fault::Cut {
         target: target(rng),
-        between: [Between::Nodes, Between::Nodes, Between::Clients, Between::All][rng.random_range(0..4)],
+        between: [
+            Between::Nodes,
+            Between::Nodes,
+            Between::Clients,
+            Between::All,
+        ][rng.random_range(0..4)],
         direction: direction(rng),
         cast: cast(rng),
         percent: percent(rng),
@@ -409,7 +479,10 @@ mod tests {
         for number in 0..20 {
             let all = round(7, number, LENGTH, &Kind::ALL, false);
             for kind in Kind::ALL {
-                let others: Vec<_> = Kind::ALL.into_iter().filter(|other| *other != kind).collect();
+                let others: Vec<_> = Kind::ALL
+                    .into_iter()
+                    .filter(|other| *other != kind)
+                    .collect();
                 let without = round(7, number, LENGTH, &others, false);
                 assert!(all.iter().filter(|timed| timed.kind != kind).eq(&without));
             }
@@ -439,15 +512,40 @@ mod tests {
     #[test]
     fn only_serious_faults_may_change_the_leader() {
         let target = Target::Leader;
-        let pause = |ms| Fault::Pause { target, span: Duration::from_millis(ms) }.leader_change_window();
-        assert_eq!((pause(30), pause(31)), (None, Some(Duration::from_millis(31))));
-        let (count, span) = (16, LENGTH);
-        assert_eq!(Fault::Hog { count, forks: true, span }.leader_change_window(), None);
+        let pause = |ms| {
+            Fault::Pause {
+                target,
+                span: Duration::from_millis(ms),
+            }
+            .leader_change_window()
+        };
         assert_eq!(
-            Fault::Role { role: Host::Aggregator, role_fault: RoleFault::Kill { down: span } }.leader_change_window(),
+            (pause(30), pause(31)),
+            (None, Some(Duration::from_millis(31)))
+        );
+        let count = 16;
+        let span = LENGTH;
+        assert_eq!(
+            Fault::Hog {
+                count,
+                forks: true,
+                span
+            }
+            .leader_change_window(),
             None
         );
-        assert_eq!(Fault::Kill { target, down: span }.leader_change_window(), Some(span));
+        assert_eq!(
+            Fault::Role {
+                role: Host::Aggregator,
+                role_fault: RoleFault::Kill { down: span }
+            }
+            .leader_change_window(),
+            None
+        );
+        assert_eq!(
+            Fault::Kill { target, down: span }.leader_change_window(),
+            Some(span)
+        );
     }
 
     #[test]

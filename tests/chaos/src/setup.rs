@@ -132,28 +132,55 @@ impl Setup {
     pub fn draw(seed: u64, overrides: Overrides) -> Self {
         let of = |name| stream(seed, name, 0);
         let one_of = |name, count| of(name).random_range(0..count);
-        let network = [Network::Bridge, Network::Bridge, Network::NoMulticast, Network::Nat, Network::Vxlan]
-            [one_of("network", 5)];
+        let network = [
+            Network::Bridge,
+            Network::Bridge,
+            Network::NoMulticast,
+            Network::Nat,
+            Network::Vxlan,
+        ][one_of("network", 5)];
         let datapaths = overrides.datapaths.unwrap_or(
-            [Datapaths::Linux, Datapaths::Linux, Datapaths::Mixed, Datapaths::Portable][one_of("datapaths", 4)],
+            [
+                Datapaths::Linux,
+                Datapaths::Linux,
+                Datapaths::Mixed,
+                Datapaths::Portable,
+            ][one_of("datapaths", 4)],
         );
         Self {
             seed,
             nodes: overrides.nodes.unwrap_or([3, 3, 5][one_of("nodes", 3)]),
             mode: overrides.mode.unwrap_or(
-                [Mode::Hovercraft, Mode::HovercraftPlusPlus, Mode::HovercraftPlusPlus, Mode::Raft][one_of("mode", 4)],
+                [
+                    Mode::Hovercraft,
+                    Mode::HovercraftPlusPlus,
+                    Mode::HovercraftPlusPlus,
+                    Mode::Raft,
+                ][one_of("mode", 4)],
             ),
-            fan_out: overrides.fan_out.unwrap_or([FanOut::Auto, FanOut::Unicast][one_of("fan-out", 2)]),
-            network: overrides.network.unwrap_or(if network.supports(datapaths) { network } else { Network::Bridge }),
+            fan_out: overrides
+                .fan_out
+                .unwrap_or([FanOut::Auto, FanOut::Unicast][one_of("fan-out", 2)]),
+            network: overrides.network.unwrap_or(if network.supports(datapaths) {
+                network
+            } else {
+                Network::Bridge
+            }),
             datapaths,
-            gateway: overrides.gateway.unwrap_or_else(|| of("gateway").random_ratio(1, 3)),
-            durability: overrides
-                .durability
-                .unwrap_or([Durability::Memory, Durability::Os, Durability::Sync][one_of("durability", 3)]),
+            gateway: overrides
+                .gateway
+                .unwrap_or_else(|| of("gateway").random_ratio(1, 3)),
+            durability: overrides.durability.unwrap_or(
+                [Durability::Memory, Durability::Os, Durability::Sync][one_of("durability", 3)],
+            ),
             two_threads: of("threads").random(),
             direct_reads: of("direct-reads").random(),
-            clients: overrides.clients.unwrap_or_else(|| of("clients").random_range(3..=6)),
-            in_flight: overrides.in_flight.unwrap_or([1, 4, 16][one_of("in-flight", 3)]),
+            clients: overrides
+                .clients
+                .unwrap_or_else(|| of("clients").random_range(3..=6)),
+            in_flight: overrides
+                .in_flight
+                .unwrap_or([1, 4, 16][one_of("in-flight", 3)]),
             log_entries: [4096, 8192, 65_536][one_of("log", 3)],
             snapshot_bytes: [500_000, 2_000_000, 16 << 20][one_of("snapshot", 3)],
         }
@@ -167,12 +194,19 @@ impl Setup {
     /// Processes between clients and nodes.
     pub fn roles(&self) -> Vec<Host> {
         let aggregator = (self.mode == Mode::HovercraftPlusPlus).then_some(Host::Aggregator);
-        aggregator.into_iter().chain(self.gateway.then_some(Host::Gateway)).collect()
+        aggregator
+            .into_iter()
+            .chain(self.gateway.then_some(Host::Gateway))
+            .collect()
     }
 
     /// All hosts with a network namespace.
     pub fn hosts(&self) -> Vec<Host> {
-        self.ids().map(Host::Node).chain(self.roles()).chain([Host::Clients]).collect()
+        self.ids()
+            .map(Host::Node)
+            .chain(self.roles())
+            .chain([Host::Clients])
+            .collect()
     }
 
     /// Name of the datapath of the process on this host.
@@ -201,7 +235,8 @@ impl Setup {
         let mut config = ClusterConfig::local(usize::from(self.nodes), &LocalPorts::default());
         config.nodes = self.ids().map(|id| self.entry(id)).collect();
         config.mode = self.mode;
-        self.datapath(Host::Clients).clone_into(&mut config.datapath);
+        self.datapath(Host::Clients)
+            .clone_into(&mut config.datapath);
         config.fan_out = self.fan_out;
         config.durability = Some(self.durability);
         config.aggregator.address = Address::new(address(Host::Aggregator), PORT);
@@ -209,8 +244,11 @@ impl Setup {
             address: Address::new(address(Host::Gateway), PORT),
             ..GatewaySection::default()
         });
-        config.threads =
-            if self.two_threads { hovercraft_config::Threads::Two } else { hovercraft_config::Threads::One };
+        config.threads = if self.two_threads {
+            hovercraft_config::Threads::Two
+        } else {
+            hovercraft_config::Threads::One
+        };
         config.client.direct_reads = self.direct_reads;
         config.interface = INTERFACE.to_owned();
         config.key_file = Some(directory.join(KEY_NAME));
@@ -225,7 +263,10 @@ impl Setup {
     /// The text of a configuration, with the names of the nodes in place of their first addresses.
     pub fn with_names(&self, config: &ClusterConfig) -> String {
         let name = |text: String, host| {
-            text.replace(&format!("\"{}:", address(host)), &format!("\"{}.test:", Host::name(host)))
+            text.replace(
+                &format!("\"{}:", address(host)),
+                &format!("\"{}.test:", Host::name(host)),
+            )
         };
         self.ids().map(Host::Node).fold(config.to_toml(), name)
     }
@@ -254,13 +295,22 @@ impl std::fmt::Display for Setup {
         };
         write!(
             f,
-            "seed {}: {} nodes and {SPARES} spare ones with {}, mode {}, {fan_out}{}, network {:?}, datapaths {:?}, durability {}, log of {} entries, \
-             snapshots every {} bytes; {} clients with {} operations in flight each{}",
+            "seed {}: {} nodes and {SPARES} spare ones with {}, mode {}, {fan_out}{}, network \
+             {:?}, datapaths {:?}, durability {}, log of {} entries, snapshots every {} bytes; {} \
+             clients with {} operations in flight each{}",
             self.seed,
             self.nodes,
-            if self.two_threads { "two threads" } else { "one thread" },
+            if self.two_threads {
+                "two threads"
+            } else {
+                "one thread"
+            },
             self.mode.name(),
-            if self.gateway { " through a gateway" } else { "" },
+            if self.gateway {
+                " through a gateway"
+            } else {
+                ""
+            },
             self.network,
             self.datapaths,
             self.durability.name(),
@@ -268,7 +318,11 @@ impl std::fmt::Display for Setup {
             self.snapshot_bytes,
             self.clients,
             self.in_flight,
-            if self.direct_reads { ", direct reads" } else { "" },
+            if self.direct_reads {
+                ", direct reads"
+            } else {
+                ""
+            },
         )
     }
 }
@@ -301,7 +355,9 @@ impl Host {
 /// First IP address of a host. A host that moves changes the third byte.
 pub fn address(host: Host) -> Ipv4Addr {
     match host {
-        Host::Node(id) => Ipv4Addr::new(10, 77, 0, u8::try_from(id).expect("node ids are below 256")),
+        Host::Node(id) => {
+            Ipv4Addr::new(10, 77, 0, u8::try_from(id).expect("node ids are below 256"))
+        }
         Host::Clients => Ipv4Addr::new(10, 77, 0, 100),
         Host::Aggregator => Ipv4Addr::new(10, 77, 0, 101),
         Host::Gateway => Ipv4Addr::new(10, 77, 0, 102),
@@ -319,7 +375,13 @@ mod tests {
     fn given_values_do_not_change_the_drawn_ones() {
         let drawn = Setup::draw(7, Overrides::default());
         assert_eq!(drawn, Setup::draw(7, Overrides::default()));
-        let changed = Setup::draw(7, Overrides { nodes: Some(9), ..Overrides::default() });
+        let changed = Setup::draw(
+            7,
+            Overrides {
+                nodes: Some(9),
+                ..Overrides::default()
+            },
+        );
         assert_eq!(changed, Setup { nodes: 9, ..drawn });
     }
 
@@ -328,7 +390,13 @@ mod tests {
         for seed in 0..60 {
             assert!(!Setup::draw(seed, Overrides::default()).datapaths.has_xdp());
 
-            let run = Setup::draw(seed, Overrides { datapaths: Some(Datapaths::Xdp), ..Overrides::default() });
+            let run = Setup::draw(
+                seed,
+                Overrides {
+                    datapaths: Some(Datapaths::Xdp),
+                    ..Overrides::default()
+                },
+            );
             assert_ne!(run.network, Network::Vxlan);
             assert_eq!(run.config("/x".as_ref()).datapath, Provider::LINUX);
         }
@@ -336,10 +404,15 @@ mod tests {
 
     #[test]
     fn all_drawn_configurations_are_valid_and_cover_all_options() {
-        let runs: Vec<_> = (0..60).map(|seed| Setup::draw(seed, Overrides::default())).collect();
+        let runs: Vec<_> = (0..60)
+            .map(|seed| Setup::draw(seed, Overrides::default()))
+            .collect();
         for run in &runs {
             let config = run.config("/tmp/x".as_ref());
-            assert_eq!(config.first_membership().voters().count(), usize::from(run.nodes));
+            assert_eq!(
+                config.first_membership().voters().count(),
+                usize::from(run.nodes)
+            );
         }
         for durability in [Durability::Memory, Durability::Os, Durability::Sync] {
             assert!(runs.iter().any(|run| run.durability == durability));

@@ -67,16 +67,41 @@ impl Supervisor {
         let report = testbed.watch.known()?;
         let membership = &report.membership;
         report.leader?;
-        let voters = membership.incoming().count().min(membership.outgoing().count());
+        let voters = membership
+            .incoming()
+            .count()
+            .min(membership.outgoing().count());
         let leaving = self.jobs.iter().filter(|job| job.leaving.is_some()).count();
-        let lost = testbed.group.nodes.iter().filter(|node| node.lost.is_some()).count();
-        Some(View { voters, leaving, lost })
+        let lost = testbed
+            .group
+            .nodes
+            .iter()
+            .filter(|node| node.lost.is_some())
+            .count();
+        Some(View {
+            voters,
+            leaving,
+            lost,
+        })
     }
 
-    pub(super) fn transfer(&mut self, testbed: &mut Testbed, to: Option<Target>) -> io::Result<Option<FaultResult>> {
-        let Some(target) = to else { return self.command(testbed, Kind::Transfer, &["transfer"], None) };
-        let Some(id) = testbed.resolve(target) else { return Ok(Some(FaultResult::Skipped)) };
-        self.command(testbed, Kind::Transfer, &["transfer", &id.to_string()], None)
+    pub(super) fn transfer(
+        &mut self,
+        testbed: &mut Testbed,
+        to: Option<Target>,
+    ) -> io::Result<Option<FaultResult>> {
+        let Some(target) = to else {
+            return self.command(testbed, Kind::Transfer, &["transfer"], None);
+        };
+        let Some(id) = testbed.resolve(target) else {
+            return Ok(Some(FaultResult::Skipped));
+        };
+        self.command(
+            testbed,
+            Kind::Transfer,
+            &["transfer", &id.to_string()],
+            None,
+        )
     }
 
     pub(super) fn replace(
@@ -87,13 +112,20 @@ impl Supervisor {
     ) -> io::Result<Option<FaultResult>> {
         let idle = |node: &&Node| !node.wanted && !node.leaving;
         let new_node = testbed.group.nodes.iter().find(idle).map(|node| node.id);
-        let old_node = testbed.resolve(target).filter(|id| !testbed.group.nodes[usize::from(*id) - 1].leaving);
+        let old_node = testbed
+            .resolve(target)
+            .filter(|id| !testbed.group.nodes[usize::from(*id) - 1].leaving);
         let (Some(new_node), Some(old_node), None) = (new_node, old_node, &self.replacement) else {
             return Ok(Some(FaultResult::Skipped));
         };
         testbed.note(&format!("replace n{old_node} by n{new_node}"));
         if announced {
-            self.command(testbed, Kind::Replace, &["add", &new_node.to_string()], None)?;
+            self.command(
+                testbed,
+                Kind::Replace,
+                &["add", &new_node.to_string()],
+                None,
+            )?;
         }
         testbed.group.wipe(new_node)?;
         testbed.mark_as_lost(new_node);
@@ -104,15 +136,23 @@ impl Supervisor {
     }
 
     fn continue_replacement(&mut self, testbed: &mut Testbed) -> io::Result<()> {
-        let Some(replacement) = &self.replacement else { return Ok(()) };
-        let (new_node, old_node) = (replacement.new_node, replacement.old_node);
+        let Some(replacement) = &self.replacement else {
+            return Ok(());
+        };
+        let new_node = replacement.new_node;
+        let old_node = replacement.old_node;
         if testbed.group.node(new_node).lost.is_none() && testbed.group.node(new_node).wanted {
-            let may_leave =
-                self.view(testbed).is_some_and(View::may_remove_one) && testbed.group.node(old_node).lost.is_none();
+            let may_leave = self.view(testbed).is_some_and(View::may_remove_one)
+                && testbed.group.node(old_node).lost.is_none();
             self.replacement = None;
             if may_leave {
                 testbed.group.node(old_node).leaving = true;
-                self.command(testbed, Kind::Replace, &["remove", &old_node.to_string()], Some(old_node))?;
+                self.command(
+                    testbed,
+                    Kind::Replace,
+                    &["remove", &old_node.to_string()],
+                    Some(old_node),
+                )?;
             } else {
                 testbed.report.fault(Kind::Replace, FaultResult::Skipped);
             }
@@ -131,9 +171,22 @@ impl Supervisor {
         let what = words.join(" ");
         testbed.note(&format!("cluster {what}"));
         let mut command = Command::new(&testbed.plan.program);
-        command.arg("cluster").args(words).args(["--timeout", &COMMAND_TIMEOUT.as_secs().to_string(), "--config"]);
-        command.arg(testbed.group.config()).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        self.jobs.push(Job { kind, child: command.spawn()?, what, leaving });
+        command.arg("cluster").args(words).args([
+            "--timeout",
+            &COMMAND_TIMEOUT.as_secs().to_string(),
+            "--config",
+        ]);
+        command
+            .arg(testbed.group.config())
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        self.jobs.push(Job {
+            kind,
+            child: command.spawn()?,
+            what,
+            leaving,
+        });
         Ok(None)
     }
 
@@ -144,14 +197,19 @@ impl Supervisor {
             }
             let job = self.jobs.swap_remove(at);
             let output = job.child.wait_with_output()?;
-            let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', " ");
+            let said = String::from_utf8_lossy(&output.stderr)
+                .trim()
+                .replace('\n', " ");
             match output.status.code() {
                 Some(0) => testbed.report.fault(job.kind, FaultResult::Done),
                 Some(1) if !said.contains("panicked") => {
                     testbed.report.fault(job.kind, FaultResult::Refused);
                     testbed.note(&format!("cluster {}: {said}", job.what));
                 }
-                _ => testbed.violation(format!("`hovercraft cluster {}` {}: {said}", job.what, output.status)),
+                _ => testbed.violation(format!(
+                    "`hovercraft cluster {}` {}: {said}",
+                    job.what, output.status
+                )),
             }
         }
         Ok(())
@@ -171,20 +229,36 @@ impl Supervisor {
         for host in testbed.group.start_wanted(now)? {
             testbed.note(&format!("start {}", host.name()));
         }
-        let Some(report) = testbed.watch.known() else { return Ok(()) };
+        let Some(report) = testbed.watch.known() else {
+            return Ok(());
+        };
         for (member, state) in &report.membership.members {
-            let Some(node) = testbed.group.nodes.iter_mut().find(|node| node.id == member.node().0) else { continue };
+            let Some(node) = testbed
+                .group
+                .nodes
+                .iter_mut()
+                .find(|node| node.id == member.node().0)
+            else {
+                continue;
+            };
             let incarnation = member.incarnation().0;
-            if state.role != MemberRole::Voter || node.lost.is_some_and(|lost| incarnation <= lost) {
+            if state.role != MemberRole::Voter || node.lost.is_some_and(|lost| incarnation <= lost)
+            {
                 continue;
             }
             if node.lost.is_some() {
                 // This incarnation may have been killed after it became a voter. Only the running
                 // process can confirm its own incarnation.
-                let address =
-                    testbed.options.nodes.iter().find(|(id, _)| *id == member.node()).map(|(_, address)| *address);
+                let address = testbed
+                    .options
+                    .nodes
+                    .iter()
+                    .find(|(id, _)| *id == member.node())
+                    .map(|(_, address)| *address);
                 let status = address.map(|address| testbed.operator.status(address, CONFIRMATION));
-                if !status.is_some_and(|status| status.is_ok_and(|status| status.incarnation == incarnation)) {
+                if !status.is_some_and(|status| {
+                    status.is_ok_and(|status| status.incarnation == incarnation)
+                }) {
                     continue;
                 }
                 (node.lost, node.was_removed) = (None, false);
@@ -200,7 +274,11 @@ impl Supervisor {
 }
 
 fn has_ended(testbed: &mut Testbed, ended: Ended) -> io::Result<()> {
-    let Ended { host, status, log_tail } = ended;
+    let Ended {
+        host,
+        status,
+        log_tail,
+    } = ended;
     let not_before = testbed.clock.now() + RESTART_AFTER;
     if let Some(process) = testbed.group.process(host) {
         process.not_before = not_before;
@@ -211,7 +289,10 @@ fn has_ended(testbed: &mut Testbed, ended: Ended) -> io::Result<()> {
         }
     }
     let Host::Node(id) = host else {
-        testbed.violation(format!("{} ended unexpectedly ({status}):\n{log_tail}", host.name()));
+        testbed.violation(format!(
+            "{} ended unexpectedly ({status}):\n{log_tail}",
+            host.name()
+        ));
         return Ok(());
     };
     let node = testbed.group.node(id);

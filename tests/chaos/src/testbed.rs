@@ -42,7 +42,8 @@ impl Testbed {
         let namespaces = Namespaces::new(&plan.setup.hosts(), plan.setup.network)?;
         let config = plan.setup.config(&plan.directory);
         create_cluster(&plan.directory.join(KEY_NAME)).map_err(io::Error::other)?;
-        let named = ClusterConfig::parse(&plan.setup.with_names(&config)).map_err(io::Error::other)?;
+        let named =
+            ClusterConfig::parse(&plan.setup.with_names(&config)).map_err(io::Error::other)?;
         let options = named.client_options();
         let mut report = Report::new(plan.setup.clone());
         report.delays = namespaces.delays.name();
@@ -68,7 +69,10 @@ impl Testbed {
     }
 
     pub(super) fn note(&mut self, what: &str) {
-        let line = format!("{:10.3} {what}", self.clock.now().since(Instant::ZERO).as_secs_f64());
+        let line = format!(
+            "{:10.3} {what}",
+            self.clock.now().since(Instant::ZERO).as_secs_f64()
+        );
         if self.plan.verbose {
             eprintln!("{line}");
         }
@@ -83,10 +87,18 @@ impl Testbed {
     /// Resolves the target to a running node that is a member or about to become one.
     pub(super) fn resolve(&self, target: Target) -> Option<u16> {
         let running = self.group.running();
-        let leader = || self.watch.known()?.leader.map(|leader| leader.0).filter(|id| running.contains(id));
+        let leader = || {
+            self.watch
+                .known()?
+                .leader
+                .map(|leader| leader.0)
+                .filter(|id| running.contains(id))
+        };
         match target {
             Target::Leader => leader().or_else(|| running.first().copied()),
-            Target::Any(number) => running.get(usize::from(number) % running.len().max(1)).copied(),
+            Target::Any(number) => running
+                .get(usize::from(number) % running.len().max(1))
+                .copied(),
         }
     }
 
@@ -102,7 +114,8 @@ impl Testbed {
 
     /// Searches the nodes' logs for new leaders, snapshots and panics.
     pub(super) fn read_logs(&mut self) -> io::Result<()> {
-        let (now, mut somebody_leads) = (self.clock.now(), false);
+        let now = self.clock.now();
+        let mut somebody_leads = false;
         for (host, line) in self.group.new_lines()? {
             let field = |name: &str| {
                 let rest = &line[line.find(name)? + name.len()..];

@@ -32,11 +32,18 @@ impl Watch {
                 *write.lock().unwrap_or_else(PoisonError::into_inner) = report;
             }
         });
-        Ok(Self { known, stop: Some(stop), thread: Some(thread) })
+        Ok(Self {
+            known,
+            stop: Some(stop),
+            thread: Some(thread),
+        })
     }
 
     pub(super) fn known(&self) -> Option<MembersReport> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.known
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 }
 

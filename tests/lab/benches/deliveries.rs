@@ -5,7 +5,10 @@
 //! argument is the number of deliveries per measurement in millions (default 1). Memory use is
 //! sampled after each tenth.
 
-#![expect(clippy::disallowed_methods, reason = "the program reads its arguments and its memory usage")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the program reads its arguments and its memory usage"
+)]
 #![allow(missing_docs, reason = "a benchmark has no API")]
 
 use std::net::Ipv4Addr;
@@ -21,13 +24,27 @@ use simulator::schedule::Schedule;
 use simulator::{NetworkConfig, Registers, World, WorldConfig};
 
 fn main() {
-    let millions = std::env::args().find_map(|argument| argument.parse::<f64>().ok()).unwrap_or(1.0);
+    let millions = std::env::args()
+        .find_map(|argument| argument.parse::<f64>().ok())
+        .unwrap_or(1.0);
     let deliveries = (millions * 1e6) as u64;
-    println!("{:<44} {:>14} {:>12}  resident MiB after each tenth", "", "deliveries", "per second");
-    measure("network and scheduler, trivial core", &mut Trivial::new(deliveries));
-    measure("world without cores, with its checks", &mut Raw::new(deliveries));
+    println!(
+        "{:<44} {:>14} {:>12}  resident MiB after each tenth",
+        "", "deliveries", "per second"
+    );
+    measure(
+        "network and scheduler, trivial core",
+        &mut Trivial::new(deliveries),
+    );
+    measure(
+        "world without cores, with its checks",
+        &mut Raw::new(deliveries),
+    );
     for nodes in [3, 5] {
-        measure(&format!("{nodes} real nodes, all checkers"), &mut Cluster::new(nodes, deliveries));
+        measure(
+            &format!("{nodes} real nodes, all checkers"),
+            &mut Cluster::new(nodes, deliveries),
+        );
     }
 }
 
@@ -47,7 +64,11 @@ fn measure(name: &str, run: &mut impl Run) {
         memory.push(resident_mib().map_or("?".to_owned(), |mib| mib.to_string()));
     }
     let seconds = (processor_time() - start).as_secs_f64();
-    println!("{name:<44} {delivered:>14} {:>12.0}  {}", delivered as f64 / seconds, memory.join(" "));
+    println!(
+        "{name:<44} {delivered:>14} {:>12.0}  {}",
+        delivered as f64 / seconds,
+        memory.join(" ")
+    );
 }
 
 /// Hosts that send every datagram on to the next host.
@@ -65,7 +86,13 @@ const IN_FLIGHT: usize = 512;
 impl Trivial {
     fn new(deliveries: u64) -> Self {
         let network = Network::new(1, HOSTS, NetworkConfig::default());
-        let mut trivial = Self { deliveries, delivered: 0, now: Instant::ZERO, network, schedule: Schedule::default() };
+        let mut trivial = Self {
+            deliveries,
+            delivered: 0,
+            now: Instant::ZERO,
+            network,
+            schedule: Schedule::default(),
+        };
         for number in 0..IN_FLIGHT {
             trivial.send(number % HOSTS, Bytes::from(vec![number as u8; 64]));
         }
@@ -74,7 +101,9 @@ impl Trivial {
 
     fn send(&mut self, from: usize, datagram: Bytes) {
         let to = (from + 1) % HOSTS;
-        let Some(departed) = self.network.depart(self.now, from, datagram.len()) else { return };
+        let Some(departed) = self.network.depart(self.now, from, datagram.len()) else {
+            return;
+        };
         let crossing = self.network.cross(departed, Some(from), Some(to));
         if let Some(at) = crossing.copy_at {
             self.schedule.push(at, (to, datagram.clone()));
@@ -106,7 +135,10 @@ struct Raw {
     world: World,
 }
 
-const RAW: [Address; 2] = [Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1), Address::v4(Ipv4Addr::new(10, 9, 0, 2), 1)];
+const RAW: [Address; 2] = [
+    Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1),
+    Address::v4(Ipv4Addr::new(10, 9, 0, 2), 1),
+];
 
 impl Raw {
     fn new(deliveries: u64) -> Self {
@@ -114,7 +146,11 @@ impl Raw {
         config.clients = 0;
         let mut world = World::new(config, Registers::default);
         for number in 0..IN_FLIGHT {
-            world.network_mut().send_raw(RAW[number % 2], RAW[(number + 1) % 2], Bytes::from(vec![number as u8; 64]));
+            world.network_mut().send_raw(
+                RAW[number % 2],
+                RAW[(number + 1) % 2],
+                Bytes::from(vec![number as u8; 64]),
+            );
         }
         Self { deliveries, world }
     }
@@ -150,10 +186,18 @@ impl Cluster {
     fn new(nodes: u16, deliveries: u64) -> Self {
         let mut config = WorldConfig::new(1, nodes);
         config.clients = CLIENTS;
-        config.node.timing = Timing { tick: Duration::from_millis(5), ..Timing::default() };
+        config.node.timing = Timing {
+            tick: Duration::from_millis(5),
+            ..Timing::default()
+        };
         let mut world = World::new(config, Registers::default);
         world.elect();
-        let mut cluster = Self { deliveries, world, clients: CLIENTS, submitted: 0 };
+        let mut cluster = Self {
+            deliveries,
+            world,
+            clients: CLIENTS,
+            submitted: 0,
+        };
         for client in 0..cluster.clients {
             for _ in 0..PIPELINE {
                 cluster.submit(client);
@@ -170,7 +214,9 @@ impl Cluster {
             0 => (Class::Read, Request::Get(register)),
             _ => (Class::Write, Request::Add(register, 1)),
         };
-        self.world.client_mut(client).submit(class, request.encode());
+        self.world
+            .client_mut(client)
+            .submit(class, request.encode());
     }
 }
 

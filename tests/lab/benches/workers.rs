@@ -35,15 +35,45 @@ const LONG: Duration = Duration::from_millis(1);
 const LONG_SHARE: f64 = 0.01;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let costs = if std::env::args().any(|word| word == "recorded") { Costs::RECORDED } else { measure_costs() };
+    let costs = if std::env::args().any(|word| word == "recorded") {
+        Costs::RECORDED
+    } else {
+        measure_costs()
+    };
     println!("{costs:?}\n\n| writes | partitions | one thread, 1/s | 8 cores, 1/s | gain |");
-    for (us, partitions) in [(1, 64), (10, 64), (100, 64), (10, 8), (10, 2), (10, 1), (100, 1), (1000, 1)] {
-        let [one, all] = [0, WORKERS].map(|workers| throughput(Model { workers, costs }, us, partitions, OPERATIONS));
-        println!("| {us} µs | {partitions} | {one:.0} | {all:.0} | {:.3} |", all / one);
+    for (us, partitions) in [
+        (1, 64),
+        (10, 64),
+        (100, 64),
+        (10, 8),
+        (10, 2),
+        (10, 1),
+        (100, 1),
+        (1000, 1),
+    ] {
+        let [one, all] = [0, WORKERS]
+            .map(|workers| throughput(Model { workers, costs }, us, partitions, OPERATIONS));
+        println!(
+            "| {us} µs | {partitions} | {one:.0} | {all:.0} | {:.3} |",
+            all / one
+        );
     }
-    let names = ["no long ones", "one thread", "M/G/1", "8 cores, reads", "8 cores, writes", "64 x M/G/1"];
-    let mut lines = names.map(|name| Line { name: name.to_owned(), points: Vec::new() });
-    println!("\np99 of the short operations in µs\n| operations/s | {} |", names.join(" | "));
+    let names = [
+        "no long ones",
+        "one thread",
+        "M/G/1",
+        "8 cores, reads",
+        "8 cores, writes",
+        "64 x M/G/1",
+    ];
+    let mut lines = names.map(|name| Line {
+        name: name.to_owned(),
+        points: Vec::new(),
+    });
+    println!(
+        "\np99 of the short operations in µs\n| operations/s | {} |",
+        names.join(" | ")
+    );
     for rate in [500.0, 2e3, 5e3, 10e3, 20e3, 40e3, 60e3, 80e3] {
         let p99 = |workers, class, share| short_p99(Model { workers, costs }, rate, class, share);
         let alone = p99(WORKERS, Class::Write, 0.0);
@@ -55,12 +85,22 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             p99(WORKERS, Class::Write, LONG_SHARE),
             alone + wait_p99(rate / 64.0, costs),
         ];
-        println!("| {rate} | {} |", row.map(|us| format!("{us:.0}")).join(" | "));
-        lines.iter_mut().zip(row).for_each(|(line, us)| line.points.push((rate, us)));
+        println!(
+            "| {rate} | {} |",
+            row.map(|us| format!("{us:.0}")).join(" | ")
+        );
+        lines
+            .iter_mut()
+            .zip(row)
+            .for_each(|(line, us)| line.points.push((rate, us)));
     }
     if let Some(path) = std::env::args().find(|word| word.ends_with(".svg")) {
         let title = "99 % of 1 µs and 1 % of 1 ms, in virtual time";
-        let labels = Labels { title, x: "operations per second", y: "p99 of the short operations, µs" };
+        let labels = Labels {
+            title,
+            x: "operations per second",
+            y: "p99 of the short operations, µs",
+        };
         std::fs::write(path, chart::lines(labels, &lines, None)?)?;
     }
     Ok(())
@@ -68,7 +108,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
 fn throughput(model: Model, us: u64, partitions: u8, count: usize) -> f64 {
     let cost = Duration::from_micros(us);
-    let draw = |rng: &mut SmallRng| Operation { class: Class::Write, partition: rng.random_range(0..partitions), cost };
+    let draw = |rng: &mut SmallRng| Operation {
+        class: Class::Write,
+        partition: rng.random_range(0..partitions),
+        cost,
+    };
     model.run(1, Load::Saturated, count, draw).rate
 }
 
@@ -79,7 +123,12 @@ fn short_p99(model: Model, rate: f64, class: Class, share: f64) -> f64 {
         partition: rng.random(),
         cost: if rng.random_bool(share) { LONG } else { SHORT },
     };
-    let round = |seed| model.run(seed, Load::Open(rate), OPERATIONS, draw).p99(SHORT).unwrap_or_default();
+    let round = |seed| {
+        model
+            .run(seed, Load::Open(rate), OPERATIONS, draw)
+            .p99(SHORT)
+            .unwrap_or_default()
+    };
     median(&[1, 2, 3, 4, 5].map(|seed| round(seed).as_secs_f64() * 1e6))
 }
 
@@ -88,15 +137,21 @@ fn short_p99(model: Model, rate: f64, class: Class, share: f64) -> f64 {
 /// It solves the Pollaczek-Khinchine equation W(t) = 1 - ρ + λ ∫ W(t - x) P(S > x) dx in steps of 1
 /// µs. The short service time counts as one step.
 fn wait_p99(rate: f64, costs: Costs) -> f64 {
-    let (short_load, long_steps) = (rate * (SHORT + costs.entry).as_secs_f64(), (LONG - SHORT).as_micros() as usize);
+    let short_load = rate * (SHORT + costs.entry).as_secs_f64();
+    let long_steps = (LONG - SHORT).as_micros() as usize;
     let long_per_step = rate * LONG_SHARE / 1e6;
     let idle = 1.0 - short_load - long_per_step * long_steps as f64;
     if idle <= 0.0 {
         return f64::NAN;
     }
-    let (mut distribution, mut recent) = (vec![idle], 0.0);
+    let mut distribution = vec![idle];
+    let mut recent = 0.0;
     while let Some(&last) = distribution.last().filter(|last| **last < 0.99) {
-        recent += last - distribution.len().checked_sub(long_steps + 1).map_or(0.0, |old| distribution[old]);
+        recent += last
+            - distribution
+                .len()
+                .checked_sub(long_steps + 1)
+                .map_or(0.0, |old| distribution[old]);
         distribution.push(idle + short_load * last + long_per_step * recent);
     }
     (distribution.len() - 1) as f64
@@ -104,9 +159,23 @@ fn wait_p99(rate: f64, costs: Costs) -> f64 {
 
 fn measure_costs() -> Costs {
     // These times include the model's own work, so they are upper bounds.
-    let per_write = |workers| least_time(|| _ = throughput(Model { workers, costs: Costs::RECORDED }, 10, 64, SAMPLE));
-    let (entry, scheduled) = (per_write(0), per_write(WORKERS));
-    let (queue, clock) = (JobQueue::default(), Clock::new());
+    let per_write = |workers| {
+        least_time(|| {
+            _ = throughput(
+                Model {
+                    workers,
+                    costs: Costs::RECORDED,
+                },
+                10,
+                64,
+                SAMPLE,
+            )
+        })
+    };
+    let entry = per_write(0);
+    let scheduled = per_write(WORKERS);
+    let queue = JobQueue::default();
+    let clock = Clock::new();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while queue.take(|| false).is_some() {
@@ -114,9 +183,11 @@ fn measure_costs() -> Costs {
             }
         });
         let mut finished = Vec::new();
-        let (mut calls, mut delays) = (Vec::new(), Vec::new());
+        let mut calls = Vec::new();
+        let mut delays = Vec::new();
         for _ in 0..1000 {
-            let (before, start) = (own_time(), clock.now());
+            let before = own_time();
+            let start = clock.now();
             queue.push(start);
             calls.push((own_time() - before).as_secs_f64());
             // The worker is asleep again after this time.
@@ -124,7 +195,11 @@ fn measure_costs() -> Costs {
                 std::thread::yield_now();
                 queue.collect(&mut finished);
             }
-            delays.extend(finished.drain(..).map(|woken| woken.since(start).as_secs_f64()));
+            delays.extend(
+                finished
+                    .drain(..)
+                    .map(|woken| woken.since(start).as_secs_f64()),
+            );
         }
         let busy = least_time(|| {
             for _ in 0..SAMPLE {
@@ -133,8 +208,15 @@ fn measure_costs() -> Costs {
             }
         });
         queue.close();
-        let [wake_call, wake_delay] = [calls, delays].map(|times| Duration::from_secs_f64(median(&times)));
-        Costs { entry, dispatch: scheduled.saturating_sub(entry), queue: busy, wake_call, wake_delay }
+        let [wake_call, wake_delay] =
+            [calls, delays].map(|times| Duration::from_secs_f64(median(&times)));
+        Costs {
+            entry,
+            dispatch: scheduled.saturating_sub(entry),
+            queue: busy,
+            wake_call,
+            wake_delay,
+        }
     })
 }
 

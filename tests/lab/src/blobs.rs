@@ -27,7 +27,11 @@ impl Service for Blobs {
     type Event = ();
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Count) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Count) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn allow_over_quota(request: &Request) -> bool {

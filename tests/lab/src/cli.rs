@@ -9,13 +9,18 @@ use crate::bench::aging::Jobs;
 use crate::{bench, swarm};
 
 /// The cargo alias that runs this build. The help and the replay commands start with it.
-pub const NAME: &str = if cfg!(feature = "mutations") { "cargo lab-mutations" } else { "cargo lab" };
+pub const NAME: &str = if cfg!(feature = "mutations") {
+    "cargo lab-mutations"
+} else {
+    "cargo lab"
+};
 
 const ABOUT: &str = "\
 The `hovercraft` binary, plus the project's own swarm and benchmarks
 
-Without --app, `sim` simulates a test service that exercises the whole protocol. `bench` also measures the machine, \
-other systems, long runs, large states and the experiments of the paper.";
+Without --app, `sim` simulates a test service that exercises the whole protocol. `bench` also \
+                     measures the machine, other systems, long runs, large states and the \
+                     experiments of the paper.";
 
 /// Runs the command that the arguments of this process name.
 pub fn main() -> ExitCode {

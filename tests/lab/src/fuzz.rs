@@ -18,7 +18,10 @@ pub fn mutate(rng: &mut SmallRng, packet: &[u8], other: &[u8]) -> Bytes {
             0 => bytes[at] ^= 1 << rng.random_range(0..8),
             1 => bytes[at] = [0, 1, 0x7f, 0x80, 0xff][rng.random_range(0..5)],
             2 => bytes.truncate(at),
-            3 => bytes.extend(std::iter::repeat_n(rng.random::<u8>(), rng.random_range(1..80))),
+            3 => bytes.extend(std::iter::repeat_n(
+                rng.random::<u8>(),
+                rng.random_range(1..80),
+            )),
             4 if other.len() > at => {
                 bytes.truncate(at);
                 bytes.extend_from_slice(&other[at..]);
@@ -27,7 +30,9 @@ pub fn mutate(rng: &mut SmallRng, packet: &[u8], other: &[u8]) -> Bytes {
             // off.
             5..=10 if bytes.len() >= 32 => {
                 let place = at / 8 * 8 + [0, 0, 2, 4, at % 8][rng.random_range(0..5)];
-                let Some(number) = bytes.get_mut(place..place + 8) else { continue };
+                let Some(number) = bytes.get_mut(place..place + 8) else {
+                    continue;
+                };
                 let old = u64::from_be_bytes(std::array::from_fn(|i| number[i]));
                 let new = match rng.random_range(0..10) {
                     0 => 0,
@@ -57,15 +62,35 @@ pub fn mutate(rng: &mut SmallRng, packet: &[u8], other: &[u8]) -> Bytes {
 ///
 /// # Panics
 /// If `run` has panicked for any seed. The message names the seeds, at most ten.
-#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the clock only decides how many seeds run")]
+#[allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the clock only decides how many seeds run"
+)]
 pub fn with_seeds(count: u64, mut run: impl FnMut(u64)) {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("the value is a number"));
-    let (seconds, first) = (number("FUZZ_SECONDS"), number("FUZZ_SEED").unwrap_or(1));
+    let number = |name| {
+        std::env::var(name)
+            .ok()
+            .map(|text| text.parse::<u64>().expect("the value is a number"))
+    };
+    let seconds = number("FUZZ_SECONDS");
+    let first = number("FUZZ_SEED").unwrap_or(1);
     let start = std::time::Instant::now();
-    let is_due = |seed: &u64| seconds.map_or(*seed < first + count, |seconds| start.elapsed().as_secs() < seconds);
+    let is_due = |seed: &u64| {
+        seconds.map_or(*seed < first + count, |seconds| {
+            start.elapsed().as_secs() < seconds
+        })
+    };
     let fails = |seed: &u64| catch_unwind(AssertUnwindSafe(|| run(*seed))).is_err();
-    let failed: Vec<u64> = (first..).take_while(is_due).filter(fails).take(10).collect();
-    assert!(failed.is_empty(), "to repeat a failure, set FUZZ_SEED to one of {failed:?}");
+    let failed: Vec<u64> = (first..)
+        .take_while(is_due)
+        .filter(fails)
+        .take(10)
+        .collect();
+    assert!(
+        failed.is_empty(),
+        "to repeat a failure, set FUZZ_SEED to one of {failed:?}"
+    );
 }

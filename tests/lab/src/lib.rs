@@ -7,7 +7,11 @@
 #![deny(unsafe_code)]
 
 #[cfg(feature = "cli")]
-#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "benchmarks run real processes")]
+#[allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "benchmarks run real processes"
+)]
 mod bench;
 pub mod blobs;
 #[cfg(feature = "cli")]

@@ -78,13 +78,19 @@ impl Config {
 
     pub(crate) fn is_quorum(&self, nodes: NodeSet, membership: Membership) -> bool {
         match membership {
-            Membership::Joint => nodes.is_majority_of(self.old_voters) && nodes.is_majority_of(self.new_voters),
+            Membership::Joint => {
+                nodes.is_majority_of(self.old_voters) && nodes.is_majority_of(self.new_voters)
+            }
             settled => nodes.is_majority_of(self.voters(settled)),
         }
     }
 
     /// Returns `membership`, or only its new half if it is joint and this search has `mutant`.
     pub(crate) fn halved_by(&self, mutant: Mutant, membership: Membership) -> Membership {
-        if self.has(mutant) && membership == Membership::Joint { Membership::New } else { membership }
+        if self.has(mutant) && membership == Membership::Joint {
+            Membership::New
+        } else {
+            membership
+        }
     }
 }

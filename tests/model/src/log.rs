@@ -38,7 +38,11 @@ impl Log {
 
     /// The entry at `index`. Index 0 has term 0 and the old membership.
     pub(crate) fn at(&self, index: Index) -> Entry {
-        if index == 0 { Entry::default() } else { self.0[usize::from(index) - 1] }
+        if index == 0 {
+            Entry::default()
+        } else {
+            self.0[usize::from(index) - 1]
+        }
     }
 
     /// The latest membership. A node counts by it, whether it is committed or not.
@@ -54,7 +58,11 @@ impl Log {
 
     /// The last index up to which both logs are equal.
     pub(crate) fn shared_with(&self, other: &Self) -> Index {
-        self.0.iter().zip(&other.0).take_while(|(ours, theirs)| ours == theirs).count() as Index
+        self.0
+            .iter()
+            .zip(&other.0)
+            .take_while(|(ours, theirs)| ours == theirs)
+            .count() as Index
     }
 
     pub(crate) fn starts_with(&self, prefix: &Self) -> bool {
@@ -78,6 +86,10 @@ impl fmt::Debug for Log {
             Membership::Old => entry.term.to_string(),
             membership => format!("{}:{membership:?}", entry.term),
         };
-        write!(f, "[{}]", self.0.iter().map(describe).collect::<Vec<_>>().join(" "))
+        write!(
+            f,
+            "[{}]",
+            self.0.iter().map(describe).collect::<Vec<_>>().join(" ")
+        )
     }
 }

@@ -51,15 +51,21 @@ impl NodeSet {
     }
 
     pub(crate) fn iter(self) -> impl Iterator<Item = NodeId> {
-        (0..NODES_MAX as u8).map(NodeId).filter(move |&id| self.contains(id))
+        (0..NODES_MAX as u8)
+            .map(NodeId)
+            .filter(move |&id| self.contains(id))
     }
 
     pub(crate) fn filter(self, keep: impl Fn(NodeId) -> bool) -> Self {
-        self.iter().filter(|&id| keep(id)).fold(Self::default(), Self::with)
+        self.iter()
+            .filter(|&id| keep(id))
+            .fold(Self::default(), Self::with)
     }
 
     pub(crate) fn subsets(self) -> impl Iterator<Item = Self> {
-        (0..=self.0).map(Self).filter(move |&subset| self.union(subset) == self)
+        (0..=self.0)
+            .map(Self)
+            .filter(move |&subset| self.union(subset) == self)
     }
 }
 

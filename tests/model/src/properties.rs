@@ -33,8 +33,10 @@ impl Model for Config {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        let mut properties =
-            vec![Property::always(WRITES_STAY, writes_stay), Property::always(READS_ARE_FRESH, reads_are_fresh)];
+        let mut properties = vec![
+            Property::always(WRITES_STAY, writes_stay),
+            Property::always(READS_ARE_FRESH, reads_are_fresh),
+        ];
         let mut reach_if = |is_possible: bool, name, condition| {
             if is_possible {
                 properties.push(Property::sometimes(name, condition));
@@ -44,21 +46,56 @@ impl Model for Config {
         let has_three = self.old_voters.len() == 3 || self.new_voters.len() == 3;
         let is_slow = self.disks == Disks::Slow;
         let reads_in_failover = self.reads && self.terms > 1;
-        reach_if(true, "the aggregator commits before the leader", aggregator_commits_first);
-        reach_if(has_three, "one of three commits before the leader", follower_commits_first);
-        reach_if(is_slow && self.terms > 1, "a restart would bring back a replaced entry", has_replaced_entry);
-        reach_if(self.changes_membership(), "the last leader completes the change", completes_change);
+        reach_if(
+            true,
+            "the aggregator commits before the leader",
+            aggregator_commits_first,
+        );
+        reach_if(
+            has_three,
+            "one of three commits before the leader",
+            follower_commits_first,
+        );
+        reach_if(
+            is_slow && self.terms > 1,
+            "a restart would bring back a replaced entry",
+            has_replaced_entry,
+        );
+        reach_if(
+            self.changes_membership(),
+            "the last leader completes the change",
+            completes_change,
+        );
         reach_if(self.reads, "a follower answers a read", follower_answers);
-        reach_if(self.reads && is_slow, "a round is confirmed without a sync", confirms_unsynced);
-        reach_if(reads_in_failover, "a deposed leader holds a stale read index", has_stale_index);
-        reach_if(reads_in_failover, "a read is answered at a replaced entry", answers_at_replaced);
-        reach_if(reads_in_failover && self.writes > 0, "a read is answered before its index", answers_before_index);
+        reach_if(
+            self.reads && is_slow,
+            "a round is confirmed without a sync",
+            confirms_unsynced,
+        );
+        reach_if(
+            reads_in_failover,
+            "a deposed leader holds a stale read index",
+            has_stale_index,
+        );
+        reach_if(
+            reads_in_failover,
+            "a read is answered at a replaced entry",
+            answers_at_replaced,
+        );
+        reach_if(
+            reads_in_failover && self.writes > 0,
+            "a read is answered before its index",
+            answers_before_index,
+        );
         properties
     }
 }
 
 fn writes_stay(_: &Config, state: &State) -> bool {
-    state.sent(state.latest_term()).log.starts_with(&state.acknowledged)
+    state
+        .sent(state.latest_term())
+        .log
+        .starts_with(&state.acknowledged)
 }
 
 fn reads_are_fresh(config: &Config, state: &State) -> bool {
@@ -66,37 +103,63 @@ fn reads_are_fresh(config: &Config, state: &State) -> bool {
 }
 
 /// Whether some node can answer the read from a state for which `condition` holds.
-fn any_answer(config: &Config, state: &State, condition: impl Fn(&Read, NodeId, Index) -> bool) -> bool {
+fn any_answer(
+    config: &Config,
+    state: &State,
+    condition: impl Fn(&Read, NodeId, Index) -> bool,
+) -> bool {
     let Some(read) = state.read else { return false };
-    config.nodes().iter().any(|id| read.oldest_answer(id, state).is_some_and(|applied| condition(&read, id, applied)))
+    config.nodes().iter().any(|id| {
+        read.oldest_answer(id, state)
+            .is_some_and(|applied| condition(&read, id, applied))
+    })
 }
 
 fn aggregator_commits_first(config: &Config, state: &State) -> bool {
     let known = state.acknowledged.last_index();
-    config.nodes().iter().any(|id| state.is_follower(id) && state.agg_commit(id, config) > known)
+    config
+        .nodes()
+        .iter()
+        .any(|id| state.is_follower(id) && state.agg_commit(id, config) > known)
 }
 
 fn follower_commits_first(config: &Config, state: &State) -> bool {
     let known = state.acknowledged.last_index();
-    config.nodes().iter().any(|id| state.is_follower(id) && state.early_commit(id, config) > known)
+    config
+        .nodes()
+        .iter()
+        .any(|id| state.is_follower(id) && state.early_commit(id, config) > known)
 }
 
 fn has_replaced_entry(config: &Config, state: &State) -> bool {
-    config.nodes().iter().any(|id| state.node(id).has_replaced_entry_on_disk())
+    config
+        .nodes()
+        .iter()
+        .any(|id| state.node(id).has_replaced_entry_on_disk())
 }
 
 fn completes_change(config: &Config, state: &State) -> bool {
     let log = &state.acknowledged;
-    let first_new = (1..=log.last_index()).map(|index| log.at(index)).find(|entry| entry.membership == Membership::New);
+    let first_new = (1..=log.last_index())
+        .map(|index| log.at(index))
+        .find(|entry| entry.membership == Membership::New);
     first_new.is_some_and(|entry| entry.term == config.terms)
 }
 
 fn follower_answers(config: &Config, state: &State) -> bool {
-    any_answer(config, state, |read, id, _| id != state.sent(read.term).leader)
+    any_answer(config, state, |read, id, _| {
+        id != state.sent(read.term).leader
+    })
 }
 
 fn confirms_unsynced(_: &Config, state: &State) -> bool {
-    let Some(Read { phase: Phase::Confirming(confirmed), .. }) = state.read else { return false };
+    let Some(Read {
+        phase: Phase::Confirming(confirmed),
+        ..
+    }) = state.read
+    else {
+        return false;
+    };
     confirmed.len() > 1 && confirmed.iter().all(|id| state.node(id).needs_sync())
 }
 

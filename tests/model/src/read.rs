@@ -50,7 +50,11 @@ impl Read {
                     }
                 }
             }
-            Some(Self { term, phase: Phase::Confirming(confirmed), .. }) => {
+            Some(Self {
+                term,
+                phase: Phase::Confirming(confirmed),
+                ..
+            }) => {
                 for follower in config.nodes().iter() {
                     if !confirmed.contains(follower) && state.node(follower).term <= term {
                         actions.push(Action::Read(ReadAction::Confirm { follower, term }));
@@ -59,22 +63,42 @@ impl Read {
 
                 // The leader counts by its latest membership, which may have changed during the
                 // round.
-                let membership = config.halved_by(Mutant::HalfOfJointConfirms, state.sent(term).log.membership());
-                if config.is_quorum(confirmed, membership) || config.has(Mutant::ReleaseBeforeQuorum) {
+                let membership = config.halved_by(
+                    Mutant::HalfOfJointConfirms,
+                    state.sent(term).log.membership(),
+                );
+                if config.is_quorum(confirmed, membership)
+                    || config.has(Mutant::ReleaseBeforeQuorum)
+                {
                     actions.push(Action::Read(ReadAction::Release));
                 }
             }
-            Some(Self { phase: Phase::Released, .. }) => {}
+            Some(Self {
+                phase: Phase::Released,
+                ..
+            }) => {}
         }
     }
 
     pub(crate) fn after(action: ReadAction, state: &State, config: &Config) -> Self {
         match (action, state.read) {
             (ReadAction::Start { leader }, None) => Self::start(leader, state, config),
-            (ReadAction::Confirm { follower, .. }, Some(read @ Self { phase: Phase::Confirming(confirmed), .. })) => {
-                Self { phase: Phase::Confirming(confirmed.with(follower)), ..read }
-            }
-            (ReadAction::Release, Some(read)) => Self { phase: Phase::Released, ..read },
+            (
+                ReadAction::Confirm { follower, .. },
+                Some(
+                    read @ Self {
+                        phase: Phase::Confirming(confirmed),
+                        ..
+                    },
+                ),
+            ) => Self {
+                phase: Phase::Confirming(confirmed.with(follower)),
+                ..read
+            },
+            (ReadAction::Release, Some(read)) => Self {
+                phase: Phase::Released,
+                ..read
+            },
             (_, read) => unreachable!("{action:?} is not among the actions of {read:?}"),
         }
     }
@@ -82,8 +106,16 @@ impl Read {
     fn start(leader: NodeId, state: &State, config: &Config) -> Self {
         let node = state.node(leader);
         let sent = state.sent(node.term);
-        let index = if config.has(Mutant::CommitIndexAsReadIndex) { sent.commit } else { node.log.last_index() };
-        let confirmed = if config.has(Mutant::RoundBeforeRead) { sent.holders(1, config) } else { NodeSet::default() };
+        let index = if config.has(Mutant::CommitIndexAsReadIndex) {
+            sent.commit
+        } else {
+            node.log.last_index()
+        };
+        let confirmed = if config.has(Mutant::RoundBeforeRead) {
+            sent.holders(1, config)
+        } else {
+            NodeSet::default()
+        };
         Self {
             term: node.term,
             index,
@@ -111,7 +143,10 @@ impl Read {
 
         // The node may have learned of any commit, but applies only what it has persisted.
         let node = state.node(id);
-        let applicable = node.persisted().min(node.log.shared_with(&state.acknowledged));
-        (1..=applicable).find(|&applied| applied >= self.index || node.log.at(applied).term > self.term)
+        let applicable = node
+            .persisted()
+            .min(node.log.shared_with(&state.acknowledged));
+        (1..=applicable)
+            .find(|&applied| applied >= self.index || node.log.at(applied).term > self.term)
     }
 }

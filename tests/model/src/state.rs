@@ -92,7 +92,11 @@ impl Node {
 
     /// Whether the node holds a term or entries that a restart would lose.
     pub(crate) fn needs_sync(&self) -> bool {
-        self.disk != Disk { term: self.term, log: self.log }
+        self.disk
+            != Disk {
+                term: self.term,
+                log: self.log,
+            }
     }
 
     pub(crate) fn has_replaced_entry_on_disk(&self) -> bool {
@@ -101,16 +105,28 @@ impl Node {
 
     fn hear_of(&mut self, term: Term) {
         if term > self.term {
-            *self = Self { term, is_leader: false, ..*self };
+            *self = Self {
+                term,
+                is_leader: false,
+                ..*self
+            };
         }
     }
 
     fn sync(&mut self) {
-        self.disk = Disk { term: self.term, log: self.log };
+        self.disk = Disk {
+            term: self.term,
+            log: self.log,
+        };
     }
 
     fn restart(&mut self) {
-        *self = Self { term: self.disk.term, is_leader: false, log: self.disk.log, disk: self.disk };
+        *self = Self {
+            term: self.disk.term,
+            is_leader: false,
+            log: self.disk.log,
+            disk: self.disk,
+        };
     }
 }
 
@@ -125,8 +141,17 @@ impl State {
     /// A new cluster, in which `n1` has just won the first election.
     pub(crate) fn new(config: &Config) -> Self {
         let nodes = config.nodes().iter().map(|_| Node::default()).collect();
-        let mut state = Self { nodes, ..Self::default() };
-        state.apply(Action::Elect { leader: NodeId::default(), voters: config.nodes() }, config);
+        let mut state = Self {
+            nodes,
+            ..Self::default()
+        };
+        state.apply(
+            Action::Elect {
+                leader: NodeId::default(),
+                voters: config.nodes(),
+            },
+            config,
+        );
         state
     }
 
@@ -154,11 +179,19 @@ impl State {
     /// The index up to which `id` counts towards a commit in its term.
     fn matched(&self, id: NodeId, config: &Config) -> Index {
         let node = self.node(id);
-        let mutant = if node.is_leader { Mutant::LeaderCountsUnpersisted } else { Mutant::FollowerCountsUnpersisted };
+        let mutant = if node.is_leader {
+            Mutant::LeaderCountsUnpersisted
+        } else {
+            Mutant::FollowerCountsUnpersisted
+        };
         if config.has(mutant) {
             return self.verified(id);
         }
-        if node.disk.term == node.term { self.verified(id).min(node.persisted()) } else { 0 }
+        if node.disk.term == node.term {
+            self.verified(id).min(node.persisted())
+        } else {
+            0
+        }
     }
 
     /// Whether `id` follows another node. A leader that has restarted does not, until the next
@@ -207,15 +240,28 @@ impl State {
     /// Lists the elections that `candidate` can win. Further votes would only silence their voters.
     fn elections(&self, candidate: NodeId, config: &Config, actions: &mut Vec<Action>) {
         let log = &self.node(candidate).log;
-        if self.latest_term() == config.terms || !config.voters(log.membership()).contains(candidate) {
+        if self.latest_term() == config.terms
+            || !config.voters(log.membership()).contains(candidate)
+        {
             return;
         }
 
-        let wins = |voters: NodeSet| voters.contains(candidate) && config.is_quorum(voters, log.membership());
-        let willing = config.nodes().filter(|id| log.is_as_recent_as(&self.node(id).log));
+        let wins = |voters: NodeSet| {
+            voters.contains(candidate) && config.is_quorum(voters, log.membership())
+        };
+        let willing = config
+            .nodes()
+            .filter(|id| log.is_as_recent_as(&self.node(id).log));
         for voters in willing.subsets() {
-            if wins(voters) && !voters.iter().any(|id| wins(voters.filter(|other| other != id))) {
-                actions.push(Action::Elect { leader: candidate, voters });
+            if wins(voters)
+                && !voters
+                    .iter()
+                    .any(|id| wins(voters.filter(|other| other != id)))
+            {
+                actions.push(Action::Elect {
+                    leader: candidate,
+                    voters,
+                });
             }
         }
     }
@@ -230,7 +276,9 @@ impl State {
         // Acknowledgements may be late, so the leader can commit less than a quorum has persisted.
         let membership = config.halved_by(Mutant::HalfOfJointCommits, log.membership());
         for index in sent.commit + 1..=log.last_index() {
-            if log.at(index).term == term && config.is_quorum(sent.holders(index, config), membership) {
+            if log.at(index).term == term
+                && config.is_quorum(sent.holders(index, config), membership)
+            {
                 actions.push(Action::LeaderCommit { leader, index });
             }
         }
@@ -278,14 +326,22 @@ impl State {
         let membership = node.log.membership();
         let voters = config.voters(membership);
         let has_three_voters = membership != Membership::Joint && voters.len() == 3;
-        if !voters.contains(follower) || !(has_three_voters || config.has(Mutant::EarlyCommitWithAnyVoters)) {
+        if !voters.contains(follower)
+            || !(has_three_voters || config.has(Mutant::EarlyCommitWithAnyVoters))
+        {
             return 0;
         }
 
         let sent = self.sent(node.term);
-        let index = self.matched(follower, config).min(sent.acks[sent.leader.slot()]);
+        let index = self
+            .matched(follower, config)
+            .min(sent.acks[sent.leader.slot()]);
         let is_current = node.log.at(index).term == node.term;
-        if is_current || config.has(Mutant::EarlyCommitOfEarlierTerm) { index } else { 0 }
+        if is_current || config.has(Mutant::EarlyCommitOfEarlierTerm) {
+            index
+        } else {
+            0
+        }
     }
 
     /// The highest index that `follower` can commit by an AggCommit of its own term and epoch,
@@ -302,10 +358,17 @@ impl State {
         // An acknowledgement names the epoch of its sender's log, so it covers no entry of a later
         // one.
         let is_announced = |&index: &Index| {
-            sent.log.at(index) == Entry { term, membership: epoch }
+            sent.log.at(index)
+                == Entry {
+                    term,
+                    membership: epoch,
+                }
                 && config.is_quorum(sent.holders(index, config), epoch)
         };
-        (1..=sent.log.last_index()).rfind(is_announced).unwrap_or(0).min(self.verified(follower))
+        (1..=sent.log.last_index())
+            .rfind(is_announced)
+            .unwrap_or(0)
+            .min(self.verified(follower))
     }
 }
 
@@ -344,7 +407,10 @@ impl State {
     }
 
     fn elect(&mut self, leader: NodeId, voters: NodeSet) {
-        self.network.push(Sent { leader, ..Sent::default() });
+        self.network.push(Sent {
+            leader,
+            ..Sent::default()
+        });
         let term = self.latest_term();
         // A vote waits for the disk, which persists all earlier writes with it.
         for voter in voters.iter() {
@@ -358,7 +424,10 @@ impl State {
 
     fn propose(&mut self, leader: NodeId, membership: Membership) {
         let node = self.node_mut(leader);
-        node.log.push(Entry { term: node.term, membership });
+        node.log.push(Entry {
+            term: node.term,
+            membership,
+        });
 
         let Node { term, log, .. } = *node;
         self.sent_mut(term).log = log;
@@ -394,11 +463,19 @@ impl State {
 impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (node, number) in self.nodes.iter().zip(1..) {
-            let Node { term, log, disk, .. } = node;
+            let Node {
+                term, log, disk, ..
+            } = node;
             let role = if node.is_leader { "leader" } else { "follower" };
-            writeln!(f, "n{number}: {role} in term {term}, log {log:?}, on disk {:?}", disk.log)?;
+            writeln!(
+                f,
+                "n{number}: {role} in term {term}, log {log:?}, on disk {:?}",
+                disk.log
+            )?;
         }
         write!(f, "acknowledged: {:?}", self.acknowledged)?;
-        self.read.iter().try_for_each(|read| write!(f, "\n{read:?}"))
+        self.read
+            .iter()
+            .try_for_each(|read| write!(f, "\n{read:?}"))
     }
 }

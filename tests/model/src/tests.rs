@@ -19,22 +19,44 @@ const FAILOVER: Config = Config {
 };
 
 /// Four terms are the fewest in which an entry that a majority holds can be replaced.
-const FOUR_TERMS: Config = Config { terms: 4, writes: 0, disks: Instant, ..FAILOVER };
+const FOUR_TERMS: Config = Config {
+    terms: 4,
+    writes: 0,
+    disks: Instant,
+    ..FAILOVER
+};
 
 /// A follower and its leader are no majority here, so only the aggregator commits before the
 /// leader.
-const FIVE_VOTERS: Config =
-    Config { old_voters: NodeSet::first(5), new_voters: NodeSet::first(5), writes: 0, disks: Instant, ..FAILOVER };
+const FIVE_VOTERS: Config = Config {
+    old_voters: NodeSet::first(5),
+    new_voters: NodeSet::first(5),
+    writes: 0,
+    disks: Instant,
+    ..FAILOVER
+};
 
 /// Early commits end with this change.
-const ADD: Config = Config { new_voters: NodeSet::first(4), writes: 0, ..FAILOVER };
+const ADD: Config = Config {
+    new_voters: NodeSet::first(4),
+    writes: 0,
+    ..FAILOVER
+};
 
 /// Early commits start with this change.
-const REMOVE: Config = Config { old_voters: NodeSet::first(4), writes: 0, ..FAILOVER };
+const REMOVE: Config = Config {
+    old_voters: NodeSet::first(4),
+    writes: 0,
+    ..FAILOVER
+};
 
 /// Real clusters change one voter at a time, so every old majority overlaps every new one. Only a
 /// larger change like this one needs both halves of the joint membership.
-const REMOVE_TWO: Config = Config { new_voters: NodeSet::first(1), writes: 0, ..FAILOVER };
+const REMOVE_TWO: Config = Config {
+    new_voters: NodeSet::first(1),
+    writes: 0,
+    ..FAILOVER
+};
 
 /// Declares one test for each `name => body`.
 macro_rules! tests {
@@ -88,28 +110,63 @@ mod mutants {
 /// Visits every reachable state. No limit on time, depth or states is set, so only a counterexample
 /// ends the search early.
 fn verify(config: Config) {
-    let checker = config.checker().finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();
+    let checker = config
+        .checker()
+        .finish_when(HasDiscoveries::AnyFailures)
+        .spawn_dfs()
+        .join();
     for property in [WRITES_STAY, READS_ARE_FRESH] {
-        assert!(checker.discovery(property).is_none(), "{}", counterexample(config, property));
+        assert!(
+            checker.discovery(property).is_none(),
+            "{}",
+            counterexample(config, property)
+        );
     }
     checker.assert_properties();
 
-    let Config { old_voters, new_voters, terms, writes, reads, disks, .. } = config;
+    let Config {
+        old_voters,
+        new_voters,
+        terms,
+        writes,
+        reads,
+        disks,
+        ..
+    } = config;
     let voters = format!("{} | {}", old_voters.len(), new_voters.len());
     let reads = if reads { "yes" } else { "no" };
-    let row = format!("| {voters} | {terms} | {writes} | {reads} | {disks:?} | {} |", checker.unique_state_count());
+    let row = format!(
+        "| {voters} | {terms} | {writes} | {reads} | {disks:?} | {} |",
+        checker.unique_state_count()
+    );
     println!("{row}");
     let page = include_str!("../../../docs/internals/model.md").replace(',', "");
-    assert!(page.contains(&row), "the bounds in docs/internals/model.md need a row that ends with: {row}");
+    assert!(
+        page.contains(&row),
+        "the bounds in docs/internals/model.md need a row that ends with: {row}"
+    );
 }
 
 fn refute(mutant: Mutant, config: Config, property: &'static str) {
-    println!("{}", counterexample(Config { mutant: Some(mutant), ..config }, property));
+    println!(
+        "{}",
+        counterexample(
+            Config {
+                mutant: Some(mutant),
+                ..config
+            },
+            property
+        )
+    );
 }
 
 /// Describes a short run that violates `property`, and panics if there is none.
 fn counterexample(config: Config, property: &'static str) -> String {
-    let checker = config.checker().finish_when(HasDiscoveries::AnyOf([property].into())).spawn_bfs().join();
+    let checker = config
+        .checker()
+        .finish_when(HasDiscoveries::AnyOf([property].into()))
+        .spawn_bfs()
+        .join();
     let path = checker.assert_any_discovery(property);
 
     let mut trace = format!("A run that violates '{property}':\n");

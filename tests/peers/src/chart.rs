@@ -30,7 +30,8 @@ pub fn draw(report: &Report) -> Result<String> {
 
     let mut svg = String::new();
     {
-        let area = SVGBackend::with_string(&mut svg, (width as u32, height as u32)).into_drawing_area();
+        let area =
+            SVGBackend::with_string(&mut svg, (width as u32, height as u32)).into_drawing_area();
         area.fill(&WHITE)?;
         let mut y = MARGIN;
         for line in &conditions {
@@ -48,7 +49,11 @@ pub fn draw(report: &Report) -> Result<String> {
 
 fn draw_operation(area: &Area<'_>, report: &Report, operation: Operation, top: i32) -> Result<()> {
     let heading = ("sans-serif", 16, FontStyle::Bold).into_text_style(area);
-    area.draw_text(&format!("{} per second", operation.plural()), &heading, (MARGIN, top))?;
+    area.draw_text(
+        &format!("{} per second", operation.plural()),
+        &heading,
+        (MARGIN, top),
+    )?;
 
     for (panel, &in_flight) in (0..).zip(report.in_flight()) {
         let left = LABEL_WIDTH + panel * PANEL_WIDTH;
@@ -59,10 +64,18 @@ fn draw_operation(area: &Area<'_>, report: &Report, operation: Operation, top: i
         for (row, cell) in (1..).zip(column) {
             let y = top + row * ROW_HEIGHT;
             if panel == 0 {
-                write(area, &format!("{}: {}", cell.case().durability.name(), cell.case().name()), MARGIN, y)?;
+                write(
+                    area,
+                    &format!("{}: {}", cell.case().durability.name(), cell.case().name()),
+                    MARGIN,
+                    y,
+                )?;
             }
             let right = left + 1 + (BAR_WIDTH_MAX * cell.rate() / rate_max) as i32;
-            area.draw(&Rectangle::new([(left, y - 2), (right, y + ROW_HEIGHT - 7)], color(cell).filled()))?;
+            area.draw(&Rectangle::new(
+                [(left, y - 2), (right, y + ROW_HEIGHT - 7)],
+                color(cell).filled(),
+            ))?;
             write(area, &rounded(cell.rate()), right + 5, y)?;
         }
     }

@@ -23,13 +23,28 @@ pub struct Args {
     #[arg(long, value_name = "PATH", default_value = "target/release/hovercraft")]
     hovercraft: PathBuf,
     /// Systems to measure, separated by commas.
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "hovercraft,etcd,hiqlite")]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "hovercraft,etcd,hiqlite"
+    )]
     systems: Vec<System>,
     /// Failures that an acknowledged write survives, separated by commas.
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "memory,os,sync")]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "memory,os,sync"
+    )]
     durability: Vec<Durability>,
     /// Numbers of operations in flight, over all connections.
-    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1,64,1024")]
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_value = "1,64,1024"
+    )]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=1024))]
     in_flight: Vec<u16>,
     /// Number of rounds.
@@ -46,24 +61,51 @@ pub fn run(args: &Args) -> Result<()> {
     let connections = args.workload.connections;
     for &in_flight in &args.in_flight {
         let is_even = in_flight < connections || in_flight.is_multiple_of(connections);
-        ensure!(is_even, "--in-flight {in_flight} is not a multiple of --connections {connections}");
+        ensure!(
+            is_even,
+            "--in-flight {in_flight} is not a multiple of --connections {connections}"
+        );
     }
     let clusters = args.clusters();
-    ensure!(!clusters.is_empty(), "etcd has no mode `memory`; choose another --durability");
+    ensure!(
+        !clusters.is_empty(),
+        "etcd has no mode `memory`; choose another --durability"
+    );
     if let Some(directory) = &args.out {
-        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+        fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create {}", directory.display()))?;
     }
 
-    let versions = args.systems.iter().map(|&system| args.version(system)).collect::<Result<_>>()?;
-    let mut report = Report::new(Machine::this()?, versions, args.workload, args.in_flight.clone(), args.rounds);
-    runtime::run(args.workload.load_threads, measure_all(args, &clusters, &mut report))?;
+    let versions = args
+        .systems
+        .iter()
+        .map(|&system| args.version(system))
+        .collect::<Result<_>>()?;
+    let mut report = Report::new(
+        Machine::this()?,
+        versions,
+        args.workload,
+        args.in_flight.clone(),
+        args.rounds,
+    );
+    runtime::run(
+        args.workload.load_threads,
+        measure_all(args, &clusters, &mut report),
+    )?;
 
     print!("{report}");
     if let Some(directory) = &args.out {
-        fs::write(directory.join("peers.json"), serde_json::to_string_pretty(&report)? + "\n")?;
+        fs::write(
+            directory.join("peers.json"),
+            serde_json::to_string_pretty(&report)? + "\n",
+        )?;
         fs::write(directory.join("peers.svg"), chart::draw(&report)?)?;
     }
-    ensure!(report.failed() == 0, "{} operations failed; the tables show where", report.failed());
+    ensure!(
+        report.failed() == 0,
+        "{} operations failed; the tables show where",
+        report.failed()
+    );
     Ok(())
 }
 
@@ -72,7 +114,11 @@ impl Args {
     fn clusters(&self) -> Vec<Vec<Case>> {
         let mut clusters = Vec::new();
         for &durability in &self.durability {
-            clusters.extend(self.systems.iter().map(|&system| Case::all(system, durability)));
+            clusters.extend(
+                self.systems
+                    .iter()
+                    .map(|&system| Case::all(system, durability)),
+            );
         }
         clusters.retain(|cases| !cases.is_empty());
         clusters
@@ -93,27 +139,58 @@ async fn measure_all(args: &Args, cases: &[Vec<Case>], report: &mut Report) -> R
     let describe = |case: Case| format!("{}, {}", case.durability.name(), case.name());
 
     // A hiqlite cluster takes many seconds to form, so all clusters start together and stay up.
-    let mut clusters = cases.iter().map(|cases| Cluster::start(args, cases[0])).collect::<Result<Vec<_>>>()?;
+    let mut clusters = cases
+        .iter()
+        .map(|cases| Cluster::start(args, cases[0]))
+        .collect::<Result<Vec<_>>>()?;
     for (cluster, cases) in clusters.iter_mut().zip(cases) {
         let name = describe(cases[0]);
         eprintln!("[{} s] preparing {name}", start.elapsed().as_secs());
-        cluster.fill(args.workload).await.with_context(|| format!("cannot prepare {name}"))?;
+        cluster
+            .fill(args.workload)
+            .await
+            .with_context(|| format!("cannot prepare {name}"))?;
     }
 
     let mut runs = Vec::new();
     for (cluster, cases) in cases.iter().enumerate() {
         for &case in cases {
-            runs.extend(args.in_flight.iter().map(|&in_flight| Run { cluster, case, in_flight }));
+            runs.extend(args.in_flight.iter().map(|&in_flight| Run {
+                cluster,
+                case,
+                in_flight,
+            }));
         }
     }
     let runs = runs.repeat(args.rounds.into());
 
-    for (number, &Run { cluster, case, in_flight }) in (1..).zip(&runs) {
-        let name = format!("{}: {} with {in_flight} in flight", describe(case), case.operation.plural().to_lowercase());
-        let load = Load { workload: args.workload, operation: case.operation, in_flight };
+    for (
+        number,
+        &Run {
+            cluster,
+            case,
+            in_flight,
+        },
+    ) in (1..).zip(&runs)
+    {
+        let name = format!(
+            "{}: {} with {in_flight} in flight",
+            describe(case),
+            case.operation.plural().to_lowercase()
+        );
+        let load = Load {
+            workload: args.workload,
+            operation: case.operation,
+            in_flight,
+        };
         let result = clusters[cluster].measure(case, load).await;
         let measurement = result.with_context(|| format!("cannot measure {name}"))?;
-        eprintln!("[{} s, {number}/{}] {name}: {:.0}/s", start.elapsed().as_secs(), runs.len(), measurement.rate);
+        eprintln!(
+            "[{} s, {number}/{}] {name}: {:.0}/s",
+            start.elapsed().as_secs(),
+            runs.len(),
+            measurement.rate
+        );
         report.add(case, in_flight, measurement);
     }
 
@@ -143,8 +220,13 @@ enum Cluster<'a> {
 impl<'a> Cluster<'a> {
     fn start(args: &'a Args, case: Case) -> Result<Self> {
         Ok(match case.system {
-            System::Hovercraft => Self::Hovercraft { binary: &args.hovercraft },
-            System::Etcd => Self::Etcd(etcd::Cluster::start(case.durability, etcd::Timers::DEFAULT)?),
+            System::Hovercraft => Self::Hovercraft {
+                binary: &args.hovercraft,
+            },
+            System::Etcd => Self::Etcd(etcd::Cluster::start(
+                case.durability,
+                etcd::Timers::DEFAULT,
+            )?),
             System::Hiqlite => Self::Hiqlite(hiqlite::Cluster::start(case.durability)?),
         })
     }

@@ -33,16 +33,34 @@ pub struct Args {
 }
 
 pub fn run(args: &Args) -> Result<()> {
-    let mut text = format!("- Machine: {}\n- Version: {}\n\n", Machine::this()?, etcd::version()?);
-    text += "| Heartbeat, ms | Election timeout, ms | Kills | Median outage, ms | Longest, ms |\n|---|---|---|---|---|";
+    let mut text = format!(
+        "- Machine: {}\n- Version: {}\n\n",
+        Machine::this()?,
+        etcd::version()?
+    );
+    text += "| Heartbeat, ms | Election timeout, ms | Kills | Median outage, ms | Longest, ms \
+             |\n|---|---|---|---|---|";
 
-    for timers in [Timers::DEFAULT, Timers { heartbeat_ms: 10, election_ms: 100 }] {
+    for timers in [
+        Timers::DEFAULT,
+        Timers {
+            heartbeat_ms: 10,
+            election_ms: 100,
+        },
+    ] {
         let mut outages = runtime::run(1, measure(timers, args.repetitions))?;
         outages.sort();
         let ms = |index: usize| rounded(outages[index].as_secs_f64() * 1e3);
-        let Timers { heartbeat_ms, election_ms } = timers;
+        let Timers {
+            heartbeat_ms,
+            election_ms,
+        } = timers;
         let kills = outages.len();
-        text += &format!("\n| {heartbeat_ms} | {election_ms} | {kills} | {} | {} |", ms(kills / 2), ms(kills - 1));
+        text += &format!(
+            "\n| {heartbeat_ms} | {election_ms} | {kills} | {} | {} |",
+            ms(kills / 2),
+            ms(kills - 1)
+        );
     }
     println!("{text}");
     Ok(())
@@ -54,7 +72,11 @@ async fn measure(timers: Timers, repetitions: u16) -> Result<Vec<Duration>> {
     for number in 1..=repetitions {
         let leader = cluster.leader().await?;
         let outage = kill(&mut cluster, leader).await?;
-        eprintln!("[{number}/{repetitions}] election timeout of {} ms: {} ms", timers.election_ms, outage.as_millis());
+        eprintln!(
+            "[{number}/{repetitions}] election timeout of {} ms: {} ms",
+            timers.election_ms,
+            outage.as_millis()
+        );
         outages.push(outage);
         cluster.restart(leader).await?;
     }
@@ -69,7 +91,11 @@ async fn kill(cluster: &mut Cluster, leader: usize) -> Result<Duration> {
     for member in (0..NODES).filter(|&member| member != leader) {
         let client = cluster.connect(member).await?.kv_client();
         for writer in 0..WRITERS {
-            writers.spawn(write_repeatedly(client.clone(), ATTEMPT * writer / WRITERS, sender.clone()));
+            writers.spawn(write_repeatedly(
+                client.clone(),
+                ATTEMPT * writer / WRITERS,
+                sender.clone(),
+            ));
         }
     }
 
@@ -85,7 +111,9 @@ async fn kill(cluster: &mut Cluster, leader: usize) -> Result<Duration> {
             }
         }
     };
-    timeout(OUTAGE_MAX, first_reply).await.with_context(|| format!("etcd accepted no write for {OUTAGE_MAX:?}"))
+    timeout(OUTAGE_MAX, first_reply)
+        .await
+        .with_context(|| format!("etcd accepted no write for {OUTAGE_MAX:?}"))
 }
 
 struct Reply {
@@ -95,14 +123,21 @@ struct Reply {
 
 /// Starts a write in each period of [`ATTEMPT`]. The offset keeps the writers from retrying
 /// together.
-async fn write_repeatedly(mut client: KvClient, offset: Duration, replies: mpsc::UnboundedSender<Reply>) {
+async fn write_repeatedly(
+    mut client: KvClient,
+    offset: Duration,
+    replies: mpsc::UnboundedSender<Reply>,
+) {
     sleep(offset).await;
     let mut periods = tokio::time::interval(ATTEMPT);
     loop {
         periods.tick().await;
         let sent = Instant::now();
         if let Ok(Ok(_)) = timeout(ATTEMPT, client.put("key", "value", None)).await {
-            _ = replies.send(Reply { sent, received: Instant::now() });
+            _ = replies.send(Reply {
+                sent,
+                received: Instant::now(),
+            });
         }
     }
 }

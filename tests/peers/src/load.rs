@@ -102,7 +102,11 @@ pub async fn fill(store: &impl Store, workload: Workload) -> Result<()> {
         let mut store = store.clone();
         writers.spawn(async move {
             for record in (first..workload.records).step_by(FILL_IN_FLIGHT as usize) {
-                timeout(TIMEOUT, store.put(key(record), vec![0; workload.value_size.into()])).await??;
+                timeout(
+                    TIMEOUT,
+                    store.put(key(record), vec![0; workload.value_size.into()]),
+                )
+                .await??;
             }
             Ok(())
         });
@@ -115,7 +119,12 @@ pub async fn run(connections: &[impl Store], load: Load) -> Result<Measurement> 
     let tally = Arc::new(Mutex::new(Tally::new(load, Instant::now())));
     let mut callers = JoinSet::new();
     for (seed, store) in (0..load.in_flight).zip(connections.iter().cycle()) {
-        callers.spawn(call_repeatedly(store.clone(), load, seed.into(), tally.clone()));
+        callers.spawn(call_repeatedly(
+            store.clone(),
+            load,
+            seed.into(),
+            tally.clone(),
+        ));
     }
 
     // Waiting for all callers also keeps the next run from inheriting a backlog.
@@ -190,7 +199,8 @@ impl Tally {
             measured: Duration::ZERO,
             ended: 0,
             failed: 0,
-            latencies_ns: Histogram::new_with_max(2 * TIMEOUT.as_nanos() as u64, 3).expect("the bounds are valid"),
+            latencies_ns: Histogram::new_with_max(2 * TIMEOUT.as_nanos() as u64, 3)
+                .expect("the bounds are valid"),
         }
     }
 
@@ -198,7 +208,8 @@ impl Tally {
     fn record(&mut self, result: Result<()>, start: Instant, end: Instant) -> Phase {
         match result {
             Ok(()) if self.phase == Phase::Measuring => {
-                self.latencies_ns.saturating_record((end - start).as_nanos() as u64);
+                self.latencies_ns
+                    .saturating_record((end - start).as_nanos() as u64);
             }
             Ok(()) => {}
             Err(error) => {
@@ -223,7 +234,9 @@ impl Tally {
                 self.phase = Phase::Measuring;
                 self.phase_start = now;
             }
-            Phase::Measuring if elapsed >= Duration::from_millis(self.load.workload.duration_ms) => {
+            Phase::Measuring
+                if elapsed >= Duration::from_millis(self.load.workload.duration_ms) =>
+            {
                 self.phase = Phase::Over;
                 self.measured = elapsed;
             }
@@ -250,8 +263,14 @@ mod tests {
 
     use super::*;
 
-    const WORKLOAD: Workload =
-        Workload { connections: 2, load_threads: 1, records: 300, value_size: 24, warm_up_ms: 0, duration_ms: 20 };
+    const WORKLOAD: Workload = Workload {
+        connections: 2,
+        load_threads: 1,
+        records: 300,
+        value_size: 24,
+        warm_up_ms: 0,
+        duration_ms: 20,
+    };
 
     #[derive(Default)]
     struct Seen {
@@ -283,7 +302,16 @@ mod tests {
     #[tokio::test]
     async fn connections_share_the_operations_in_flight_and_none_is_left() {
         let stores = [Fake::default(), Fake::default()];
-        run(&stores, Load { workload: WORKLOAD, operation: Operation::Write, in_flight: 8 }).await.unwrap();
+        run(
+            &stores,
+            Load {
+                workload: WORKLOAD,
+                operation: Operation::Write,
+                in_flight: 8,
+            },
+        )
+        .await
+        .unwrap();
 
         for store in stores {
             let seen = store.0.lock().unwrap();
@@ -294,7 +322,11 @@ mod tests {
     #[tokio::test]
     async fn reads_fail_until_the_store_is_filled() {
         let stores = [Fake::default()];
-        let reads = Load { workload: WORKLOAD, operation: Operation::Read, in_flight: 1 };
+        let reads = Load {
+            workload: WORKLOAD,
+            operation: Operation::Read,
+            in_flight: 1,
+        };
         let empty = run(&stores, reads).await.unwrap();
         assert!(empty.failed > 0 && empty.rate == 0.0, "{empty:?}");
 
@@ -306,7 +338,14 @@ mod tests {
     #[test]
     fn bursts_that_are_rarer_than_the_duration_give_the_true_rate() {
         let start = Instant::now();
-        let mut tally = Tally::new(Load { workload: WORKLOAD, operation: Operation::Write, in_flight: 8 }, start);
+        let mut tally = Tally::new(
+            Load {
+                workload: WORKLOAD,
+                operation: Operation::Write,
+                in_flight: 8,
+            },
+            start,
+        );
         let second = Duration::from_secs(1);
         for burst in 1..=3 {
             let end = start + second * burst;

@@ -29,7 +29,9 @@ impl Machine {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let or_unknown = |text: Option<&str>| text.unwrap_or("unknown").trim().to_owned();
         let cpuinfo = read("/proc/cpuinfo");
-        let processor = cpuinfo.lines().find_map(|line| Some(line.strip_prefix("model name")?.split_once(':')?.1));
+        let processor = cpuinfo
+            .lines()
+            .find_map(|line| Some(line.strip_prefix("model name")?.split_once(':')?.1));
 
         Ok(Self {
             processor: or_unknown(processor),
@@ -43,8 +45,18 @@ impl Machine {
 
 impl fmt::Display for Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { processor, cores, kernel, load, sync_ms } = self;
-        write!(f, "{processor}, {cores} cores, kernel {kernel}, load average {load}; a sync takes {sync_ms:.2} ms")
+        let Self {
+            processor,
+            cores,
+            kernel,
+            load,
+            sync_ms,
+        } = self;
+        write!(
+            f,
+            "{processor}, {cores} cores, kernel {kernel}, load average {load}; a sync takes \
+             {sync_ms:.2} ms"
+        )
     }
 }
 

@@ -27,8 +27,13 @@ pub fn scratch() -> Result<TempDir> {
 /// Returns TCP ports that are free now.
 pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     // All listeners exist together, so that the ports differ.
-    let listeners = (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<Result<Vec<_>, _>>()?;
-    listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
+    let listeners = (0..count)
+        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
+        .collect::<Result<Vec<_>, _>>()?;
+    listeners
+        .iter()
+        .map(|listener| Ok(listener.local_addr()?.port()))
+        .collect()
 }
 
 /// Starts the node with this index, with its log in `directory`. Dropping the result kills it.
@@ -52,7 +57,12 @@ pub async fn wait_until<T>(directory: &Path, check: impl AsyncFn() -> Result<T>)
     };
 
     let result = timeout(START_TIMEOUT, attempts).await;
-    result.map_err(|_| anyhow!("the cluster is not ready after {START_TIMEOUT:?}: {last_error:#}{}", logs(directory)))
+    result.map_err(|_| {
+        anyhow!(
+            "the cluster is not ready after {START_TIMEOUT:?}: {last_error:#}{}",
+            logs(directory)
+        )
+    })
 }
 
 /// Returns the last lines of each node's log.
@@ -60,7 +70,10 @@ pub fn logs(directory: &Path) -> String {
     let mut text = String::new();
     for node in 0..NODES {
         let log = fs::read_to_string(directory.join(format!("{node}.log"))).unwrap_or_default();
-        for line in log.lines().skip(log.lines().count().saturating_sub(LOG_LINES)) {
+        for line in log
+            .lines()
+            .skip(log.lines().count().saturating_sub(LOG_LINES))
+        {
             text += &format!("\nnode {}: {line}", node + 1);
         }
     }

@@ -29,7 +29,13 @@ use simulator::{NetworkConfig, Party, Registers, World, WorldConfig};
 #[ignore = "second tier"]
 fn the_page_shows_a_crash_and_the_datagrams_around_it() {
     let browser = prerequisites::require!("chromium", Browser::find());
-    let Scene { recording, crashed, killed_at, from, to } = scene();
+    let Scene {
+        recording,
+        crashed,
+        killed_at,
+        from,
+        to,
+    } = scene();
     let file = browser.file("crash", &page(&recording, &about("clean")));
 
     let drawn = browser.drawn(&file, &format!("t={from}ns..{to}ns"));
@@ -38,7 +44,11 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
     assert_eq!(crashes[0]["process"], json!(format!("n{crashed}")));
     assert_eq!(crashes[0]["why"], "killed");
     assert_eq!(crashes[0]["from"], json!(killed_at));
-    assert_eq!(crashes[0]["to"], json!(recording.end.as_nanos()), "the node stays down until the end");
+    assert_eq!(
+        crashes[0]["to"],
+        json!(recording.end.as_nanos()),
+        "the node stays down until the end"
+    );
 
     // The page must show every datagram that was in flight during the period in view, and no other.
     let visible = |datagram: &&Datagram| {
@@ -46,48 +56,89 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
         datagram.from != datagram.to && datagram.sent.as_nanos() <= to && end >= from
     };
     let count = |wanted: &dyn Fn(&Datagram) -> bool| {
-        recording.datagrams().filter(visible).filter(|datagram| wanted(datagram)).count()
+        recording
+            .datagrams()
+            .filter(visible)
+            .filter(|datagram| wanted(datagram))
+            .count()
     };
     let [arrows, lost, no_receiver] = [
         count(&|datagram| matches!(datagram.fate, Fate::Delivered(_))),
         count(&|datagram| matches!(datagram.fate, Fate::Lost(_))),
         count(&|datagram| matches!(datagram.fate, Fate::Unheard(_))),
     ];
-    assert!(arrows > 50 && lost > 10 && no_receiver > 5, "{arrows} {lost} {no_receiver}");
+    assert!(
+        arrows > 50 && lost > 10 && no_receiver > 5,
+        "{arrows} {lost} {no_receiver}"
+    );
     assert_eq!(drawn["arrows"], json!(arrows));
     assert_eq!(drawn["crosses"]["lost"], json!(lost));
     assert_eq!(drawn["crosses"]["no receiver"], json!(no_receiver));
     assert_eq!(drawn["datagrams"], json!(count(&|_| true)));
-    for kind in ["request", "response", "append", "append_ack", "vote", "vote_reply"] {
-        assert_eq!(drawn["kinds"][kind], json!(count(&|datagram| datagram.kind == kind)), "{kind}");
+    for kind in [
+        "request",
+        "response",
+        "append",
+        "append_ack",
+        "vote",
+        "vote_reply",
+    ] {
+        assert_eq!(
+            drawn["kinds"][kind],
+            json!(count(&|datagram| datagram.kind == kind)),
+            "{kind}"
+        );
         assert_ne!(drawn["kinds"][kind], json!(0), "{kind}");
     }
     let mut leaders: Vec<(u64, &str)> = drawn["terms"]
         .as_array()
         .unwrap()
         .iter()
-        .map(|term| (term["term"].as_u64().unwrap(), term["process"].as_str().unwrap()))
+        .map(|term| {
+            (
+                term["term"].as_u64().unwrap(),
+                term["process"].as_str().unwrap(),
+            )
+        })
         .collect();
     leaders.sort_unstable();
     assert_eq!(leaders[0].1, format!("n{crashed}"));
-    assert!(leaders.iter().any(|leader| leader.1 != leaders[0].1), "{leaders:?}");
-    let operations = recording.operations().filter(|operation| operation.call.as_nanos() <= to).filter(|operation| {
-        let end = operation.end.as_ref().map_or(recording.end, |(at, _)| *at);
-        end.as_nanos() >= from
-    });
-    assert_eq!(drawn["operations"].as_array().unwrap().len(), operations.count());
+    assert!(
+        leaders.iter().any(|leader| leader.1 != leaders[0].1),
+        "{leaders:?}"
+    );
+    let operations = recording
+        .operations()
+        .filter(|operation| operation.call.as_nanos() <= to)
+        .filter(|operation| {
+            let end = operation.end.as_ref().map_or(recording.end, |(at, _)| *at);
+            end.as_nanos() >= from
+        });
+    assert_eq!(
+        drawn["operations"].as_array().unwrap().len(),
+        operations.count()
+    );
     assert_eq!(drawn["violation"], Value::Null);
 
     // Filters in the page address apply too.
     let sender = Party::Node(crashed);
-    let less = browser.drawn(&file, &format!("t={from}ns..{to}ns&kind=append&from=n{crashed}"));
+    let less = browser.drawn(
+        &file,
+        &format!("t={from}ns..{to}ns&kind=append&from=n{crashed}"),
+    );
     let appends = count(&|datagram| datagram.kind == "append" && datagram.from == sender);
     assert_eq!(less["kinds"], json!({ "append": appends }));
     assert!(appends > 0 && appends < count(&|_| true));
     let crosses = browser.drawn(&file, &format!("t={from}ns..{to}ns&fate=lost"));
-    assert_eq!((&crosses["arrows"], &crosses["crosses"]), (&json!(0), &json!({ "lost": lost })));
+    assert_eq!(
+        (&crosses["arrows"], &crosses["crosses"]),
+        (&json!(0), &json!({ "lost": lost }))
+    );
     let text = "pre-vote request";
-    let found = browser.drawn(&file, &format!("t={from}ns..{to}ns&text=Pre-vote%20request"));
+    let found = browser.drawn(
+        &file,
+        &format!("t={from}ns..{to}ns&text=Pre-vote%20request"),
+    );
     let asked = count(&|datagram| recording.summary(datagram).contains(text));
     assert_eq!((&found["datagrams"], asked > 0), (&json!(asked), true));
 
@@ -95,7 +146,11 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
     assert!(picture.starts_with(b"\x89PNG\r\n\x1a\n"));
     let size = [16, 20].map(|at| u32::from_be_bytes(picture[at..at + 4].try_into().unwrap()));
     assert_eq!(size, WINDOW);
-    assert!(picture.len() > 40_000, "the picture is too small for a drawn page: {} bytes", picture.len());
+    assert!(
+        picture.len() > 40_000,
+        "the picture is too small for a drawn page: {} bytes",
+        picture.len()
+    );
 }
 
 /// A script in the page uses the functions behind the buttons and reads colours from the canvas.
@@ -103,7 +158,13 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
 #[ignore = "second tier"]
 fn the_page_opens_at_the_failure_and_its_controls_work() {
     let browser = prerequisites::require!("chromium", Browser::find());
-    let Scene { recording, crashed, killed_at, from, to } = scene();
+    let Scene {
+        recording,
+        crashed,
+        killed_at,
+        from,
+        to,
+    } = scene();
     let replies = browser.ask(
         &page(&recording, &about("liveness")),
         &format!(
@@ -168,34 +229,77 @@ fn the_page_opens_at_the_failure_and_its_controls_work() {
     let end = recording.end.as_nanos();
     assert_eq!(replies["first"]["violation"]["at"], json!(end));
     assert!(replies["first"]["to"].as_f64().unwrap() > end as f64);
-    assert!(replies["details"].as_str().unwrap().contains(SENTENCE), "{}", replies["details"]);
+    assert!(
+        replies["details"].as_str().unwrap().contains(SENTENCE),
+        "{}",
+        replies["details"]
+    );
 
     let colours = replies["colours"].as_array().unwrap();
     assert!(colours.len() >= 2, "{colours:?}");
     for term in colours {
-        assert_eq!(term[1], term[2], "the bar on the canvas has the colour of its term");
+        assert_eq!(
+            term[1], term[2],
+            "the bar on the canvas has the colour of its term"
+        );
         assert_ne!(term[1], replies["blank"]);
     }
-    assert_ne!(colours[0][1], colours[1][1], "every term has its own colour");
+    assert_ne!(
+        colours[0][1], colours[1][1],
+        "every term has its own colour"
+    );
 
-    assert_eq!(replies["without"]["crashes"], json!([]), "the crash is in a hidden column");
-    let of_others = |datagram: &&Datagram| ![datagram.from, datagram.to].contains(&Party::Node(crashed));
-    let others = recording.datagrams().filter(|datagram| datagram.from != datagram.to).filter(of_others).count();
+    assert_eq!(
+        replies["without"]["crashes"],
+        json!([]),
+        "the crash is in a hidden column"
+    );
+    let of_others =
+        |datagram: &&Datagram| ![datagram.from, datagram.to].contains(&Party::Node(crashed));
+    let others = recording
+        .datagrams()
+        .filter(|datagram| datagram.from != datagram.to)
+        .filter(of_others)
+        .count();
     assert_eq!(replies["without"]["shown"], json!(others));
     assert_eq!(replies["none"]["datagrams"], json!(0));
-    let all = recording.datagrams().filter(|datagram| datagram.from != datagram.to).count();
+    let all = recording
+        .datagrams()
+        .filter(|datagram| datagram.from != datagram.to)
+        .count();
     assert_eq!(replies["whole"]["datagrams"], json!(all));
     let first = recording.datagrams().next().unwrap();
-    assert!(replies["selected"].as_str().unwrap().contains(&recording.summary(first)));
+    assert!(
+        replies["selected"]
+            .as_str()
+            .unwrap()
+            .contains(&recording.summary(first))
+    );
 
     // Keys and mouse work too.
-    let spans: Vec<f64> = replies["spans"].as_array().unwrap().iter().map(|span| span.as_f64().unwrap()).collect();
-    assert!(spans[1] < spans[0] && spans[2] < spans[1] && spans[3] > spans[2], "{spans:?}");
+    let spans: Vec<f64> = replies["spans"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|span| span.as_f64().unwrap())
+        .collect();
+    assert!(
+        spans[1] < spans[0] && spans[2] < spans[1] && spans[3] > spans[2],
+        "{spans:?}"
+    );
     assert_eq!(replies["closed"], "");
-    assert!(replies["next"].as_str().unwrap().contains("datagram"), "{}", replies["next"]);
+    assert!(
+        replies["next"].as_str().unwrap().contains("datagram"),
+        "{}",
+        replies["next"]
+    );
     let killed = format!("n{crashed} is killed");
     for seen in ["tip", "clicked"] {
-        assert!(replies[seen].as_str().unwrap().contains(&killed), "{seen}: {}", replies[seen]);
+        assert!(
+            replies[seen].as_str().unwrap().contains(&killed),
+            "{seen}: {}",
+            replies[seen]
+        );
     }
 }
 
@@ -237,7 +341,10 @@ fn scene() -> Scene {
     // Let the datagrams in flight arrive before the period in view begins.
     world.run_for(MS);
     let from = world.now().as_nanos();
-    world.network_mut().set_config(NetworkConfig { loss: 0.33, ..NetworkConfig::default() });
+    world.network_mut().set_config(NetworkConfig {
+        loss: 0.33,
+        ..NetworkConfig::default()
+    });
     for client in [0, 1] {
         for _ in 0..10 {
             begin(&mut world, client, Request::Add(1, 1));
@@ -255,12 +362,24 @@ fn scene() -> Scene {
         let open = 10 - world.client_mut(client).take_completions().len();
         drain(&mut world, client, open);
     }
-    let recording = world.take_recording().expect("the configuration asks for a recording");
+    let recording = world
+        .take_recording()
+        .expect("the configuration asks for a recording");
     // The page draws a lost datagram with an estimated length, so one lost earlier could reach into
     // the view. This test does not know the estimate, so no datagram may be lost earlier.
     let is_early = |datagram: &Datagram| datagram.sent < Instant::from_nanos(from);
-    assert!(recording.datagrams().all(|datagram| !is_early(datagram) || matches!(datagram.fate, Fate::Delivered(_))));
-    Scene { recording, crashed, killed_at, from, to }
+    assert!(
+        recording
+            .datagrams()
+            .all(|datagram| !is_early(datagram) || matches!(datagram.fate, Fate::Delivered(_)))
+    );
+    Scene {
+        recording,
+        crashed,
+        killed_at,
+        from,
+        to,
+    }
 }
 
 const WINDOW: [u32; 2] = [1400, 900];
@@ -275,12 +394,20 @@ struct Browser {
 impl Browser {
     /// Returns a browser that has opened an empty page, or the reason why there is none.
     fn find() -> Result<Self, String> {
-        let browser = Self { program: prerequisites::chromium()? };
+        let browser = Self {
+            program: prerequisites::chromium()?,
+        };
         // On some machines the browser cannot start, for lack of a sandbox or of shared memory.
         let empty = browser.file("empty", "<p>nothing</p>");
-        match browser.try_run(&empty, "", "--dump-dom").map(|dom| String::from_utf8_lossy(&dom).into_owned()) {
+        match browser
+            .try_run(&empty, "", "--dump-dom")
+            .map(|dom| String::from_utf8_lossy(&dom).into_owned())
+        {
             Ok(dom) if dom.contains("nothing") => Ok(browser),
-            found => Err(format!("{} cannot open an empty page: {found:?}", browser.program.display())),
+            found => Err(format!(
+                "{} cannot open an empty page: {found:?}",
+                browser.program.display()
+            )),
         }
     }
 
@@ -293,14 +420,22 @@ impl Browser {
 
     /// Opens a page and returns what it reports to have drawn.
     fn drawn(&self, file: &Path, fragment: &str) -> Value {
-        element(&self.dump(file, fragment), "<output id=\"drawn\" hidden=\"\">", "</output>")
+        element(
+            &self.dump(file, fragment),
+            "<output id=\"drawn\" hidden=\"\">",
+            "</output>",
+        )
     }
 
     /// Opens a page with an additional script and returns the script's result.
     fn ask(&self, page: &str, script: &str) -> Value {
-        let asks = "<pre id=\"answer\"></pre><script>document.getElementById('answer').textContent = \
-                    JSON.stringify((() => {";
-        let page = page.replacen("</body>", &format!("{asks}{script}}})());</script></body>"), 1);
+        let asks = "<pre id=\"answer\"></pre><script>document.getElementById('answer').\
+                    textContent = JSON.stringify((() => {";
+        let page = page.replacen(
+            "</body>",
+            &format!("{asks}{script}}})());</script></body>"),
+            1,
+        );
         let file = self.file("asked", &page);
         element(&self.dump(&file, ""), "<pre id=\"answer\">", "</pre>")
     }
@@ -311,21 +446,40 @@ impl Browser {
 
     fn screenshot(&self, file: &Path, fragment: &str) -> Vec<u8> {
         let picture = file.with_extension("png");
-        self.run(file, fragment, &format!("--screenshot={}", picture.display()));
+        self.run(
+            file,
+            fragment,
+            &format!("--screenshot={}", picture.display()),
+        );
         fs::read(picture).unwrap()
     }
 
     fn run(&self, file: &Path, fragment: &str, what: &str) -> Vec<u8> {
-        self.try_run(file, fragment, what).unwrap_or_else(|error| panic!("{}: {error}", self.program.display()))
+        self.try_run(file, fragment, what)
+            .unwrap_or_else(|error| panic!("{}: {error}", self.program.display()))
     }
 
     fn try_run(&self, file: &Path, fragment: &str, what: &str) -> Result<Vec<u8>, String> {
         let profile = scratch("profile");
         let [width, height] = WINDOW;
         let mut child = Command::new(&self.program)
-            .args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"])
-            .args(["--disable-background-networking", "--disable-component-update", "--disable-sync"])
-            .args(["--disable-dev-shm-usage", "--hide-scrollbars", "--virtual-time-budget=2000"])
+            .args([
+                "--headless",
+                "--no-sandbox",
+                "--disable-gpu",
+                "--disable-quic",
+                "--no-first-run",
+            ])
+            .args([
+                "--disable-background-networking",
+                "--disable-component-update",
+                "--disable-sync",
+            ])
+            .args([
+                "--disable-dev-shm-usage",
+                "--hide-scrollbars",
+                "--virtual-time-budget=2000",
+            ])
             .arg(format!("--window-size={width},{height}"))
             .arg(format!("--user-data-dir={}", profile.display()))
             .arg(what)
@@ -350,8 +504,13 @@ impl Browser {
         let status = child.wait().unwrap();
         // A remaining process of the browser may still write there, so this may fail.
         _ = fs::remove_dir_all(&profile);
-        let output = output.map_err(|_| format!("the browser did not finish within {TIMEOUT:?}"))?;
-        if status.success() { output.map_err(|error| error.to_string()) } else { Err(status.to_string()) }
+        let output =
+            output.map_err(|_| format!("the browser did not finish within {TIMEOUT:?}"))?;
+        if status.success() {
+            output.map_err(|error| error.to_string())
+        } else {
+            Err(status.to_string())
+        }
     }
 }
 
@@ -365,8 +524,14 @@ fn scratch(name: &str) -> PathBuf {
 
 /// Parses the JSON inside an element of a page.
 fn element(dom: &str, begin: &str, end: &str) -> Value {
-    let (_, rest) = dom.rsplit_once(begin).unwrap_or_else(|| panic!("no {begin} in {dom:.2000}"));
+    let (_, rest) = dom
+        .rsplit_once(begin)
+        .unwrap_or_else(|| panic!("no {begin} in {dom:.2000}"));
     let (text, _) = rest.split_once(end).unwrap();
-    let text = text.replace("&lt;", "<").replace("&gt;", ">").replace("&nbsp;", "\u{a0}").replace("&amp;", "&");
+    let text = text
+        .replace("&lt;", "<")
+        .replace("&gt;", ">")
+        .replace("&nbsp;", "\u{a0}")
+        .replace("&amp;", "&");
     serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text:.200}"))
 }

@@ -5,7 +5,10 @@ mod check;
 mod common;
 #[expect(clippy::disallowed_methods, reason = "a browser opens the page")]
 mod diagram;
-#[expect(clippy::disallowed_methods, reason = "mutants run on all processors, and record their seeds in a file")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "mutants run on all processors, and record their seeds in a file"
+)]
 mod mutants;
 mod mutated_packets;
 mod protocol;

@@ -29,10 +29,16 @@ fn every_mutation_is_found() {
     let search = || {
         let mut seeds = Vec::new();
         while let Some(&mutation) = Mutation::ALL.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let first = registers().recorded_seed(mutation.name()).filter(|_| !is_update);
+            let first = registers()
+                .recorded_seed(mutation.name())
+                .filter(|_| !is_update);
             let hunt = hunt(&registers(), mutation, first, SWARM, |runs| runs < RUNS_MAX);
             if let Some(Report { seed, verdict, .. }) = &hunt.found {
-                println!("{mutation}: {} in run {}, seed {seed}: {verdict}", kind(verdict), hunt.runs);
+                println!(
+                    "{mutation}: {} in run {}, seed {seed}: {verdict}",
+                    kind(verdict),
+                    hunt.runs
+                );
             }
             seeds.push((mutation.name(), hunt.found.map(|report| report.seed)));
         }
@@ -41,15 +47,27 @@ fn every_mutation_is_found() {
     let seeds: BTreeMap<&str, Option<u64>> = thread::scope(|scope| {
         let count = thread::available_parallelism().map_or(1, usize::from);
         let threads: Vec<_> = (0..count).map(|_| scope.spawn(search)).collect();
-        threads.into_iter().flat_map(|thread| thread.join().expect("a search does not panic")).collect()
+        threads
+            .into_iter()
+            .flat_map(|thread| thread.join().expect("a search does not panic"))
+            .collect()
     });
     if is_update {
-        let lines = seeds.iter().filter_map(|(name, seed)| Some(format!("{name} {}\n", (*seed)?)));
+        let lines = seeds
+            .iter()
+            .filter_map(|(name, seed)| Some(format!("{name} {}\n", (*seed)?)));
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../lab/src/swarm/mutants.txt");
         std::fs::write(path, lines.collect::<String>()).expect("the record can be written");
     }
-    let missed: Vec<_> = seeds.iter().filter(|(_, seed)| seed.is_none()).map(|(name, _)| name).collect();
-    assert!(missed.is_empty(), "not found in {RUNS_MAX} runs of swarm {SWARM}: {missed:?}");
+    let missed: Vec<_> = seeds
+        .iter()
+        .filter(|(_, seed)| seed.is_none())
+        .map(|(name, _)| name)
+        .collect();
+    assert!(
+        missed.is_empty(),
+        "not found in {RUNS_MAX} runs of swarm {SWARM}: {missed:?}"
+    );
 }
 
 #[test]
@@ -60,22 +78,43 @@ fn a_failing_run_shrinks_to_a_smaller_one_that_fails_in_the_same_way() {
         .expect("every_mutation_is_found finds this mutation");
     mutation::set(Some(mutation));
     let (case, run) = (Case::of(found.seed), |case: &Case| registers().run(case));
-    let shrunk = shrink(&registers(), &case, &found, run, |progress| progress.tried < 500);
-    assert_eq!(shrunk.report, run(&shrunk.case), "the replay of the smaller run gives the same report");
+    let shrunk = shrink(&registers(), &case, &found, run, |progress| {
+        progress.tried < 500
+    });
+    assert_eq!(
+        shrunk.report,
+        run(&shrunk.case),
+        "the replay of the smaller run gives the same report"
+    );
     mutation::set(None);
     assert_eq!(shrunk.report.verdict.kind(), found.verdict.kind());
     let size = |case: &Case| {
         let options = case.options();
         options.clients.count() * options.workload.operations
     };
-    let sizes = (size(&shrunk.case), size(&case), shrunk.report.delivered, found.delivered);
-    assert!(sizes.0 * 2 < sizes.1 && sizes.2 <= sizes.3, "{sizes:?}: {}", shrunk.case);
-    assert_eq!(run(&shrunk.case).verdict, Verdict::Clean, "the smaller run is clean without the mutation");
+    let sizes = (
+        size(&shrunk.case),
+        size(&case),
+        shrunk.report.delivered,
+        found.delivered,
+    );
+    assert!(
+        sizes.0 * 2 < sizes.1 && sizes.2 <= sizes.3,
+        "{sizes:?}: {}",
+        shrunk.case
+    );
+    assert_eq!(
+        run(&shrunk.case).verdict,
+        Verdict::Clean,
+        "the smaller run is clean without the mutation"
+    );
 }
 
 #[test]
 fn a_mutation_is_found_and_the_previous_one_restored() {
-    let hunt = hunt(&registers(), Mutation::QueueUnbounded, None, 1, |runs| runs < 100);
+    let hunt = hunt(&registers(), Mutation::QueueUnbounded, None, 1, |runs| {
+        runs < 100
+    });
     let found = hunt.found.unwrap();
     assert_eq!(kind(&found.verdict), "QueueTooLong");
     assert_eq!(mutation::active(), None);
@@ -91,15 +130,28 @@ fn a_mutation_is_found_and_the_previous_one_restored() {
 fn a_good_first_seed_ends_the_search_and_a_stale_one_costs_one_run() {
     let mutation = Mutation::QueueUnbounded;
     let plain = hunt(&registers(), mutation, None, 1, |runs| runs < 100);
-    let good = hunt(&registers(), mutation, plain.found.as_ref().map(|report| report.seed), 1, |_| false);
+    let good = hunt(
+        &registers(),
+        mutation,
+        plain.found.as_ref().map(|report| report.seed),
+        1,
+        |_| false,
+    );
     assert_eq!((good.runs, &good.found), (1, &plain.found));
-    let stale = (0..).find(|seed| run_mutated(&registers(), *seed, mutation).verdict == Verdict::Clean);
+    let stale =
+        (0..).find(|seed| run_mutated(&registers(), *seed, mutation).verdict == Verdict::Clean);
     let late = hunt(&registers(), mutation, stale, 1, |runs| runs < plain.runs);
     assert_eq!((late.runs, &late.found), (plain.runs + 1, &plain.found));
 }
 
 #[test]
 fn kinds_are_short_names() {
-    assert_eq!(kind(&Verdict::Liveness("there is no leader".to_owned())), "Liveness");
-    assert_eq!(kind(&Verdict::Panic("oh (no) (a/b/c.rs:7)".to_owned())), "Panic b/c.rs:7");
+    assert_eq!(
+        kind(&Verdict::Liveness("there is no leader".to_owned())),
+        "Liveness"
+    );
+    assert_eq!(
+        kind(&Verdict::Panic("oh (no) (a/b/c.rs:7)".to_owned())),
+        "Panic b/c.rs:7"
+    );
 }

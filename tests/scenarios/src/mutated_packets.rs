@@ -17,7 +17,9 @@ use r2p2::client::Class;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::registers::Request;
-use simulator::world::{aggregator_address, client_address, gateway_address, peer_address, request_address};
+use simulator::world::{
+    aggregator_address, client_address, gateway_address, peer_address, request_address,
+};
 use simulator::{Party, Registers, World, WorldConfig};
 
 /// Number of seeds without `FUZZ_SECONDS`.
@@ -44,7 +46,8 @@ fn world(rng: &mut SmallRng, seed: u64) -> World {
     config.clients = 3;
     config.plain_clients = rng.random_range(0..2);
     config.node.durable = rng.random_bool(0.3);
-    config.node.mode = [Mode::Hovercraft, Mode::HovercraftPlusPlus, Mode::Raft][rng.random_range(0..3)];
+    config.node.mode =
+        [Mode::Hovercraft, Mode::HovercraftPlusPlus, Mode::Raft][rng.random_range(0..3)];
     if config.node.mode == Mode::HovercraftPlusPlus {
         config.aggregators = 1;
     }
@@ -53,7 +56,11 @@ fn world(rng: &mut SmallRng, seed: u64) -> World {
     } else if rng.random_bool(0.15) {
         config.router = Some(Default::default());
         config.node.mode = Mode::Unreplicated;
-        (config.aggregators, config.plain_clients, config.node.durable) = (0, 3, false);
+        (
+            config.aggregators,
+            config.plain_clients,
+            config.node.durable,
+        ) = (0, 3, false);
     }
     config.client.direct_reads = rng.random_bool(0.3);
     if rng.random_bool(0.5) {
@@ -71,7 +78,10 @@ fn run(seed: u64) {
     let heard = Rc::clone(&seen);
     world.network_mut().lose_when(move |flight| {
         let is_internal = flight.packet.get(2).is_some_and(|class| class >> 4 == 7);
-        if let (Some(from), Some(to)) = (address(flight.from, is_internal), address(flight.to, is_internal)) {
+        if let (Some(from), Some(to)) = (
+            address(flight.from, is_internal),
+            address(flight.to, is_internal),
+        ) {
             let mut heard = heard.borrow_mut();
             if heard.len() >= SEEN_MAX {
                 heard.swap_remove(0);
@@ -94,8 +104,13 @@ fn run(seed: u64) {
         }
         if step % 3 == 0 {
             for client in 0..3 {
-                _ = world.client_mut(client).try_submit(Class::Write, Request::Add(rng.random_range(0..5), 1).encode());
-                _ = world.client_mut(client).try_submit(Class::Read, Request::Get(1).encode());
+                _ = world.client_mut(client).try_submit(
+                    Class::Write,
+                    Request::Add(rng.random_range(0..5), 1).encode(),
+                );
+                _ = world
+                    .client_mut(client)
+                    .try_submit(Class::Read, Request::Get(1).encode());
                 world.client_mut(client).take_completions();
             }
         }
@@ -105,10 +120,16 @@ fn run(seed: u64) {
                 break;
             }
             // The latest packets fit best to the state of the nodes.
-            let oldest = if rng.random_bool(0.8) { seen.len().saturating_sub(60) } else { 0 };
+            let oldest = if rng.random_bool(0.8) {
+                seen.len().saturating_sub(60)
+            } else {
+                0
+            };
             let (from, to, packet) = &seen[rng.random_range(oldest..seen.len())];
             let other = &seen[rng.random_range(0..seen.len())].2;
-            world.network_mut().send_raw(*from, *to, mutate(rng, packet, other));
+            world
+                .network_mut()
+                .send_raw(*from, *to, mutate(rng, packet, other));
         }
         world.run_for(Duration::from_micros(rng.random_range(10..1500)));
         if world.observer().violation().is_some() || world.running().is_empty() {

@@ -27,7 +27,8 @@ fn recording_does_not_change_a_run() {
     for number in sample(0..6, 1) {
         // A clean phase with a cluster of its own is not recorded.
         let seed = swarm::seed_of(3, number);
-        let without = format!("--seed {seed} --without overload,catch-up,starts,timelines,rekeying,logs");
+        let without =
+            format!("--seed {seed} --without overload,catch-up,starts,timelines,rekeying,logs");
         let case = registers().parse(&without).unwrap();
         let run = |recording| registers().run_options(&case, &case.options(), recording);
         let (report, recording) = run(Some(config()));
@@ -35,17 +36,38 @@ fn recording_does_not_change_a_run() {
         assert_eq!(run(None).1.map(|recording| recording.end), None);
 
         let recording = recording.expect("a recording was requested");
-        let count = |wanted: fn(Fate) -> bool| recording.datagrams().filter(|datagram| wanted(datagram.fate)).count();
+        let count = |wanted: fn(Fate) -> bool| {
+            recording
+                .datagrams()
+                .filter(|datagram| wanted(datagram.fate))
+                .count()
+        };
         let arrived = count(|fate| matches!(fate, Fate::Delivered(_) | Fate::Unheard(_)));
         assert_eq!(arrived as u64, report.delivered);
-        assert_eq!(count(|fate| matches!(fate, Fate::Lost(_))) as u64, report.faults.lost);
-        assert_eq!(count(|fate| matches!(fate, Fate::Cut(_))) as u64, report.faults.cut);
-        assert_eq!(recording.datagrams().filter(|datagram| datagram.copy_of.is_some()).count() as u64, {
-            report.faults.duplicated
-        });
-        let kills = recording.moments().filter(|moment| matches!(moment.what, EventKind::Killed(_))).count();
+        assert_eq!(
+            count(|fate| matches!(fate, Fate::Lost(_))) as u64,
+            report.faults.lost
+        );
+        assert_eq!(
+            count(|fate| matches!(fate, Fate::Cut(_))) as u64,
+            report.faults.cut
+        );
+        assert_eq!(
+            recording
+                .datagrams()
+                .filter(|datagram| datagram.copy_of.is_some())
+                .count() as u64,
+            { report.faults.duplicated }
+        );
+        let kills = recording
+            .moments()
+            .filter(|moment| matches!(moment.what, EventKind::Killed(_)))
+            .count();
         assert_eq!(kills as u64, report.faults.kills);
-        let answered = recording.operations().filter(|operation| operation.end.is_some()).count();
+        let answered = recording
+            .operations()
+            .filter(|operation| operation.end.is_some())
+            .count();
         assert!(answered as u64 >= report.answered && report.answered > 0);
         for datagram in recording.datagrams() {
             assert!(!recording.summary(datagram).is_empty());
@@ -74,28 +96,45 @@ fn a_capture_contains_exactly_the_datagrams_sent() {
     );
     let word = |bytes: &[u8], at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap());
     let mut captured: BTreeMap<(u64, Address, Vec<u8>), u64> = BTreeMap::new();
-    let (mut groups, mut last) = (0, 0);
+    let mut groups = 0;
+    let mut last = 0;
     while !rest.is_empty() {
-        let (seconds, nanos, len) = (word(rest, 0), word(rest, 4), word(rest, 8) as usize);
+        let seconds = word(rest, 0);
+        let nanos = word(rest, 4);
+        let len = word(rest, 8) as usize;
         assert_eq!(word(rest, 12) as usize, len, "packets are not truncated");
         let time = u64::from(seconds) * 1_000_000_000 + u64::from(nanos);
-        assert!(time >= last && nanos < 1_000_000_000, "packets are in the order of sending");
+        assert!(
+            time >= last && nanos < 1_000_000_000,
+            "packets are in the order of sending"
+        );
         last = time;
         let packet = &rest[16..16 + len];
         let source = Ipv4Addr::new(packet[12], packet[13], packet[14], packet[15]);
         let source = Address::new(source, u16::from_be_bytes([packet[20], packet[21]]));
         groups += u64::from(packet[16..20] == GROUP.octets());
-        *captured.entry((time, source, packet[28..].to_vec())).or_default() += 1;
+        *captured
+            .entry((time, source, packet[28..].to_vec()))
+            .or_default() += 1;
         rest = &rest[16 + len..];
     }
     let sent: BTreeSet<(u64, Address, Vec<u8>)> = recording
         .datagrams()
-        .map(|datagram| (datagram.sent.as_nanos(), datagram.source, datagram.packet.to_vec()))
+        .map(|datagram| {
+            (
+                datagram.sent.as_nanos(),
+                datagram.source,
+                datagram.packet.to_vec(),
+            )
+        })
         .collect();
     assert_eq!(captured.keys().cloned().collect::<BTreeSet<_>>(), sent);
     assert!(groups > 100, "{groups}");
-    let unicasts = recording
-        .datagrams()
-        .filter(|datagram| datagram.copy_of.is_none() && (datagram.via == Via::Unicast || datagram.corrupted));
-    assert_eq!(captured.values().sum::<u64>(), groups + unicasts.count() as u64);
+    let unicasts = recording.datagrams().filter(|datagram| {
+        datagram.copy_of.is_none() && (datagram.via == Via::Unicast || datagram.corrupted)
+    });
+    assert_eq!(
+        captured.values().sum::<u64>(),
+        groups + unicasts.count() as u64
+    );
 }

@@ -15,7 +15,12 @@ use simulator::{Registers, Simulation};
 fn a_short_swarm_is_clean() {
     for number in 0..40 {
         let report = swarm::run(seed_of(1, number));
-        assert_eq!(report.verdict, Verdict::Clean, "cargo lab sim replay --seed {}", report.seed);
+        assert_eq!(
+            report.verdict,
+            Verdict::Clean,
+            "cargo lab sim replay --seed {}",
+            report.seed
+        );
     }
 }
 
@@ -33,7 +38,10 @@ fn the_same_seed_gives_the_same_run() {
 fn every_situation_has_a_counter() {
     let report = swarm::run(seed_of(1, 1));
     for (name, counter) in STATES {
-        assert!(report.tally.contains_key(counter), "{name}: no core has the counter {counter}");
+        assert!(
+            report.tally.contains_key(counter),
+            "{name}: no core has the counter {counter}"
+        );
     }
 }
 
@@ -41,9 +49,17 @@ fn every_situation_has_a_counter() {
 fn a_logged_error_fails_the_run_at_once() {
     let case = Case::of(seed_of(1, 1));
     let report = Simulation::from(swarm::check_of(Complaining::default)).run(&case);
-    let Verdict::Safety(Violation::ErrorLogged { what }) = &report.verdict else { panic!("{}", report.verdict) };
-    assert!(what.contains("test error") && what.contains("index=2"), "{what}");
-    assert!(report.time < registers().run(&case).time, "the run did not end at the error");
+    let Verdict::Safety(Violation::ErrorLogged { what }) = &report.verdict else {
+        panic!("{}", report.verdict)
+    };
+    assert!(
+        what.contains("test error") && what.contains("index=2"),
+        "{what}"
+    );
+    assert!(
+        report.time < registers().run(&case).time,
+        "the run did not end at the error"
+    );
 }
 
 #[test]
@@ -51,7 +67,12 @@ fn the_log_order_proves_histories_linearizable() {
     let simulation = registers().without_search();
     for number in sample(0..10, 1) {
         let without = "schemas,overload,catch-up,starts,timelines,rekeying,logs";
-        let case = simulation.parse(&format!("--seed {} --without {without}", seed_of(2, number))).unwrap();
+        let case = simulation
+            .parse(&format!(
+                "--seed {} --without {without}",
+                seed_of(2, number)
+            ))
+            .unwrap();
         assert_eq!(simulation.run(&case).verdict, Verdict::Clean, "{case}");
     }
 }
@@ -62,7 +83,10 @@ fn every_feature_changes_some_run() {
     for name in simulation.features() {
         let smaller = (0..10_000).find_map(|seed| simulation.without(&Case::of(seed), name));
         let smaller = smaller.unwrap_or_else(|| panic!("no seed draws the feature {name}"));
-        assert!(simulation.without(&smaller, name).is_none(), "{name}: leaving it out twice makes no difference");
+        assert!(
+            simulation.without(&smaller, name).is_none(),
+            "{name}: leaving it out twice makes no difference"
+        );
     }
 }
 
@@ -70,9 +94,13 @@ fn every_feature_changes_some_run() {
 /// before the slow applier had opened it.
 #[test]
 fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
-    let case = "--seed 1084722218079 --mode hovercraft --with nodes=5,pipeline=16 --without bundles,catch-up,steady-state,\
-                timelines,idle,kills,logs,overload,rekeying,restarts,seals,small-limits,starts,upgrades";
-    assert_eq!(registers().run(&registers().parse(case).unwrap()).verdict, Verdict::Clean);
+    let case = "--seed 1084722218079 --mode hovercraft --with nodes=5,pipeline=16 --without \
+                bundles,catch-up,steady-state,timelines,idle,kills,logs,overload,rekeying,\
+                restarts,seals,small-limits,starts,upgrades";
+    assert_eq!(
+        registers().run(&registers().parse(case).unwrap()).verdict,
+        Verdict::Clean
+    );
 }
 
 /// Seeds of runs that failed with all that the swarm draws today. The comments name the cause.
@@ -289,7 +317,11 @@ fn recent_seeds_are_clean() {
     ];
     for seed in sample(seeds, 2) {
         let report = registers().run(&registers().parse(&format!("--seed {seed}")).unwrap());
-        assert_eq!(report.verdict, Verdict::Clean, "cargo lab sim replay --seed {seed}");
+        assert_eq!(
+            report.verdict,
+            Verdict::Clean,
+            "cargo lab sim replay --seed {seed}"
+        );
     }
 }
 
@@ -301,10 +333,20 @@ fn kept_seeds_are_clean() {
     // These runs are older than the features that they leave out, which would change their
     // schedules.
     let later = "small-windows,few-rids,slow-steps,outages,tails,power-losses,vote-rot";
-    let older = KEPT.iter().map(|seed| format!("--seed {seed} --without bundles,{later}"));
-    for case in older.chain(KEPT_WITH_BUNDLES.iter().map(|seed| format!("--seed {seed} --without {later}"))) {
+    let older = KEPT
+        .iter()
+        .map(|seed| format!("--seed {seed} --without bundles,{later}"));
+    for case in older.chain(
+        KEPT_WITH_BUNDLES
+            .iter()
+            .map(|seed| format!("--seed {seed} --without {later}")),
+    ) {
         let report = registers().run(&registers().parse(&case).unwrap());
-        assert_eq!(report.verdict, Verdict::Clean, "cargo lab sim replay {case}");
+        assert_eq!(
+            report.verdict,
+            Verdict::Clean,
+            "cargo lab sim replay {case}"
+        );
     }
 }
 

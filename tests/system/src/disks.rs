@@ -28,17 +28,27 @@ impl Disks {
                 command.args(["--user", "--map-root-user"]);
             }
             command.args(["--mount", "sh", "-c", "echo ready; exec cat"]);
-            let mut keeper =
-                Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null())).ok()?;
+            let mut keeper = Process::spawn(
+                command
+                    .stdin(Stdio::piped())
+                    .stdout(Stdio::piped())
+                    .stderr(Stdio::null()),
+            )
+            .ok()?;
             let mut line = String::new();
             _ = BufReader::new(keeper.take_stdout()?).read_line(&mut line);
             let disks = Self { keeper, has_users };
             let probe = crate::fresh_directory();
-            let works = line == "ready\n" && fs::create_dir(&probe).is_ok() && disks.try_mount(&probe, 1 << 20);
+            let works = line == "ready\n"
+                && fs::create_dir(&probe).is_ok()
+                && disks.try_mount(&probe, 1 << 20);
             _ = fs::remove_dir(&probe);
             works.then_some(disks)
         });
-        prerequisites::check("mounts", found.ok_or("the system permits none, not even in a new user namespace"))
+        prerequisites::check(
+            "mounts",
+            found.ok_or("the system permits none, not even in a new user namespace"),
+        )
     }
 
     /// Mounts an empty file system of `bytes` bytes on a directory, which is created if necessary.
@@ -50,7 +60,11 @@ impl Disks {
         if !self.inside(at).is_dir() {
             fs::create_dir_all(at).expect("the directory can be created");
         }
-        assert!(self.try_mount(at, bytes), "cannot mount a file system on {}", at.display());
+        assert!(
+            self.try_mount(at, bytes),
+            "cannot mount a file system on {}",
+            at.display()
+        );
     }
 
     fn try_mount(&self, at: &Path, bytes: usize) -> bool {
@@ -59,7 +73,12 @@ impl Disks {
         let arguments = ["mount", "-t", "tmpfs", "-o", &options, "tmpfs"].map(OsStr::new);
         let enter = self.enter();
         let mut command = Command::new(&enter[0]);
-        command.args(&enter[1..]).args(arguments).arg(at).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .args(&enter[1..])
+            .args(arguments)
+            .arg(at)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         command.status().is_ok_and(|status| status.success())
     }
 
@@ -69,7 +88,11 @@ impl Disks {
         if self.has_users {
             words.extend(["--user", "--preserve-credentials"].map(OsString::from));
         }
-        words.extend(["--target".into(), self.keeper.pid().to_string().into(), "--".into()]);
+        words.extend([
+            "--target".into(),
+            self.keeper.pid().to_string().into(),
+            "--".into(),
+        ]);
         words
     }
 
@@ -86,7 +109,11 @@ impl Disks {
     #[track_caller]
     pub fn fill(&self, mounted: &Path) {
         let path = self.ballast(mounted);
-        let mut ballast = File::options().create(true).append(true).open(path).expect("the file can be created");
+        let mut ballast = File::options()
+            .create(true)
+            .append(true)
+            .open(path)
+            .expect("the file can be created");
         for chunk in [1 << 16, 1 << 12, 1] {
             loop {
                 match ballast.write(&vec![0; chunk]) {
@@ -104,10 +131,15 @@ impl Disks {
     /// If the filler cannot be written.
     #[track_caller]
     pub fn fill_except(&self, mounted: &Path, bytes: u64) {
-        let mut filler =
-            File::options().create(true).append(true).open(self.ballast(mounted)).expect("the file can be created");
+        let mut filler = File::options()
+            .create(true)
+            .append(true)
+            .open(self.ballast(mounted))
+            .expect("the file can be created");
         while let excess @ 1.. = self.available(mounted).saturating_sub(bytes) {
-            filler.write_all(&vec![0; excess.min(1 << 20) as usize]).expect("the disk has space");
+            filler
+                .write_all(&vec![0; excess.min(1 << 20) as usize])
+                .expect("the disk has space");
         }
     }
 
@@ -116,7 +148,9 @@ impl Disks {
     /// # Panics
     /// If it does not exist.
     pub fn available(&self, mounted: &Path) -> u64 {
-        hovercraft_platform::file::disk_space(&self.inside(mounted)).expect("the disk is mounted").0
+        hovercraft_platform::file::disk_space(&self.inside(mounted))
+            .expect("the disk is mounted")
+            .0
     }
 
     /// Removes the file that filled the file system.

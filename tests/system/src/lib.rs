@@ -42,21 +42,46 @@ pub fn program() -> &'static Path {
         let own = std::env::current_exe().expect("the path of this program is known");
         let folder = own.parent().expect("a program is in a directory");
         let is_test = folder.file_name() == Some(OsStr::new("deps"));
-        let profile = if is_test { folder.parent().expect("cargo puts tests into <profile>/deps") } else { folder };
+        let profile = if is_test {
+            folder
+                .parent()
+                .expect("cargo puts tests into <profile>/deps")
+        } else {
+            folder
+        };
         let program = profile.join("hovercraft-under-test");
         // `cargo test` has built it together with the test. `cargo run --bin chaos` builds only
         // `chaos`.
         if !is_test {
-            let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-            build.args(["build", "--quiet", "-p", "system-tests", "--bin", "hovercraft-under-test"]);
+            let mut build =
+                Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+            build.args([
+                "build",
+                "--quiet",
+                "-p",
+                "system-tests",
+                "--bin",
+                "hovercraft-under-test",
+            ]);
             if profile.file_name() == Some(OsStr::new("release")) {
                 build.arg("--release");
             }
-            let target = profile.parent().expect("the profile is in the target directory");
-            build.env("CARGO_TARGET_DIR", target).current_dir(env!("CARGO_MANIFEST_DIR"));
-            assert!(build.status().expect("cargo runs").success(), "the hovercraft program does not build");
+            let target = profile
+                .parent()
+                .expect("the profile is in the target directory");
+            build
+                .env("CARGO_TARGET_DIR", target)
+                .current_dir(env!("CARGO_MANIFEST_DIR"));
+            assert!(
+                build.status().expect("cargo runs").success(),
+                "the hovercraft program does not build"
+            );
         }
-        assert!(program.is_file(), "{} is missing; run the tests with `cargo test`", program.display());
+        assert!(
+            program.is_file(),
+            "{} is missing; run the tests with `cargo test`",
+            program.display()
+        );
         program
     })
 }
@@ -93,7 +118,10 @@ pub fn run_in<S: AsRef<OsStr>>(temporary: &Path, args: impl IntoIterator<Item = 
 }
 
 /// Runs the program until it ends, with `input` on its standard input.
-pub fn run_with_input<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>, input: &[u8]) -> Finished {
+pub fn run_with_input<S: AsRef<OsStr>>(
+    args: impl IntoIterator<Item = S>,
+    input: &[u8],
+) -> Finished {
     let mut command = Command::new(program());
     command.args(args);
     finish(command, input)
@@ -101,7 +129,10 @@ pub fn run_with_input<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>, input:
 
 /// Runs a command until it ends, with `input` on its standard input.
 pub fn finish(mut command: Command, input: &[u8]) -> Finished {
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().expect("the program can be started");
     let guard = HangGuard::new(child.id());
     // If the program fails before it has read everything, its own error says more than a broken
@@ -126,7 +157,11 @@ pub struct Finished {
 impl Finished {
     fn new(output: Output) -> Self {
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-        Self { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
+        Self {
+            code: output.status.code(),
+            stdout: text(output.stdout),
+            stderr: text(output.stderr),
+        }
     }
 
     /// Standard output without the last newline. Asserts that the program succeeded.
@@ -186,7 +221,10 @@ pub fn alive(pid: u32) -> bool {
     }
     // A zombie, which has ended but was not waited for, does not count.
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit(')').next().and_then(|rest| rest.trim_start().chars().next()).is_some_and(|state| !"ZX".contains(state))
+    stat.rsplit(')')
+        .next()
+        .and_then(|rest| rest.trim_start().chars().next())
+        .is_some_and(|state| !"ZX".contains(state))
 }
 
 /// Checks a condition repeatedly until it holds.
@@ -198,9 +236,13 @@ pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let clock = Clock::new();
     // Nothing arrives on this socket: its read timeout serves as a timer.
     let pace = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a socket can be opened");
-    pace.set_read_timeout(Some(Duration::from_millis(5))).expect("the timeout is valid");
+    pace.set_read_timeout(Some(Duration::from_millis(5)))
+        .expect("the timeout is valid");
     while !is_so() {
-        assert!(clock.now() < Instant::ZERO + HANG, "timed out after {HANG:?} waiting until {what}");
+        assert!(
+            clock.now() < Instant::ZERO + HANG,
+            "timed out after {HANG:?} waiting until {what}"
+        );
         _ = pace.recv(&mut [0]);
     }
 }
@@ -221,8 +263,14 @@ fn status_of(config: &Path, processes: &[(u16, u32)]) -> Value {
     };
     let status = ask("1");
     let nodes = items(&status["nodes"]);
-    let has_answered = |id: u16| nodes.iter().any(|node| node["node"] == id && node["reachable"] == true);
-    let is_complete = processes.iter().all(|&(id, pid)| has_answered(id) || !alive(pid));
+    let has_answered = |id: u16| {
+        nodes
+            .iter()
+            .any(|node| node["node"] == id && node["reachable"] == true)
+    };
+    let is_complete = processes
+        .iter()
+        .all(|&(id, pid)| has_answered(id) || !alive(pid));
     if is_complete { status } else { ask("5") }
 }
 
@@ -242,17 +290,27 @@ pub fn multicast_works() -> bool {
         address: Address::v4(Ipv4Addr::new(239, 192, 255, 254), 7399),
         interface: Interface::Loopback,
     };
-    prerequisites::check("multicast", hovercraft_multicast::fan_out::probe(&group, PROBE_TIMEOUT)).is_some()
+    prerequisites::check(
+        "multicast",
+        hovercraft_multicast::fan_out::probe(&group, PROBE_TIMEOUT),
+    )
+    .is_some()
 }
 
 /// Configuration of a cluster on this machine, on ports that are free now.
 pub fn local_config(nodes: usize) -> ClusterConfig {
-    ClusterConfig::local(nodes, &LocalPorts::free(nodes).expect("there are free ports"))
+    ClusterConfig::local(
+        nodes,
+        &LocalPorts::free(nodes).expect("there are free ports"),
+    )
 }
 
 /// Like [`local_config`], for a cluster that needs no multicast.
 pub fn unicast_config(nodes: usize) -> ClusterConfig {
-    ClusterConfig { fan_out: FanOut::Unicast, ..local_config(nodes) }
+    ClusterConfig {
+        fan_out: FanOut::Unicast,
+        ..local_config(nodes)
+    }
 }
 
 /// Items of a JSON list.
@@ -301,7 +359,11 @@ impl Scratch {
     /// # Panics
     /// If the path is not valid UTF-8.
     pub fn path(&self, name: &str) -> String {
-        self.0.join(name).to_str().expect("the path is valid UTF-8").to_owned()
+        self.0
+            .join(name)
+            .to_str()
+            .expect("the path is valid UTF-8")
+            .to_owned()
     }
 }
 
@@ -337,7 +399,12 @@ impl Up {
     #[track_caller]
     pub fn start_program(mut command: Command, args: &[&str]) -> Self {
         let directory = fresh_directory();
-        command.arg("up").arg("--json").arg("--dir").arg(&directory).args(args);
+        command
+            .arg("up")
+            .arg("--json")
+            .arg("--dir")
+            .arg(&directory)
+            .args(args);
         Self::spawn(command, directory)
     }
 
@@ -378,7 +445,10 @@ impl Up {
     /// If the cluster does not become ready.
     #[track_caller]
     pub fn spawn(mut command: Command, directory: PathBuf) -> Self {
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let mut child = Process::spawn(&mut command).expect("the program can be started");
         let (sender, lines) = mpsc::channel();
         let stdout = BufReader::new(child.take_stdout().expect("the stream is piped"));
@@ -393,12 +463,21 @@ impl Up {
             _ = stderr.read_to_string(&mut text);
             text
         });
-        let mut up = Self { child, lines, stderr: Some(stderr), directory, ready: Value::Null };
+        let mut up = Self {
+            child,
+            lines,
+            stderr: Some(stderr),
+            directory,
+            ready: Value::Null,
+        };
         match up.lines.recv_timeout(HANG) {
             Ok(line) => up.ready = serde_json::from_str(&line).expect("the ready line is JSON"),
             Err(error) => {
                 up.child.kill();
-                panic!("the cluster did not become ready ({error}): {}", up.stderr_text());
+                panic!(
+                    "the cluster did not become ready ({error}): {}",
+                    up.stderr_text()
+                );
             }
         }
         up
@@ -420,7 +499,10 @@ impl Up {
     /// Ids of its nodes.
     pub fn ids(&self) -> Vec<u16> {
         let nodes = items(&self.ready["nodes"]);
-        nodes.iter().map(|node| node["id"].as_u64().expect("`id` is a number") as u16).collect()
+        nodes
+            .iter()
+            .map(|node| node["id"].as_u64().expect("`id` is a number") as u16)
+            .collect()
     }
 
     /// Process id of a node.
@@ -429,7 +511,10 @@ impl Up {
     /// If there is no such node.
     pub fn pid(&self, id: u16) -> u32 {
         let nodes = items(&self.ready["nodes"]);
-        let node = nodes.iter().find(|node| node["id"] == id).expect("the node exists");
+        let node = nodes
+            .iter()
+            .find(|node| node["id"] == id)
+            .expect("the node exists");
         node["pid"].as_u64().expect("`pid` is a number") as u32
     }
 
@@ -487,7 +572,11 @@ impl Up {
 
     /// Output of `hovercraft status --json`.
     pub fn status(&self) -> Value {
-        let processes: Vec<_> = self.ids().into_iter().map(|id| (id, self.pid(id))).collect();
+        let processes: Vec<_> = self
+            .ids()
+            .into_iter()
+            .map(|id| (id, self.pid(id)))
+            .collect();
         status_of(&self.config_path(), &processes)
     }
 
@@ -525,7 +614,9 @@ impl Up {
     }
 
     fn stderr_text(&mut self) -> String {
-        self.stderr.take().map_or_else(String::new, |reader| reader.join().unwrap_or_default())
+        self.stderr
+            .take()
+            .map_or_else(String::new, |reader| reader.join().unwrap_or_default())
     }
 }
 
@@ -539,6 +630,9 @@ impl Drop for Up {
 /// Counter of a node in the output of `status --json`; 0 if it is missing.
 pub fn counter(status: &Value, id: u16, name: &str) -> u64 {
     let nodes = items(&status["nodes"]);
-    let node = nodes.iter().find(|node| node["node"] == id).expect("the node exists");
+    let node = nodes
+        .iter()
+        .find(|node| node["node"] == id)
+        .expect("the node exists");
     node["counters"][name].as_u64().unwrap_or(0)
 }

@@ -42,7 +42,13 @@ impl Load {
         let requests: Arc<dyn CheckedLoad> = Arc::new(checked::Load::from(checked::Mix {
             prefix: String::new(),
             seed: 0,
-            shares: checked::Shares { incr: 25, count: 25, set: 15, cas: 8, del: 2 },
+            shares: checked::Shares {
+                incr: 25,
+                count: 25,
+                set: 15,
+                cas: 8,
+                del: 2,
+            },
             // With few keys, a stale read during a failover is likely to meet a write.
             registers: (clients as usize * in_flight / 4).max(2),
             operations_per_key: 400,
@@ -55,7 +61,9 @@ impl Load {
             clients,
             in_flight,
             options: Box::new(move |_| Ok(options.clone())),
-            may_submit: Box::new(move |Progress { elapsed, own, .. }| own as f64 <= elapsed.as_secs_f64() * rate_max),
+            may_submit: Box::new(move |Progress { elapsed, own, .. }| {
+                own as f64 <= elapsed.as_secs_f64() * rate_max
+            }),
             crashes: None,
             reads_with_new_client: false,
         });
@@ -68,7 +76,11 @@ impl Load {
     pub fn answered(&self, more: u64) {
         let before = self.clients.answered();
         until("all clients get replies", || {
-            self.clients.answered().iter().zip(&before).all(|(now, before)| *now >= before + more)
+            self.clients
+                .answered()
+                .iter()
+                .zip(&before)
+                .all(|(now, before)| *now >= before + more)
         });
     }
 
@@ -84,8 +96,18 @@ impl Load {
     /// If an operation failed or the history is not linearizable.
     #[track_caller]
     pub fn finish(mut self) -> (u64, u64) {
-        let Record { history, outcomes, unanswered, errors, epochs, .. } = self.clients.finish();
-        assert!(unanswered.is_none() && errors.is_empty(), "operations failed: {outcomes:?} {unanswered:?} {errors:?}");
+        let Record {
+            history,
+            outcomes,
+            unanswered,
+            errors,
+            epochs,
+            ..
+        } = self.clients.finish();
+        assert!(
+            unanswered.is_none() && errors.is_empty(),
+            "operations failed: {outcomes:?} {unanswered:?} {errors:?}"
+        );
         let judgement = self.clients.judge(&*self.requests, history);
         assert!(judgement.passed(), "{judgement:?}");
         (self.total(), epochs.into_iter().min().unwrap_or(0))

@@ -37,7 +37,9 @@ impl Nodes {
         fs::create_dir(&directory).expect("the directory can be created");
         config.runtime_dir = Some(directory.join("run"));
         if config.durability.is_some() {
-            config.data_dir.get_or_insert_with(|| directory.join("data"));
+            config
+                .data_dir
+                .get_or_insert_with(|| directory.join("data"));
         }
         if !config.insecure {
             let key = directory.join("key");
@@ -45,7 +47,12 @@ impl Nodes {
             config.key_file = Some(key);
         }
         config.validate().expect("the configuration is valid");
-        let nodes = Self { config, directory, running: BTreeMap::new(), has_begun: false };
+        let nodes = Self {
+            config,
+            directory,
+            running: BTreeMap::new(),
+            has_begun: false,
+        };
         fs::write(nodes.path(), nodes.config.to_toml()).expect("the file can be written");
         nodes
     }
@@ -77,7 +84,10 @@ impl Nodes {
     /// Starts a node with further options, such as `--join`.
     #[track_caller]
     pub fn start_with_options(&mut self, id: u16, options: &str) {
-        self.launch(id, node_command(id, &[], &self.path()).args(options.split(' ')));
+        self.launch(
+            id,
+            node_command(id, &[], &self.path()).args(options.split(' ')),
+        );
     }
 
     /// Starts a node with a command prefix and its own configuration file.
@@ -89,7 +99,10 @@ impl Nodes {
     /// Starts a node of another program. `command` names the executable, and gets the arguments.
     #[track_caller]
     pub fn start_program(&mut self, id: u16, mut command: Command, options: &[&str]) {
-        command.args(Role::Node(id).arguments(&self.path())).args(options).env("RUST_LOG", "info");
+        command
+            .args(Role::Node(id).arguments(&self.path()))
+            .args(options)
+            .env("RUST_LOG", "info");
         self.launch(id, &mut command);
     }
 
@@ -99,7 +112,8 @@ impl Nodes {
     pub fn launch(&mut self, id: u16, command: &mut Command) {
         assert!(!self.is_running(id), "node {id} runs already");
         let node = Process::launch(Role::Node(id), command, &self.directory);
-        self.running.insert(id, node.expect("the process can be started"));
+        self.running
+            .insert(id, node.expect("the process can be started"));
         self.begin_if_complete();
     }
 
@@ -118,7 +132,13 @@ impl Nodes {
 
     /// Begins the cluster when its first members run for the first time, unless one of them fails.
     fn begin_if_complete(&mut self) {
-        let first: Vec<u16> = self.config.nodes.iter().filter(|entry| !entry.join).map(|entry| entry.id).collect();
+        let first: Vec<u16> = self
+            .config
+            .nodes
+            .iter()
+            .filter(|entry| !entry.join)
+            .map(|entry| entry.id)
+            .collect();
         until("the cluster has begun", || {
             self.has_begun || !first.iter().all(|id| self.is_running(*id)) || {
                 let init = self.cluster(&["init", "--timeout", "1"]);
@@ -131,10 +151,24 @@ impl Nodes {
     /// Starts a node with its standard error connected to `log`. `level` is the value of
     /// `RUST_LOG`.
     #[track_caller]
-    pub fn start_with(&mut self, id: u16, wrapper: &[OsString], config: &Path, log: Stdio, level: &str) {
+    pub fn start_with(
+        &mut self,
+        id: u16,
+        wrapper: &[OsString],
+        config: &Path,
+        log: Stdio,
+        level: &str,
+    ) {
         let mut command = node_command(id, wrapper, config);
-        command.env("RUST_LOG", level).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        self.running.insert(id, Process::spawn(&mut command).expect("the process can be started"));
+        command
+            .env("RUST_LOG", level)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log);
+        self.running.insert(
+            id,
+            Process::spawn(&mut command).expect("the process can be started"),
+        );
         self.begin_if_complete();
     }
 
@@ -145,12 +179,16 @@ impl Nodes {
 
     /// Whether the process of this node runs.
     pub fn is_running(&mut self, id: u16) -> bool {
-        self.running.get_mut(&id).is_some_and(|node| node.status().is_none())
+        self.running
+            .get_mut(&id)
+            .is_some_and(|node| node.status().is_none())
     }
 
     /// Kills all nodes at once with SIGKILL, and returns when they have ended.
     pub fn kill_all(&mut self) {
-        self.running.values().for_each(|node| _ = node.signal(libc::SIGKILL));
+        self.running
+            .values()
+            .for_each(|node| _ = node.signal(libc::SIGKILL));
         self.running.clear();
     }
 
@@ -191,7 +229,11 @@ impl Nodes {
 
     /// Output of `hovercraft status --json`.
     pub fn status(&self) -> Value {
-        let processes: Vec<_> = self.running.iter().map(|(id, node)| (*id, node.pid())).collect();
+        let processes: Vec<_> = self
+            .running
+            .iter()
+            .map(|(id, node)| (*id, node.pid()))
+            .collect();
         status_of(&self.path(), &processes)
     }
 
@@ -199,13 +241,18 @@ impl Nodes {
     /// journal.
     #[track_caller]
     pub fn write_bulk(&self, times: usize) {
-        let load = "bench run --workload kv --reads 0 --records 100 --value-size 60000 --rate 10 --duration 0.1 \
-                    --warm-up 0 --attempts 1 --timeout 600 --config";
+        let load = "bench run --workload kv --reads 0 --records 100 --value-size 60000 --rate 10 \
+                    --duration 0.1 --warm-up 0 --attempts 1 --timeout 600 --config";
         let path = self.path();
         for _ in 0..times {
             // A busy machine may fail the measurement, which still writes the records.
             let finished = run(load.split_whitespace().chain(path.to_str()));
-            assert_ne!(finished.code, Some(2), "invalid arguments: {}", finished.stderr);
+            assert_ne!(
+                finished.code,
+                Some(2),
+                "invalid arguments: {}",
+                finished.stderr
+            );
         }
     }
 
@@ -214,7 +261,8 @@ impl Nodes {
         let status = self.status();
         let nodes = items(&status["nodes"]);
         let node = nodes.iter().find(|node| node["node"] == id);
-        node.and_then(|node| node["counters"][name].as_u64()).unwrap_or(0)
+        node.and_then(|node| node["counters"][name].as_u64())
+            .unwrap_or(0)
     }
 
     /// Index up to which a node has executed the log; `None` if it does not answer.
@@ -246,7 +294,10 @@ impl Nodes {
         until("the leader accepts the removal", || {
             let removal = self.cluster(&["remove", &NodeId(id).to_string()]);
             // The leader must refuse while the remaining voters stall for an election timeout.
-            assert!(removal.code == Some(0) || removal.stderr.contains("which is no majority"), "{removal:?}");
+            assert!(
+                removal.code == Some(0) || removal.stderr.contains("which is no majority"),
+                "{removal:?}"
+            );
             removal.code == Some(0)
         });
         self.ended(id);
@@ -255,7 +306,9 @@ impl Nodes {
 
 fn node_command(id: u16, wrapper: &[OsString], config: &Path) -> Command {
     let mut command = wrapped(wrapper, program());
-    command.args(Role::Node(id).arguments(config)).env("RUST_LOG", "info");
+    command
+        .args(Role::Node(id).arguments(config))
+        .env("RUST_LOG", "info");
     command
 }
 

@@ -10,25 +10,41 @@ use system_tests::{Scratch, Up, book, run, run_book, run_in, unicast_config};
 /// another data directory.
 fn write_config(nodes: usize, data: &str, to: &str) {
     let mut config = unicast_config(nodes);
-    (config.group, config.durability, config.data_dir) = (77, Some(Durability::Os), Some(data.into()));
+    (config.group, config.durability, config.data_dir) =
+        (77, Some(Durability::Os), Some(data.into()));
     std::fs::write(to, config.to_toml()).expect("the file can be written");
 }
 
 #[test]
 fn a_backup_from_any_node_can_be_restored_as_a_new_cluster() {
     let scratch = Scratch::new();
-    let (backup, data, toml) = (scratch.path("backup"), scratch.path("data"), scratch.path("new.toml"));
+    let backup = scratch.path("backup");
+    let data = scratch.path("data");
+    let toml = scratch.path("new.toml");
     for durable in [false, true] {
         let old_data = scratch.path("old");
-        let durable = if durable { vec!["--data", &old_data] } else { Vec::new() };
+        let durable = if durable {
+            vec!["--data", &old_data]
+        } else {
+            Vec::new()
+        };
         let old = Up::start(&[&["--fan-out", "unicast"][..], &durable].concat());
         for n in 1..=20 {
-            old.kv(&["set", &format!("key-{n}"), &"x".repeat(n * 100)]).good();
+            old.kv(&["set", &format!("key-{n}"), &"x".repeat(n * 100)])
+                .good();
         }
         let leader = old.leader();
-        let follower = old.ids().into_iter().find(|id| *id != leader).expect("there is a follower").to_string();
+        let follower = old
+            .ids()
+            .into_iter()
+            .find(|id| *id != leader)
+            .expect("there is a follower")
+            .to_string();
         for from in [None, Some(follower)] {
-            let arguments = [vec!["backup", &backup, "--json"], from.iter().flat_map(|id| ["--from", id]).collect()];
+            let arguments = [
+                vec!["backup", &backup, "--json"],
+                from.iter().flat_map(|id| ["--from", id]).collect(),
+            ];
             assert!(old.cluster(&arguments.concat()).json()["bytes"].as_u64() > Some(20_000));
             old.incr("visits");
         }
@@ -38,8 +54,13 @@ fn a_backup_from_any_node_can_be_restored_as_a_new_cluster() {
         // Restore to five nodes instead of three, on other ports.
         write_config(5, &data, &toml);
         let made = run(["cluster", "restore", &backup, "--config", &toml, "--trust"]);
-        assert!(made.good().contains("restored n1, n2, n3, n4, n5"), "{made:?}");
-        let again = run(["cluster", "restore", &backup, "--config", &toml, "--trust", "--id", "2"]);
+        assert!(
+            made.good().contains("restored n1, n2, n3, n4, n5"),
+            "{made:?}"
+        );
+        let again = run([
+            "cluster", "restore", &backup, "--config", &toml, "--trust", "--id", "2",
+        ]);
         assert!(again.bad(1).contains("already has data"), "{again:?}");
         let new = Up::start(&["--config", &toml]);
         assert_eq!(new.kv(&["get", "key-20"]).good().len(), 2000);
@@ -56,7 +77,9 @@ fn a_backup_from_any_node_can_be_restored_as_a_new_cluster() {
 #[test]
 fn a_damaged_backup_is_refused() {
     let scratch = Scratch::new();
-    let (backup, data, toml) = (scratch.path("backup"), scratch.path("data"), scratch.path("new.toml"));
+    let backup = scratch.path("backup");
+    let data = scratch.path("data");
+    let toml = scratch.path("new.toml");
     let old = Up::start(&["--fan-out", "unicast"]);
     old.kv(&["set", "key", &"x".repeat(20_000)]).good();
     old.cluster(&["backup", &backup]).good();
@@ -64,16 +87,27 @@ fn a_damaged_backup_is_refused() {
     assert!(nowhere.bad(1).contains("no such node"), "{nowhere:?}");
     // Two backups at once would damage each other.
     let running = std::fs::File::open(&backup).expect("the directory can be opened");
-    running.try_lock().expect("the finished backup has released its lock");
+    running
+        .try_lock()
+        .expect("the finished backup has released its lock");
     let second = old.cluster(&["backup", &backup]);
-    assert!(second.bad(1).contains("another process is using"), "{second:?}");
+    assert!(
+        second.bad(1).contains("another process is using"),
+        "{second:?}"
+    );
     drop(running);
     // The new cluster has a key of its own, so the old one has to be named.
     let key = scratch.path("old.key");
     std::fs::copy(old.directory.join("run/key"), &key).expect("the key can be copied");
     drop(old);
     write_config(3, &data, &toml);
-    let empty = run(["cluster", "restore", &scratch.path("nothing"), "--config", &toml]);
+    let empty = run([
+        "cluster",
+        "restore",
+        &scratch.path("nothing"),
+        "--config",
+        &toml,
+    ]);
     assert!(empty.bad(2).contains("there is no directory"), "{empty:?}");
     let file = std::fs::read_dir(Path::new(&backup))
         .expect("the backup exists")
@@ -85,17 +119,28 @@ fn a_damaged_backup_is_refused() {
         let mut damaged = whole.clone();
         damaged[at] ^= 1;
         std::fs::write(&file, damaged).expect("the file can be written");
-        let forged = run(["cluster", "restore", &backup, "--config", &toml, "--key", &key]);
-        assert!(forged.bad(1).contains("is not signed with this key"), "{forged:?}");
+        let forged = run([
+            "cluster", "restore", &backup, "--config", &toml, "--key", &key,
+        ]);
+        assert!(
+            forged.bad(1).contains("is not signed with this key"),
+            "{forged:?}"
+        );
         let refused = run(["cluster", "restore", &backup, "--config", &toml, "--trust"]);
         let why = refused.bad(1);
-        assert!(why.contains("damaged") || why.contains("disk fails"), "byte {at}: {why}");
+        assert!(
+            why.contains("damaged") || why.contains("disk fails"),
+            "byte {at}: {why}"
+        );
         _ = std::fs::remove_dir_all(&data);
     }
     std::fs::write(&file, whole).expect("the file can be written");
     let refused = run(["cluster", "restore", &backup, "--config", &toml]);
     assert!(refused.bad(1).contains("--key"), "{refused:?}");
-    run(["cluster", "restore", &backup, "--config", &toml, "--key", &key]).good();
+    run([
+        "cluster", "restore", &backup, "--config", &toml, "--key", &key,
+    ])
+    .good();
 }
 
 #[test]
@@ -106,7 +151,10 @@ fn a_backup_with_tables_answers_reads_without_a_cluster() {
     let up = Up::start(&["--fan-out", "unicast"]);
     let back_up = |value: &str| {
         up.kv(&["set", "greeting", value]).good();
-        up.cluster(&["backup", &directory, "--json"]).json()["file"].as_str().unwrap().to_owned()
+        up.cluster(&["backup", &directory, "--json"]).json()["file"]
+            .as_str()
+            .unwrap()
+            .to_owned()
     };
     let monday = back_up("hello");
     let tuesday = back_up("goodbye");
@@ -116,29 +164,61 @@ fn a_backup_with_tables_answers_reads_without_a_cluster() {
     let temporary = Scratch::new();
     let temporary = temporary.path("");
     let call = |backup: &str, options: &[&str], request: &str| {
-        run_in(Path::new(&temporary), [&["call", "--backup", backup, request], options].concat())
+        run_in(
+            Path::new(&temporary),
+            [&["call", "--backup", backup, request], options].concat(),
+        )
     };
     let get = r#"{"Get": {"key": "greeting"}}"#;
-    assert_eq!(call(&monday, &["--key", &key], get).json(), json!({ "Value": "hello" }));
-    assert_eq!(call(&directory, &["--key", &key], get).json(), json!({ "Value": "goodbye" }));
+    assert_eq!(
+        call(&monday, &["--key", &key], get).json(),
+        json!({ "Value": "hello" })
+    );
+    assert_eq!(
+        call(&directory, &["--key", &key], get).json(),
+        json!({ "Value": "goodbye" })
+    );
     call(&monday, &["--trust"], get).good();
 
     assert!(call(&monday, &[], get).bad(1).contains("--key"));
     let insecure = scratch.path("insecure.toml");
     std::fs::write(&insecure, "insecure = true").unwrap();
-    assert!(call(&monday, &["--config", &insecure], get).bad(1).contains("--trust"));
-    assert!(call(&scratch.path("nothing"), &["--trust"], get).bad(2).contains("there is no backup"));
+    assert!(
+        call(&monday, &["--config", &insecure], get)
+            .bad(1)
+            .contains("--trust")
+    );
+    assert!(
+        call(&scratch.path("nothing"), &["--trust"], get)
+            .bad(2)
+            .contains("there is no backup")
+    );
     let set = r#"{"Set": {"key": "greeting", "value": "hi"}}"#;
-    assert!(call(&monday, &["--trust"], set).bad(2).contains("can only be read"));
+    assert!(
+        call(&monday, &["--trust"], set)
+            .bad(2)
+            .contains("can only be read")
+    );
 
     let mut damaged = std::fs::read(&tuesday).unwrap();
-    let value_at = damaged.windows(7).position(|word| word == b"goodbye").unwrap();
+    let value_at = damaged
+        .windows(7)
+        .position(|word| word == b"goodbye")
+        .unwrap();
     damaged[value_at] ^= 1;
     std::fs::write(&tuesday, damaged).unwrap();
-    assert!(call(&tuesday, &["--key", &key], get).bad(1).contains("is not signed with this key"));
+    assert!(
+        call(&tuesday, &["--key", &key], get)
+            .bad(1)
+            .contains("is not signed with this key")
+    );
     assert!(call(&tuesday, &["--trust"], get).bad(1).contains(&tuesday));
 
-    assert_eq!(std::fs::read_dir(&temporary).unwrap().count(), 0, "a copy of the tables was left behind");
+    assert_eq!(
+        std::fs::read_dir(&temporary).unwrap().count(),
+        0,
+        "a copy of the tables was left behind"
+    );
 }
 
 #[test]
@@ -149,15 +229,28 @@ fn a_backup_of_a_typed_service_is_read_only_by_its_own_binary() {
     let up = Up::start(&["--fan-out", "unicast", "--exec", book().to_str().unwrap()]);
     let config = up.config_path().to_string_lossy().into_owned();
     let call = |arguments: &[&str]| {
-        run_book(Path::new(&temporary), [&["call", "--timeout=30", "--config", &config], arguments].concat())
+        run_book(
+            Path::new(&temporary),
+            [&["call", "--timeout=30", "--config", &config], arguments].concat(),
+        )
     };
 
     call(&[r#"{"Add": {"item": "bolt", "count": 3}}"#]).good();
     up.cluster(&["backup", &backup]).good();
     call(&[r#"{"Take": {"item": "bolt", "count": 2}}"#]).good();
-    assert_eq!(call(&["--backup", &backup, "Show"]).json(), json!({ "Stock": { "bolt": 3 } }));
+    assert_eq!(
+        call(&["--backup", &backup, "Show"]).json(),
+        json!({ "Stock": { "bolt": 3 } })
+    );
     assert_eq!(call(&["Show"]).json(), json!({ "Stock": { "bolt": 1 } }));
 
-    let foreign = run(["call", "--backup", &backup, "--config", &config, r#"{"Get": {"key": "bolt"}}"#]);
+    let foreign = run([
+        "call",
+        "--backup",
+        &backup,
+        "--config",
+        &config,
+        r#"{"Get": {"key": "bolt"}}"#,
+    ]);
     assert!(foreign.bad(1).contains("book"), "{foreign:?}");
 }

@@ -9,15 +9,23 @@ use system_tests::{Scratch, run, unicast_config, until};
 fn kv(cluster: &Nodes, arguments: &[&str]) -> Option<i32> {
     let config = cluster.path();
     let config = config.to_str().expect("the path is valid UTF-8");
-    run(["kv", "--config", config, "--timeout", "15"].iter().chain(arguments)).code
+    run(["kv", "--config", config, "--timeout", "15"]
+        .iter()
+        .chain(arguments))
+    .code
 }
 
 #[test]
 fn an_unreplicated_node_starts_again() {
-    let mut cluster = Nodes::new(ClusterConfig { mode: Mode::Unreplicated, ..unicast_config(1) });
+    let mut cluster = Nodes::new(ClusterConfig {
+        mode: Mode::Unreplicated,
+        ..unicast_config(1)
+    });
     for _ in 0..3 {
         cluster.start(1);
-        until("the node serves", || kv(&cluster, &["set", "x", "1"]) == Some(0));
+        until("the node serves", || {
+            kv(&cluster, &["set", "x", "1"]) == Some(0)
+        });
         cluster.kill_all();
     }
 }
@@ -25,7 +33,9 @@ fn an_unreplicated_node_starts_again() {
 /// Returns the output of a command of the program.
 fn said(cluster: &Nodes, command: &[&str]) -> String {
     let path = cluster.path();
-    let finished = run(command.iter().chain(&["--config", path.to_str().expect("the path is valid UTF-8")]));
+    let finished = run(command
+        .iter()
+        .chain(&["--config", path.to_str().expect("the path is valid UTF-8")]));
     finished.stdout + &finished.stderr
 }
 
@@ -45,10 +55,22 @@ fn nodes_without_data_wait_and_say_so_until_an_operator_begins_a_cluster() {
         until("all nodes wait", || waiting(&cluster, ADVICE) == 3);
         until("the log has the advice", || cluster.log(1).contains(ADVICE));
         assert!(said(&cluster, &["doctor", "--json", "--watch", "0.1"]).contains(ADVICE));
-        assert!(cluster.cluster(&["wait", "--timeout", "2"]).bad(1).contains("cluster init"));
-        assert!(said(&cluster, &["kv", "get", "x", "--timeout", "2"]).contains("wait for their cluster"));
+        assert!(
+            cluster
+                .cluster(&["wait", "--timeout", "2"])
+                .bad(1)
+                .contains("cluster init")
+        );
+        assert!(
+            said(&cluster, &["kv", "get", "x", "--timeout", "2"])
+                .contains("wait for their cluster")
+        );
         cluster.init(&[]).good();
-        assert_eq!(kv(&cluster, &["get", "x"]), Some(1), "the cluster must be empty");
+        assert_eq!(
+            kv(&cluster, &["get", "x"]),
+            Some(1),
+            "the cluster must be empty"
+        );
         assert_eq!(kv(&cluster, &["set", "x", "1"]), Some(0));
         assert!(cluster.init(&[]).bad(1).contains("n1 has data"));
         cluster.kill_all();
@@ -60,8 +82,18 @@ fn an_operator_begins_a_cluster_without_a_lost_node() {
     let mut cluster = Nodes::new(unicast_config(3));
     cluster.start_each(2..=3);
     until("both nodes wait", || waiting(&cluster, ADVICE) == 2);
-    assert!(cluster.init(&["--timeout", "2"]).bad(1).contains("do not answer, so nothing was changed: n1."));
-    assert!(cluster.init(&["--without", "1,2"]).bad(1).contains("no majority"));
+    assert!(
+        cluster
+            .init(&["--timeout", "2"])
+            .bad(1)
+            .contains("do not answer, so nothing was changed: n1.")
+    );
+    assert!(
+        cluster
+            .init(&["--without", "1,2"])
+            .bad(1)
+            .contains("no majority")
+    );
     cluster.init(&["--without", "1"]).good();
     assert_eq!(kv(&cluster, &["set", "y", "1"]), Some(0));
     cluster.start(1);
@@ -72,23 +104,39 @@ fn an_operator_begins_a_cluster_without_a_lost_node() {
 #[test]
 fn nodes_that_lose_their_disks_while_the_others_pause_return_with_unchanged_options() {
     let scratch = Scratch::new();
-    let mut config = ClusterConfig { data_dir: Some(scratch.path("data").into()), ..unicast_config(5) };
-    config.nodes[3..].iter_mut().for_each(|entry| entry.join = true);
+    let mut config = ClusterConfig {
+        data_dir: Some(scratch.path("data").into()),
+        ..unicast_config(5)
+    };
+    config.nodes[3..]
+        .iter_mut()
+        .for_each(|entry| entry.join = true);
     let mut cluster = Nodes::new(config);
     cluster.start_each(1..=5);
-    until("all nodes vote", || (1..=5).all(|id| cluster.role(id).as_deref() == Some("voter")));
+    until("all nodes vote", || {
+        (1..=5).all(|id| cluster.role(id).as_deref() == Some("voter"))
+    });
     cluster.cluster(&["wait"]).good();
     assert_eq!(kv(&cluster, &["set", "x", "1"]), Some(0));
-    [2, 3].into_iter().for_each(|id| cluster.signal(id, libc::SIGKILL));
-    [1, 4, 5].into_iter().for_each(|id| cluster.signal(id, libc::SIGSTOP));
+    [2, 3]
+        .into_iter()
+        .for_each(|id| cluster.signal(id, libc::SIGKILL));
+    [1, 4, 5]
+        .into_iter()
+        .for_each(|id| cluster.signal(id, libc::SIGSTOP));
     for id in [2, 3] {
         cluster.ended(id);
-        std::fs::remove_dir_all(scratch.path(&format!("data/node-{id}"))).expect("the node has had data");
+        std::fs::remove_dir_all(scratch.path(&format!("data/node-{id}")))
+            .expect("the node has had data");
         cluster.start(id);
     }
-    until("both nodes wait", || waiting(&cluster, "no node with data answers") == 2);
+    until("both nodes wait", || {
+        waiting(&cluster, "no node with data answers") == 2
+    });
     assert!(cluster.init(&["--timeout", "1"]).bad(1).contains("n1"));
-    [1, 4, 5].into_iter().for_each(|id| cluster.signal(id, libc::SIGCONT));
+    [1, 4, 5]
+        .into_iter()
+        .for_each(|id| cluster.signal(id, libc::SIGCONT));
     cluster.cluster(&["wait"]).good();
     assert_eq!(kv(&cluster, &["get", "x"]), Some(0));
 }
@@ -96,19 +144,33 @@ fn nodes_that_lose_their_disks_while_the_others_pause_return_with_unchanged_opti
 #[test]
 fn a_waiting_node_continues_with_a_backup_that_is_restored_under_it() {
     let scratch = Scratch::new();
-    let mut cluster = Nodes::new(ClusterConfig { data_dir: Some(scratch.path("data").into()), ..unicast_config(1) });
+    let mut cluster = Nodes::new(ClusterConfig {
+        data_dir: Some(scratch.path("data").into()),
+        ..unicast_config(1)
+    });
     cluster.start(1);
     assert_eq!(kv(&cluster, &["set", "x", "1"]), Some(0));
     cluster.cluster(&["backup", &scratch.path("backup")]).good();
     cluster.kill_all();
     std::fs::remove_dir_all(scratch.path("data")).expect("the node has had data");
     // A process has died while it created its first store.
-    std::fs::create_dir_all(scratch.path("data/node-1/registers")).expect("the directory can be created");
-    std::fs::write(scratch.path("data/node-1/registers/conf"), [b'x'; 58]).expect("the file can be written");
+    std::fs::create_dir_all(scratch.path("data/node-1/registers"))
+        .expect("the directory can be created");
+    std::fs::write(scratch.path("data/node-1/registers/conf"), [b'x'; 58])
+        .expect("the file can be written");
     cluster.start(1);
-    until("the node waits", || said(&cluster, &["status"]).contains(ADVICE));
-    assert!(said(&cluster, &["cluster", "restore", &scratch.path("backup")]).contains("restored n1"));
-    assert!(cluster.init(&["--timeout", "55"]).bad(1).contains("has data"));
+    until("the node waits", || {
+        said(&cluster, &["status"]).contains(ADVICE)
+    });
+    assert!(
+        said(&cluster, &["cluster", "restore", &scratch.path("backup")]).contains("restored n1")
+    );
+    assert!(
+        cluster
+            .init(&["--timeout", "55"])
+            .bad(1)
+            .contains("has data")
+    );
     cluster.cluster(&["wait"]).good();
     assert_eq!(kv(&cluster, &["get", "x"]), Some(0));
 }

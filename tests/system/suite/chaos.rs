@@ -12,29 +12,90 @@ use system_tests::{Scratch, items, program, signal, until};
 #[test]
 #[ignore = "second tier"]
 fn short_run_in_memory_with_multicast_aggregator_and_gateway() {
-    let cluster = ["--durability", "memory", "--fan-out", "multicast", "--mode", "hovercraft++", "--gateway", "true"];
-    let faults = ["--seed", "2", "--network", "vxlan", "--only", "kill,pause,loss,move,aggregator,gateway"];
-    short_run("namespaces", &[&faults[..], &cluster[..], &["--datapaths", "mixed"]].concat());
+    let cluster = [
+        "--durability",
+        "memory",
+        "--fan-out",
+        "multicast",
+        "--mode",
+        "hovercraft++",
+        "--gateway",
+        "true",
+    ];
+    let faults = [
+        "--seed",
+        "2",
+        "--network",
+        "vxlan",
+        "--only",
+        "kill,pause,loss,move,aggregator,gateway",
+    ];
+    short_run(
+        "namespaces",
+        &[&faults[..], &cluster[..], &["--datapaths", "mixed"]].concat(),
+    );
 }
 
 #[test]
 #[ignore = "second tier"]
 fn short_run_on_disk_with_unicast() {
-    let cluster = ["--durability", "os", "--fan-out", "unicast", "--mode", "raft", "--datapaths", "linux"];
-    short_run("namespaces", &[&["--seed", "3", "--network", "nat"], &cluster[..]].concat());
+    let cluster = [
+        "--durability",
+        "os",
+        "--fan-out",
+        "unicast",
+        "--mode",
+        "raft",
+        "--datapaths",
+        "linux",
+    ];
+    short_run(
+        "namespaces",
+        &[&["--seed", "3", "--network", "nat"], &cluster[..]].concat(),
+    );
 }
 
 #[test]
 #[ignore = "second tier"]
 fn short_run_with_xdp_uses_the_rings_and_suffers_the_network_faults() {
-    let cluster = ["--datapaths", "xdp", "--network", "bridge", "--fan-out", "multicast", "--mode", "hovercraft++"];
-    let faults = ["--seed", "4", "--gateway", "true", "--only", "kill,loss,partition,slow,aggregator,gateway"];
-    let Some(report) = short_run("xdp", &[&cluster[..], &faults[..]].concat()) else { return };
+    let cluster = [
+        "--datapaths",
+        "xdp",
+        "--network",
+        "bridge",
+        "--fan-out",
+        "multicast",
+        "--mode",
+        "hovercraft++",
+    ];
+    let faults = [
+        "--seed",
+        "4",
+        "--gateway",
+        "true",
+        "--only",
+        "kill,loss,partition,slow,aggregator,gateway",
+    ];
+    let Some(report) = short_run("xdp", &[&cluster[..], &faults[..]].concat()) else {
+        return;
+    };
 
     let count = |name: &str| report[name].as_u64().expect("the report has this number");
-    assert!(count("ring_received_datagrams") > 0 && count("ring_transmitted_datagrams") > 0, "{report}");
-    assert!(count("datagrams_dropped_multicast") + count("datagrams_dropped_unicast") > 0, "{report}");
-    prerequisites::require!("tbf", prerequisites::holds(report["delays"] != "none", "this kernel cannot delay frames"));
+    assert!(
+        count("ring_received_datagrams") > 0 && count("ring_transmitted_datagrams") > 0,
+        "{report}"
+    );
+    assert!(
+        count("datagrams_dropped_multicast") + count("datagrams_dropped_unicast") > 0,
+        "{report}"
+    );
+    prerequisites::require!(
+        "tbf",
+        prerequisites::holds(
+            report["delays"] != "none",
+            "this kernel cannot delay frames"
+        )
+    );
     assert!(count("frames_delayed") > 0, "{report}");
 }
 
@@ -47,14 +108,29 @@ fn short_run(prerequisite: &str, arguments: &[&str]) -> Option<Value> {
     chaos.args(arguments);
     let output = finish_or_skip(prerequisite, chaos.spawn().expect("chaos can be started"))?;
     let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(0), "{}\n{said}", String::from_utf8_lossy(&output.stdout));
-    let report: Value = serde_json::from_slice(&output.stdout).expect("the output is one JSON object");
-    for counted in ["rounds", "faults_injected", "acknowledged_writes", "acknowledged_increments", "keys_read_again"] {
+    assert_eq!(
+        output.status.code(),
+        Some(0),
+        "{}\n{said}",
+        String::from_utf8_lossy(&output.stdout)
+    );
+    let report: Value =
+        serde_json::from_slice(&output.stdout).expect("the output is one JSON object");
+    for counted in [
+        "rounds",
+        "faults_injected",
+        "acknowledged_writes",
+        "acknowledged_increments",
+        "keys_read_again",
+    ] {
         assert!(report[counted].as_u64() > Some(0), "{counted}: {report}");
     }
     assert_eq!(report["equal_states"], report["rounds"]);
     assert_eq!(report["violations"], serde_json::json!([]));
-    assert!(!fs::exists(&directory).expect("the path can be checked"), "a run that passes leaves no files");
+    assert!(
+        !fs::exists(&directory).expect("the path can be checked"),
+        "a run that passes leaves no files"
+    );
     assert_eq!(processes(&directory), 0);
     Some(report)
 }
@@ -65,14 +141,18 @@ fn short_run(prerequisite: &str, arguments: &[&str]) -> Option<Value> {
 fn ctrl_c_ends_the_faults_and_checks_the_history() {
     let scratch = Scratch::new();
     let directory = scratch.path("run");
-    let child =
-        start(&directory, &["--minutes", "60", "--round", "600", "--json"]).spawn().expect("chaos can be started");
+    let child = start(&directory, &["--minutes", "60", "--round", "600", "--json"])
+        .spawn()
+        .expect("chaos can be started");
     if began(&directory, &child) {
         signal(child.id(), libc::SIGINT);
     }
     let Some(output) = finish(child) else { return };
     let report = report_of(&output, 0);
-    assert_eq!((&report["rounds"], &report["passed"]), (&1.into(), &true.into()));
+    assert_eq!(
+        (&report["rounds"], &report["passed"]),
+        (&1.into(), &true.into())
+    );
     assert_eq!(processes(&directory), 0);
 }
 
@@ -81,7 +161,9 @@ fn ctrl_c_ends_the_faults_and_checks_the_history() {
 fn killing_chaos_ends_all_its_processes() {
     let scratch = Scratch::new();
     let directory = scratch.path("run");
-    let child = start(&directory, &["--minutes", "60", "--quiet"]).spawn().expect("chaos can be started");
+    let child = start(&directory, &["--minutes", "60", "--quiet"])
+        .spawn()
+        .expect("chaos can be started");
     if began(&directory, &child) {
         signal(child.id(), libc::SIGKILL);
     }
@@ -97,20 +179,38 @@ fn a_panic_is_reported_and_the_files_are_kept() {
     let directory = scratch.path("run");
     let wrapper = wrapper(
         &scratch,
-        "case \"$*\" in \"node --id 2 \"*) echo \"thread 'main' panicked at here\" >&2; exit 101;; esac",
+        "case \"$*\" in \"node --id 2 \"*) echo \"thread 'main' panicked at here\" >&2; exit \
+         101;; esac",
     );
-    let mut chaos = start(&directory, &["--only", "snapshot", "--json", "--program", &wrapper]);
-    let Some(output) = finish(chaos.spawn().expect("chaos can be started")) else { return };
+    let mut chaos = start(
+        &directory,
+        &["--only", "snapshot", "--json", "--program", &wrapper],
+    );
+    let Some(output) = finish(chaos.spawn().expect("chaos can be started")) else {
+        return;
+    };
     let report = report_of(&output, 1);
     let violations = items(&report["violations"]);
+    assert!(violations.iter().any(|what| {
+        what.as_str()
+            .is_some_and(|what| what.contains("n2") && what.contains("panicked"))
+    }));
     assert!(
-        violations
-            .iter()
-            .any(|what| what.as_str().is_some_and(|what| what.contains("n2") && what.contains("panicked")))
+        String::from_utf8_lossy(&output.stderr).contains(&directory),
+        "the output names the directory"
     );
-    assert!(String::from_utf8_lossy(&output.stderr).contains(&directory), "the output names the directory");
-    for name in ["events.log", "report.txt", "report.json", "node-1.log", "n1.toml", "clients.toml"] {
-        assert!(fs::exists(format!("{directory}/{name}")).expect("the path can be checked"), "{name} is missing");
+    for name in [
+        "events.log",
+        "report.txt",
+        "report.json",
+        "node-1.log",
+        "n1.toml",
+        "clients.toml",
+    ] {
+        assert!(
+            fs::exists(format!("{directory}/{name}")).expect("the path can be checked"),
+            "{name} is missing"
+        );
     }
     assert_eq!(processes(&directory), 0);
 }
@@ -122,12 +222,42 @@ fn a_panic_is_reported_and_the_files_are_kept() {
 fn lost_writes_are_reported() {
     let scratch = Scratch::new();
     let directory = scratch.path("run");
-    let init = format!("{} cluster init --config \"$5\" --timeout 30 >/dev/null 2>&1", program().display());
+    let init = format!(
+        "{} cluster init --config \"$5\" --timeout 30 >/dev/null 2>&1",
+        program().display()
+    );
     let data = "\"$(dirname \"$5\")/data/node-$3\"";
-    let wrapper = wrapper(&scratch, &format!("if [ \"$1\" = node ] && rm -r {data} 2>/dev/null; then ({init} &); fi"));
-    let mut chaos = start(&directory, &["--only", "kill-all", "--seed", "3", "--nodes", "3", "--durability", "os"]);
-    chaos.args(["--mode", "hovercraft", "--minutes", "0.01", "--round", "13", "--json", "--program", &wrapper]);
-    let Some(output) = finish(chaos.spawn().expect("chaos can be started")) else { return };
+    let wrapper = wrapper(
+        &scratch,
+        &format!("if [ \"$1\" = node ] && rm -r {data} 2>/dev/null; then ({init} &); fi"),
+    );
+    let mut chaos = start(
+        &directory,
+        &[
+            "--only",
+            "kill-all",
+            "--seed",
+            "3",
+            "--nodes",
+            "3",
+            "--durability",
+            "os",
+        ],
+    );
+    chaos.args([
+        "--mode",
+        "hovercraft",
+        "--minutes",
+        "0.01",
+        "--round",
+        "13",
+        "--json",
+        "--program",
+        &wrapper,
+    ]);
+    let Some(output) = finish(chaos.spawn().expect("chaos can be started")) else {
+        return;
+    };
     let report = report_of(&output, 1);
     assert_ne!(report["lost_increments"], "0", "{report}");
     assert!(fs::exists(format!("{directory}/violation-0-0.txt")).expect("the path can be checked"));
@@ -136,24 +266,40 @@ fn lost_writes_are_reported() {
 /// Asserts the exit code of a run, and returns its report.
 #[track_caller]
 fn report_of(output: &Output, code: i32) -> Value {
-    assert_eq!(output.status.code(), Some(code), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(
+        output.status.code(),
+        Some(code),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     serde_json::from_slice(&output.stdout).expect("the output is one JSON object")
 }
 
 /// Writes a script that runs the command `first` and then becomes the real program.
 fn wrapper(scratch: &Scratch, first: &str) -> String {
     let wrapper = scratch.path("wrapper");
-    fs::write(&wrapper, format!("#!/bin/sh\n{first}\nexec {} \"$@\"\n", program().display()))
-        .expect("the script can be written");
-    fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).expect("the script can be made executable");
+    fs::write(
+        &wrapper,
+        format!("#!/bin/sh\n{first}\nexec {} \"$@\"\n", program().display()),
+    )
+    .expect("the script can be written");
+    fs::set_permissions(&wrapper, Permissions::from_mode(0o755))
+        .expect("the script can be made executable");
     wrapper
 }
 
 fn start(directory: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_chaos"));
     // Later arguments override earlier ones.
-    command.arg("--program").arg(program()).args(["--dir", directory]).args(arguments);
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .arg("--program")
+        .arg(program())
+        .args(["--dir", directory])
+        .args(arguments);
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     command
 }
 
@@ -189,5 +335,9 @@ fn processes(directory: &str) -> usize {
         let words = fs::read(entry.path().join("cmdline")).unwrap_or_default();
         String::from_utf8_lossy(&words).contains(directory)
     };
-    fs::read_dir("/proc").expect("/proc can be read").flatten().filter(is_one).count()
+    fs::read_dir("/proc")
+        .expect("/proc can be read")
+        .flatten()
+        .filter(is_one)
+        .count()
 }

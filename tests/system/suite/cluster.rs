@@ -1,7 +1,9 @@
 //! Clusters as a user runs them, with `up`, `kv`, `status` and kill -9.
 
 use hovercraft_config::FanOut;
-use system_tests::{Process, Up, alive, counter, fresh_directory, items, run, run_in, signal, until};
+use system_tests::{
+    Process, Up, alive, counter, fresh_directory, items, run, run_in, signal, until,
+};
 
 /// Runs every `kv` command against a cluster of `nodes` nodes.
 fn run_kv_commands(nodes: &str) {
@@ -16,7 +18,11 @@ fn run_kv_commands(nodes: &str) {
     let refused = up.kv(&["cas", "greeting", "hello", "moin"]);
     assert!(refused.bad(1).contains("good day"), "{refused:?}");
 
-    assert!(up.kv(&["cas", "--absent", "greeting", "hello"]).bad(1).contains("good day"));
+    assert!(
+        up.kv(&["cas", "--absent", "greeting", "hello"])
+            .bad(1)
+            .contains("good day")
+    );
     up.kv(&["cas", "--absent", "farewell", "bye"]).good();
     assert_eq!(up.get("farewell"), "bye");
 
@@ -41,7 +47,10 @@ fn run_kv_commands(nodes: &str) {
             .expect("the node is listed");
         assert_eq!(node["reachable"], true, "{node}");
     }
-    assert!(up.more_lines().is_empty(), "`up` prints exactly one line when it is ready");
+    assert!(
+        up.more_lines().is_empty(),
+        "`up` prints exactly one line when it is ready"
+    );
 }
 
 #[test]
@@ -95,7 +104,9 @@ fn unicast_fan_out_survives_the_death_of_the_leader() {
 fn a_killed_gateway_is_replaced_at_once() {
     let up = Up::start(&["--gateway"]);
     up.set("a", "1");
-    let gateway = up.ready["gateway"].as_u64().expect("`gateway` is a process id") as u32;
+    let gateway = up.ready["gateway"]
+        .as_u64()
+        .expect("`gateway` is a process id") as u32;
     assert!(signal(gateway, libc::SIGKILL), "the gateway does not run");
     assert_eq!(up.get("a"), "1", "`up` starts a new gateway at once");
 }
@@ -104,9 +115,15 @@ fn a_killed_gateway_is_replaced_at_once() {
 fn clients_bypass_a_stopped_gateway() {
     let up = Up::start(&["--gateway"]);
     up.set("a", "1");
-    let gateway = up.ready["gateway"].as_u64().expect("`gateway` is a process id") as u32;
+    let gateway = up.ready["gateway"]
+        .as_u64()
+        .expect("`gateway` is a process id") as u32;
     assert!(signal(gateway, libc::SIGTERM), "the gateway does not run");
-    assert_eq!(up.kv(&["--timeout", "60", "get", "a"]).good(), "1", "clients send directly to the nodes");
+    assert_eq!(
+        up.kv(&["--timeout", "60", "get", "a"]).good(),
+        "1",
+        "clients send directly to the nodes"
+    );
 }
 
 #[test]
@@ -114,7 +131,10 @@ fn keys_and_values_may_contain_any_bytes() {
     let up = Up::start(&[]);
     let value = [b'a', 0, 0xff, b'\n', b'\n'];
     up.kv_with_input(&["set", "binary", "-"], &value).good();
-    assert_eq!(up.kv(&["--hex", "get", "62696e617279"]).good(), "6100ff0a0a");
+    assert_eq!(
+        up.kv(&["--hex", "get", "62696e617279"]).good(),
+        "6100ff0a0a"
+    );
     up.kv(&["--hex", "set", "00ff", ""]).good();
     assert_eq!(up.kv(&["--hex", "get", "00ff"]).good(), "");
     let json = up.kv(&["--json", "--hex", "scan", "--prefix", "00"]).json();
@@ -126,13 +146,22 @@ fn keys_and_values_beyond_the_limit_are_refused() {
     use hovercraft_kv::{KEY_MAX, VALUE_MAX};
 
     let up = Up::start(&[]);
-    up.kv_with_input(&["set", "big", "-"], &vec![b'x'; VALUE_MAX]).good();
+    up.kv_with_input(&["set", "big", "-"], &vec![b'x'; VALUE_MAX])
+        .good();
     assert_eq!(up.kv(&["get", "big"]).stdout.len(), VALUE_MAX);
     for too_long in [VALUE_MAX + 1, 3 << 20] {
         let why = up.kv_with_input(&["set", "big", "-"], &vec![b'y'; too_long]);
-        assert!(why.bad(1).contains(&format!("{too_long} bytes long, the limit is {VALUE_MAX}")), "{why:?}");
+        assert!(
+            why.bad(1)
+                .contains(&format!("{too_long} bytes long, the limit is {VALUE_MAX}")),
+            "{why:?}"
+        );
     }
-    assert!(up.kv(&["get", &"k".repeat(KEY_MAX + 1)]).bad(1).contains("the limit is"));
+    assert!(
+        up.kv(&["get", &"k".repeat(KEY_MAX + 1)])
+            .bad(1)
+            .contains("the limit is")
+    );
     assert!(up.kv(&["get", "big"]).good().starts_with('x'));
 }
 
@@ -153,13 +182,20 @@ fn commands_succeed_after_a_leader_and_a_follower_were_killed() {
     assert_eq!(up.get("kept"), "1");
 
     let leader = up.leader();
-    let follower = up.ids().into_iter().find(|&id| id != leader && alive(up.pid(id))).expect("there is a follower");
+    let follower = up
+        .ids()
+        .into_iter()
+        .find(|&id| id != leader && alive(up.pid(id)))
+        .expect("there is a follower");
     up.kill(follower);
     assert_eq!(up.incr("n"), "2");
     assert_eq!(up.get("kept"), "1");
 
     let status = up.status();
-    let reachable = items(&status["nodes"]).iter().filter(|node| node["reachable"] == true).count();
+    let reachable = items(&status["nodes"])
+        .iter()
+        .filter(|node| node["reachable"] == true)
+        .count();
     assert_eq!(reachable, 3, "{status}");
 }
 
@@ -168,19 +204,38 @@ fn without_a_majority_commands_are_not_executed() {
     let up = Up::start(&[]);
     up.set("a", "1");
     let leader = up.leader();
-    let other = up.ids().into_iter().find(|&id| id != leader).expect("there is a follower");
+    let other = up
+        .ids()
+        .into_iter()
+        .find(|&id| id != leader)
+        .expect("there is a follower");
     up.kill(leader);
     up.kill(other);
-    for command in [&["--timeout", "1", "get", "a"][..], &["--timeout", "1", "set", "a", "2"]] {
+    for command in [
+        &["--timeout", "1", "get", "a"][..],
+        &["--timeout", "1", "set", "a", "2"],
+    ] {
         // No session can be opened, so the command is never sent.
         let failed = up.kv(command);
-        assert!(failed.bad(1).contains("not executed") && !failed.stderr.contains("unknown"), "{failed:?}");
+        assert!(
+            failed.bad(1).contains("not executed") && !failed.stderr.contains("unknown"),
+            "{failed:?}"
+        );
         assert_eq!(failed.stdout, "", "a failure prints no value");
     }
     let config = up.config_path();
-    let status = run(["status".as_ref(), "--timeout=3".as_ref(), "--config".as_ref(), config.as_os_str()]);
+    let status = run([
+        "status".as_ref(),
+        "--timeout=3".as_ref(),
+        "--config".as_ref(),
+        config.as_os_str(),
+    ]);
     assert_eq!(status.code, Some(1));
-    assert_eq!(status.stdout.matches("unreachable").count(), 2, "{status:?}");
+    assert_eq!(
+        status.stdout.matches("unreachable").count(),
+        2,
+        "{status:?}"
+    );
 
     // `up` has reported the deaths, and stops when asked.
     signal(up.own_pid(), libc::SIGINT);
@@ -193,15 +248,22 @@ fn without_a_majority_commands_are_not_executed() {
 fn a_node_that_lost_its_state_rejoins_as_a_new_incarnation() {
     let up = Up::start(&[]);
     let leader = up.leader();
-    let victim = up.ids().into_iter().find(|&id| id != leader).expect("there is a follower");
+    let victim = up
+        .ids()
+        .into_iter()
+        .find(|&id| id != leader)
+        .expect("there is a follower");
     up.kill(victim);
     for incarnation in [2, 3] {
-        let mut again = Process::spawn(&mut up.node_command(victim)).expect("the process can be started");
+        let mut again =
+            Process::spawn(&mut up.node_command(victim)).expect("the process can be started");
         until("the node is a voter again", || {
             let members = up.members();
             let members = items(&members["members"]);
             let back = members.iter().find(|member| member["node"] == victim);
-            back.is_some_and(|member| member["incarnation"] == incarnation && member["role"] == "voter")
+            back.is_some_and(|member| {
+                member["incarnation"] == incarnation && member["role"] == "voter"
+            })
         });
         up.set("still", "here");
         again.kill();
@@ -219,24 +281,39 @@ fn all_nodes_send_replies_and_each_read_is_executed_once() {
     let up = Up::with_stable_leader(FanOut::Auto);
     let executed = |name: &str| -> Vec<u64> {
         let status = up.status();
-        up.ids().into_iter().map(|id| counter(&status, id, name)).collect()
+        up.ids()
+            .into_iter()
+            .map(|id| counter(&status, id, name))
+            .collect()
     };
     for (class, share_of_reads) in [(Class::Write, 0), (Class::Read, OPERATIONS)] {
-        let (replies_before, queries_before) = (executed("applier.replies_sent"), executed("applier.reads_executed"));
-        let mut client: PipelinedClient =
-            PipelinedClient::connect(&up.config().client_options()).expect("a client socket can be opened");
-        let (mut submitted, mut done) = (0, 0);
+        let replies_before = executed("applier.replies_sent");
+        let queries_before = executed("applier.reads_executed");
+        let mut client: PipelinedClient = PipelinedClient::connect(&up.config().client_options())
+            .expect("a client socket can be opened");
+        let mut submitted = 0;
+        let mut done = 0;
         while done < OPERATIONS {
             while submitted < OPERATIONS && client.outstanding() < 64 {
                 let request = match class {
-                    Class::Write => Request::Set { key: "k".into(), value: submitted.to_string().into() },
+                    Class::Write => Request::Set {
+                        key: "k".into(),
+                        value: submitted.to_string().into(),
+                    },
                     Class::Read => Request::Get { key: "k".into() },
                 };
-                client.submit_as(class, &request.encode()).expect("the window has room");
+                client
+                    .submit_as(class, &request.encode())
+                    .expect("the window has room");
                 submitted += 1;
             }
-            for completion in client.wait(Duration::from_secs(1)).expect("the socket works") {
-                let Ok(reply) = completion.result else { panic!("{completion:?}") };
+            for completion in client
+                .wait(Duration::from_secs(1))
+                .expect("the socket works")
+            {
+                let Ok(reply) = completion.result else {
+                    panic!("{completion:?}")
+                };
                 Response::decode(&reply).expect("the reply is valid");
                 done += 1;
             }
@@ -245,13 +322,26 @@ fn all_nodes_send_replies_and_each_read_is_executed_once() {
         for (node, (after, before)) in replies.iter().zip(&replies_before).enumerate() {
             // A node that gets less of the processor rightly answers less. So only the simulator
             // checks that the shares are even.
-            assert!(after > before, "{class:?}: node {} sent none of the replies", node + 1);
+            assert!(
+                after > before,
+                "{class:?}: node {} sent none of the replies",
+                node + 1
+            );
         }
-        let queries: u64 = executed("applier.reads_executed").iter().sum::<u64>() - queries_before.iter().sum::<u64>();
-        let retransmitted = client.counters().iter().find(|(name, _)| *name == "retransmissions").map_or(0, |(_, n)| n);
+        let queries: u64 = executed("applier.reads_executed").iter().sum::<u64>()
+            - queries_before.iter().sum::<u64>();
+        let retransmitted = client
+            .counters()
+            .iter()
+            .find(|(name, _)| *name == "retransmissions")
+            .map_or(0, |(_, n)| n);
         // A retransmission of a bundle repeats all its reads.
-        let expected = share_of_reads..=share_of_reads + retransmitted * u64::from(r2p2::wire::BUNDLE_MAX);
-        assert!(expected.contains(&queries), "{queries} reads executed, with {retransmitted} retransmissions");
+        let expected =
+            share_of_reads..=share_of_reads + retransmitted * u64::from(r2p2::wire::BUNDLE_MAX);
+        assert!(
+            expected.contains(&queries),
+            "{queries} reads executed, with {retransmitted} retransmissions"
+        );
     }
 }
 
@@ -259,7 +349,12 @@ fn all_nodes_send_replies_and_each_read_is_executed_once() {
 fn up_removes_its_processes_and_files_when_stopped() {
     for stop in [libc::SIGINT, libc::SIGTERM] {
         let up = Up::start(&[]);
-        let (directory, pids) = (up.directory.clone(), up.ids().into_iter().map(|id| up.pid(id)).collect::<Vec<_>>());
+        let directory = up.directory.clone();
+        let pids = up
+            .ids()
+            .into_iter()
+            .map(|id| up.pid(id))
+            .collect::<Vec<_>>();
         assert!(directory.exists() && pids.iter().all(|&pid| alive(pid)));
         signal(up.own_pid(), stop);
         until("`up` has removed its files", || !directory.exists());
@@ -280,8 +375,15 @@ fn commands_find_the_running_cluster_without_options() {
     let temporary = fresh_directory();
     std::fs::create_dir(&temporary).expect("the directory can be created");
     let up = Up::start_in(&temporary);
-    run_in(&temporary, ["kv", "--timeout=30", "set", "greeting", "hello"]).good();
-    assert_eq!(run_in(&temporary, ["kv", "--timeout=30", "get", "greeting"]).good(), "hello");
+    run_in(
+        &temporary,
+        ["kv", "--timeout=30", "set", "greeting", "hello"],
+    )
+    .good();
+    assert_eq!(
+        run_in(&temporary, ["kv", "--timeout=30", "get", "greeting"]).good(),
+        "hello"
+    );
     until("`status` shows a leader", || {
         let status = run_in(&temporary, ["status"]);
         status.code == Some(0) && status.stdout.contains("leader")
@@ -290,19 +392,25 @@ fn commands_find_the_running_cluster_without_options() {
     // Files of a killed `up` do not prevent the next one from starting.
     signal(up.own_pid(), libc::SIGKILL);
     let pids: Vec<u32> = up.ids().into_iter().map(|id| up.pid(id)).collect();
-    until("the nodes have ended", || !pids.iter().any(|&pid| alive(pid)));
+    until("the nodes have ended", || {
+        !pids.iter().any(|&pid| alive(pid))
+    });
     let directory = up.directory.clone();
     std::mem::forget(up);
     assert!(directory.exists());
     let up = Up::start_in(&temporary);
     assert!(
-        run_in(&temporary, ["kv", "--timeout=30", "get", "greeting"]).bad(1).contains("no value"),
+        run_in(&temporary, ["kv", "--timeout=30", "get", "greeting"])
+            .bad(1)
+            .contains("no value"),
         "a new cluster is empty"
     );
     signal(up.own_pid(), libc::SIGTERM);
     assert_eq!(up_ended(up).0, Some(0));
     assert_eq!(
-        std::fs::read_dir(&temporary).expect("the directory can be read").count(),
+        std::fs::read_dir(&temporary)
+            .expect("the directory can be read")
+            .count(),
         0,
         "some files were not removed"
     );
@@ -314,7 +422,9 @@ fn nodes_end_when_up_is_killed() {
     let up = Up::start(&[]);
     let pids: Vec<u32> = up.ids().into_iter().map(|id| up.pid(id)).collect();
     signal(up.own_pid(), libc::SIGKILL);
-    until("the nodes have ended", || !pids.iter().any(|&pid| alive(pid)));
+    until("the nodes have ended", || {
+        !pids.iter().any(|&pid| alive(pid))
+    });
 }
 
 #[test]
@@ -327,7 +437,10 @@ fn up_reports_the_death_of_a_node() {
     signal(up.own_pid(), libc::SIGINT);
     let (code, complaints) = up_ended(up);
     assert_eq!(code, Some(0));
-    assert!(complaints.contains(&format!("node {victim}")) && complaints.contains("signal 9"), "{complaints}");
+    assert!(
+        complaints.contains(&format!("node {victim}")) && complaints.contains("signal 9"),
+        "{complaints}"
+    );
     assert!(complaints.contains("2 of 3 nodes are left"), "{complaints}");
 }
 
@@ -338,7 +451,10 @@ fn replicas_recover_from_losses_without_further_load() {
     // load.
     let up = Up::start(&["--drop", "0.2"]);
     for n in 1..=20 {
-        assert_eq!(up.kv(&["--timeout", "30", "incr", "n"]).good(), n.to_string());
+        assert_eq!(
+            up.kv(&["--timeout", "30", "incr", "n"]).good(),
+            n.to_string()
+        );
     }
     // Status reports are lost too, so the newest one of each node counts.
     let mut states = [None, None, None];
@@ -349,6 +465,8 @@ fn replicas_recover_from_losses_without_further_load() {
                 *state = Some((applied, node["state_hash"].clone()));
             }
         }
-        states.iter().all(|state| state.is_some() && *state == states[0])
+        states
+            .iter()
+            .all(|state| state.is_some() && *state == states[0])
     });
 }

@@ -27,9 +27,15 @@ fn assert_passed(finished: &Finished, value: &Value) {
     assert_eq!(value["lost_acknowledged"], 0);
     assert_eq!(value["duplicated"], 0);
     assert!(value["operations"].as_u64() > Some(100), "{value}");
-    assert!(value["bundled"].as_u64() > Some(0), "the history has bundles: {value}");
+    assert!(
+        value["bundled"].as_u64() > Some(0),
+        "the history has bundles: {value}"
+    );
     assert!(value["failover_ms"].as_f64() > Some(0.0), "{value}");
-    assert!(value["p50_us"].as_u64() <= value["p99_us"].as_u64(), "{value}");
+    assert!(
+        value["p50_us"].as_u64() <= value["p99_us"].as_u64(),
+        "{value}"
+    );
     assert_ne!(value["killed"], value["leader_after"]);
 }
 
@@ -37,10 +43,16 @@ fn assert_passed(finished: &Finished, value: &Value) {
 fn demo_passes_and_replaces_a_killed_aggregator() {
     let (finished, value) = demo(&[]);
     assert_passed(&finished, &value);
-    assert_eq!((&value["nodes"], &value["mode"]), (&3.into(), &"hovercraft++".into()));
-    for part in
-        ["killed the aggregator", "started a new aggregator", "the leader uses the new aggregator", "killed the leader"]
-    {
+    assert_eq!(
+        (&value["nodes"], &value["mode"]),
+        (&3.into(), &"hovercraft++".into())
+    );
+    for part in [
+        "killed the aggregator",
+        "started a new aggregator",
+        "the leader uses the new aggregator",
+        "killed the leader",
+    ] {
         assert!(finished.stderr.contains(part), "{part}: {finished:?}");
     }
 }
@@ -83,21 +95,40 @@ fn an_interrupted_demo_leaves_no_files() {
     let temporary = fresh_directory();
     std::fs::create_dir(&temporary).expect("the directory can be created");
     let mut command = Command::new(system_tests::program());
-    command.args(["demo", "--seconds", "100"]).env("TMPDIR", &temporary).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(["demo", "--seconds", "100"])
+        .env("TMPDIR", &temporary)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().expect("the program can be started");
     let mut lines = BufReader::new(child.stdout.take().expect("the stream is piped")).lines();
-    let under_load = lines.by_ref().map_while(Result::ok).any(|line| line.contains("load:"));
+    let under_load = lines
+        .by_ref()
+        .map_while(Result::ok)
+        .any(|line| line.contains("load:"));
     assert!(under_load);
-    let cluster = std::fs::read_dir(&temporary).expect("the directory can be read").count();
+    let cluster = std::fs::read_dir(&temporary)
+        .expect("the directory can be read")
+        .count();
     assert_eq!(cluster, 1);
     system_tests::signal(child.id(), libc::SIGINT);
     _ = lines.count();
     let mut complaints = String::new();
-    child.stderr.take().expect("the stream is piped").read_to_string(&mut complaints).expect("the output is text");
-    assert_eq!(child.wait().expect("the process can be waited for").code(), Some(1));
+    child
+        .stderr
+        .take()
+        .expect("the stream is piped")
+        .read_to_string(&mut complaints)
+        .expect("the output is text");
+    assert_eq!(
+        child.wait().expect("the process can be waited for").code(),
+        Some(1)
+    );
     assert!(complaints.contains("interrupted"), "{complaints}");
     assert_eq!(
-        std::fs::read_dir(&temporary).expect("the directory can be read").count(),
+        std::fs::read_dir(&temporary)
+            .expect("the directory can be read")
+            .count(),
         0,
         "some files were not removed"
     );
@@ -106,7 +137,11 @@ fn an_interrupted_demo_leaves_no_files() {
 
 #[test]
 fn invalid_options_are_refused() {
-    for args in [["demo", "--nodes", "2"], ["demo", "--mode", "unreplicated"], ["demo", "--drop", "100%"]] {
+    for args in [
+        ["demo", "--nodes", "2"],
+        ["demo", "--mode", "unreplicated"],
+        ["demo", "--drop", "100%"],
+    ] {
         assert!(!run(args).bad(2).is_empty());
     }
 }

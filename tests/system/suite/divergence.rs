@@ -10,23 +10,53 @@ use system_tests::{local_config, run, until};
 #[test]
 fn an_operator_chooses_the_state_if_no_majority_agrees() {
     let nodes = Nodes::new(local_config(3));
-    let start =
-        |id| hovercraft::Node::spawn(&nodes.config, id, "stamp", move || Stamp { own: id.0 as u8, state: 0 }).unwrap();
-    let _running: Vec<_> = nodes.config.nodes.iter().map(|entry| start(entry.node())).collect();
+    let start = |id| {
+        hovercraft::Node::spawn(&nodes.config, id, "stamp", move || Stamp {
+            own: id.0 as u8,
+            state: 0,
+        })
+        .unwrap()
+    };
+    let _running: Vec<_> = nodes
+        .config
+        .nodes
+        .iter()
+        .map(|entry| start(entry.node()))
+        .collect();
     nodes.cluster(&["init"]).good();
     nodes.cluster(&["wait", "--timeout", "60"]).good();
-    assert!(nodes.cluster(&["accept-state", "2"]).bad(1).contains("no replica waits for a decision"));
+    assert!(
+        nodes
+            .cluster(&["accept-state", "2"])
+            .bad(1)
+            .contains("no replica waits for a decision")
+    );
 
     let mut client: Client = Client::connect(&nodes.config.client_options()).unwrap();
     client.call(b"write").unwrap();
     let path = nodes.path();
     until("doctor reports the dispute of n2", || {
-        let said = run(["doctor", "--json", "--watch", "0.2", "--config", path.to_str().unwrap()]).stdout;
-        ["n2 finds no majority", "may be affected", "accept-state"].iter().all(|part| said.contains(part))
+        let said = run([
+            "doctor",
+            "--json",
+            "--watch",
+            "0.2",
+            "--config",
+            path.to_str().unwrap(),
+        ])
+        .stdout;
+        ["n2 finds no majority", "may be affected", "accept-state"]
+            .iter()
+            .all(|part| said.contains(part))
     });
-    nodes.cluster(&["accept-state", "2", "--timeout", "60"]).good();
+    nodes
+        .cluster(&["accept-state", "2", "--timeout", "60"])
+        .good();
     for _ in 0..10 {
-        assert_eq!(client.call_as(Class::Read, &Bytes::from_static(b"read")), Ok(Bytes::from_static(&[2])));
+        assert_eq!(
+            client.call_as(Class::Read, &Bytes::from_static(b"read")),
+            Ok(Bytes::from_static(&[2]))
+        );
     }
 }
 
@@ -38,7 +68,11 @@ struct Stamp {
 
 impl StateMachine for Stamp {
     fn classify(request: &[u8]) -> Class {
-        if request == b"read" { Class::Read } else { Class::Write }
+        if request == b"read" {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {

@@ -16,18 +16,30 @@ mod pages {
 
 #[test]
 fn the_page_on_security_names_every_ignored_advisory() {
-    let (rules, page) = (read(&root().join("deny.toml")), read(&root().join("docs/operations/security.md")));
+    let rules = read(&root().join("deny.toml"));
+    let page = read(&root().join("docs/operations/security.md"));
     for advisory in rules.split('"').filter(|text| text.starts_with("RUSTSEC-")) {
-        assert!(page.contains(advisory), "docs/operations/security.md does not say why {advisory} does not apply");
+        assert!(
+            page.contains(advisory),
+            "docs/operations/security.md does not say why {advisory} does not apply"
+        );
     }
 }
 
 /// The examples in networks.md are left out, because only their readers can look up their names.
 #[test]
 fn the_example_configurations_are_valid() {
-    for page in ["reference/configuration.md", "operations/monitoring.md", "reference/wire-compatibility.md"] {
+    for page in [
+        "reference/configuration.md",
+        "operations/monitoring.md",
+        "reference/wire-compatibility.md",
+    ] {
         let text = read(&root().join("docs").join(page));
-        let examples: Vec<&str> = text.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+        let examples: Vec<&str> = text
+            .split("```toml\n")
+            .skip(1)
+            .filter_map(|rest| rest.split("```").next())
+            .collect();
         assert!(!examples.is_empty(), "{page} has no example");
         for example in examples {
             if let Err(error) = ClusterConfig::parse(example) {
@@ -40,9 +52,15 @@ fn the_example_configurations_are_valid() {
 #[test]
 fn the_page_on_tables_quotes_the_ledger() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let (page, ledger) = (read(&root.join("docs/guide/tables.md")), read(&root.join("apps/examples/ledger.rs")));
-    let quotes = page.split("```rust,ignore\n").skip(1).filter_map(|rest| rest.split("```").next());
-    quotes.flat_map(str::lines).for_each(|line| assert!(ledger.contains(line.trim()), "{line}"));
+    let page = read(&root.join("docs/guide/tables.md"));
+    let ledger = read(&root.join("apps/examples/ledger.rs"));
+    let quotes = page
+        .split("```rust,ignore\n")
+        .skip(1)
+        .filter_map(|rest| rest.split("```").next());
+    quotes
+        .flat_map(str::lines)
+        .for_each(|line| assert!(ledger.contains(line.trim()), "{line}"));
 }
 
 #[test]
@@ -50,17 +68,27 @@ fn every_relative_link_has_a_target() {
     let root = root();
     let mut documents = Vec::new();
     find_documents(&root, &mut documents);
-    assert!(documents.contains(&root.join("docs/README.md")), "{documents:?}");
+    assert!(
+        documents.contains(&root.join("docs/README.md")),
+        "{documents:?}"
+    );
 
     let mut broken = Vec::new();
     for document in &documents {
-        for link in links(&read(document)).iter().filter(|link| !link.contains("://")) {
+        for link in links(&read(document))
+            .iter()
+            .filter(|link| !link.contains("://"))
+        {
             if !has_target(&root, document, link) {
                 broken.push(format!("{}: {link}", document.display()));
             }
         }
     }
-    assert!(broken.is_empty(), "links without a target:\n{}", broken.join("\n"));
+    assert!(
+        broken.is_empty(),
+        "links without a target:\n{}",
+        broken.join("\n")
+    );
 }
 
 #[test]
@@ -68,10 +96,20 @@ fn every_attack_in_the_table_of_attackers_names_its_tests() {
     let document = read(&root().join("docs/operations/security.md"));
     let mut tests = BTreeSet::new();
     functions(&root(), &mut tests);
-    let cells: Vec<_> = document.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit("| ").next()).collect();
+    let cells: Vec<_> = document
+        .lines()
+        .filter_map(|line| line.strip_suffix(" |")?.rsplit("| ").next())
+        .collect();
     assert_eq!(cells.first(), Some(&"tests"));
-    for name in cells.iter().filter(|cell| **cell != "tests").flat_map(|cell| cell.split(", ")) {
-        assert!(name.len() > 2 && tests.contains(name.trim_matches('`')), "there is no test '{name}'");
+    for name in cells
+        .iter()
+        .filter(|cell| **cell != "tests")
+        .flat_map(|cell| cell.split(", "))
+    {
+        assert!(
+            name.len() > 2 && tests.contains(name.trim_matches('`')),
+            "there is no test '{name}'"
+        );
     }
 }
 
@@ -88,7 +126,12 @@ file](a.md#x) and ![a picture](b.svg \"title\"), not `[code](c.md)`.
 ## Again
 ";
     assert_eq!(links(text), ["a.md#x", "b.svg"]);
-    assert_eq!(anchors(text), ["again", "again-1", "one-two--three"].map(str::to_owned).into());
+    assert_eq!(
+        anchors(text),
+        ["again", "again-1", "one-two--three"]
+            .map(str::to_owned)
+            .into()
+    );
 }
 
 fn read(file: &Path) -> String {
@@ -97,14 +140,20 @@ fn read(file: &Path) -> String {
 
 /// Names of all functions in the repository, which include those of all tests.
 fn functions(folder: &Path, all: &mut BTreeSet<String>) {
-    for entry in fs::read_dir(folder).expect("the sources are readable").flatten() {
+    for entry in fs::read_dir(folder)
+        .expect("the sources are readable")
+        .flatten()
+    {
         let path = entry.path();
         let name = entry.file_name().to_string_lossy().into_owned();
         if path.is_dir() && name != "target" && !name.starts_with('.') {
             functions(&path, all);
         } else if name.ends_with(".rs") {
             let text = read(&path);
-            let names = text.split("fn ").skip(1).filter_map(|rest| rest.split(['(', '<']).next());
+            let names = text
+                .split("fn ")
+                .skip(1)
+                .filter_map(|rest| rest.split(['(', '<']).next());
             all.extend(names.map(str::to_owned));
         }
     }
@@ -134,9 +183,14 @@ fn has_target(root: &Path, document: &Path, link: &str) -> bool {
     let file = if file.is_empty() {
         document.to_owned()
     } else {
-        document.parent().expect("a file is in a directory").join(file)
+        document
+            .parent()
+            .expect("a file is in a directory")
+            .join(file)
     };
-    let Ok(file) = file.canonicalize() else { return false };
+    let Ok(file) = file.canonicalize() else {
+        return false;
+    };
     file.starts_with(root) && (anchor.is_empty() || anchors(&read(&file)).contains(anchor))
 }
 
@@ -148,7 +202,10 @@ fn links(text: &str) -> Vec<String> {
     for paragraph in text.split("\n\n") {
         let prose: String = paragraph.split('`').step_by(2).collect();
         for after in prose.split("](").skip(1) {
-            let target = after.split([')', ' ']).next().expect("`split` returns at least one part");
+            let target = after
+                .split([')', ' '])
+                .next()
+                .expect("`split` returns at least one part");
             links.push(target.to_owned());
         }
     }
@@ -158,13 +215,26 @@ fn links(text: &str) -> Vec<String> {
 /// Anchors of all headings, as GitHub derives them.
 fn anchors(text: &str) -> BTreeSet<String> {
     let mut times: BTreeMap<String, usize> = BTreeMap::new();
-    let headings = without_code_blocks(text).into_iter().filter(|line| line.starts_with('#'));
+    let headings = without_code_blocks(text)
+        .into_iter()
+        .filter(|line| line.starts_with('#'));
     let anchors = headings.map(|heading| {
-        let heading = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-        let anchor: String = heading.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect();
+        let heading = heading
+            .trim_start_matches('#')
+            .trim()
+            .to_lowercase()
+            .replace(' ', "-");
+        let anchor: String = heading
+            .chars()
+            .filter(|c| c.is_alphanumeric() || "-_".contains(*c))
+            .collect();
         let before = times.entry(anchor.clone()).or_default();
         *before += 1;
-        if *before == 1 { anchor } else { format!("{anchor}-{}", *before - 1) }
+        if *before == 1 {
+            anchor
+        } else {
+            format!("{anchor}-{}", *before - 1)
+        }
     });
     anchors.collect()
 }

@@ -33,7 +33,10 @@ fn killing_all_nodes_at_once_loses_nothing() {
             }
             let (ended, complaints) = up.ended();
             assert_eq!(ended.code(), Some(1));
-            assert!(complaints.contains("all nodes are dead") && complaints.contains("Start it again"), "{complaints}");
+            assert!(
+                complaints.contains("all nodes are dead") && complaints.contains("Start it again"),
+                "{complaints}"
+            );
         }
         let up = start(&scratch, &["--durability", durability]);
         count(&up, visits + 1);
@@ -67,8 +70,13 @@ fn killing_all_nodes_between_snapshots_loses_nothing() {
     // The nodes restart from snapshots, because the journal no longer has the entries before them.
     cluster.kill_all();
     for id in 1..=3 {
-        let snapshots = cluster.directory().join(format!("data/node-{id}/snapshots"));
-        assert!(std::fs::read_dir(&snapshots).is_ok_and(|mut files| files.next().is_some()), "{snapshots:?}");
+        let snapshots = cluster
+            .directory()
+            .join(format!("data/node-{id}/snapshots"));
+        assert!(
+            std::fs::read_dir(&snapshots).is_ok_and(|mut files| files.next().is_some()),
+            "{snapshots:?}"
+        );
     }
 }
 
@@ -102,7 +110,9 @@ fn written_under_load() -> (Nodes, Load) {
     cluster.start_each(1..=3);
     let load = Load::pipelined(&cluster.config.client_options(), 3, 1);
     load.answered(200);
-    until("node 1 has executed writes", || cluster.counter(1, "applier.writes_applied") > 0);
+    until("node 1 has executed writes", || {
+        cluster.counter(1, "applier.writes_applied") > 0
+    });
     (cluster, load)
 }
 
@@ -111,17 +121,28 @@ fn written_under_load() -> (Nodes, Load) {
 fn a_running_node_replaces_a_damaged_journal_and_starts_again() {
     let (mut cluster, load) = written_under_load();
     let flip = |path: &Path| {
-        let file = std::fs::File::options().read(true).write(true).open(path).expect("the file exists");
+        let file = std::fs::File::options()
+            .read(true)
+            .write(true)
+            .open(path)
+            .expect("the file exists");
         let mut byte = [0];
-        file.read_exact_at(&mut byte, 100).expect("the file is long enough");
-        file.write_all_at(&[byte[0] ^ 1], 100).expect("the file can be written");
+        file.read_exact_at(&mut byte, 100)
+            .expect("the file is long enough");
+        file.write_all_at(&[byte[0] ^ 1], 100)
+            .expect("the file can be written");
     };
     let data = cluster.directory().join("data/node-1");
     let segment = data.join("segment-0000000001");
     flip(&segment);
-    until("the damaged segment is gone", || cluster.counter(1, "node.journal_damaged") > 0 && !segment.exists());
+    until("the damaged segment is gone", || {
+        cluster.counter(1, "node.journal_damaged") > 0 && !segment.exists()
+    });
 
-    assert!(cluster.counter(1, "node.checkpoints_saved") > 0, "a checkpoint has replaced the segment");
+    assert!(
+        cluster.counter(1, "node.checkpoints_saved") > 0,
+        "a checkpoint has replaced the segment"
+    );
 
     // A majority needs node 1.
     cluster.kill_all();
@@ -138,7 +159,10 @@ fn a_node_that_has_lost_its_vote_joins_as_a_new_member() {
     let data = cluster.directory().join("data/node-1");
     std::fs::write(data.join("registers/db"), "damaged").expect("the file can be written");
     cluster.start_each([2, 3, 1]);
-    until("the damaged data is aside", || data.join("old-copy-of-incarnation-1/segment-0000000001").exists());
+    until("the damaged data is aside", || {
+        data.join("old-copy-of-incarnation-1/segment-0000000001")
+            .exists()
+    });
     cluster.cluster(&["wait", "--timeout", "55"]).good();
     load.answered(200);
     load.finish();
@@ -152,21 +176,31 @@ fn a_killed_durable_node_rejoins_with_the_same_identity() {
     let leader = up.leader();
     up.kill(leader);
     count(&up, 2);
-    let mut node =
-        Process::spawn(up.node_command(leader).env("RUST_LOG", "error")).expect("the process can be started");
+    let mut node = Process::spawn(up.node_command(leader).env("RUST_LOG", "error"))
+        .expect("the process can be started");
     until("the node has caught up", || {
         assert_eq!(node.status(), None);
         let status = up.status();
         let nodes = items(&status["nodes"]).clone();
         let applied: Vec<_> = nodes.iter().map(|node| node["applied"].as_u64()).collect();
-        applied.iter().all(|index| index.is_some() && *index == applied[0])
+        applied
+            .iter()
+            .all(|index| index.is_some() && *index == applied[0])
     });
     // With another node down, the restarted one is needed for a majority.
-    let other = up.ids().into_iter().find(|id| *id != leader).expect("there is another node");
+    let other = up
+        .ids()
+        .into_iter()
+        .find(|id| *id != leader)
+        .expect("there is another node");
     up.kill(other);
     count(&up, 3);
     signal(node.pid(), libc::SIGTERM);
-    assert!(node.wait().expect("the process can be waited for").success());
+    assert!(
+        node.wait()
+            .expect("the process can be waited for")
+            .success()
+    );
 }
 
 #[test]

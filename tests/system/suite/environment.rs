@@ -20,7 +20,10 @@ fn nodes_continue_when_their_log_cannot_be_written() {
     let (reader, without_reader) = std::io::pipe().expect("a pipe can be opened");
     drop(reader);
     let (_stopped, unread) = std::io::pipe().expect("a pipe can be opened");
-    let full = File::options().write(true).open("/dev/full").expect("the system has this device");
+    let full = File::options()
+        .write(true)
+        .open("/dev/full")
+        .expect("the system has this device");
     cluster.start_with(1, &[], &path, without_reader.into(), "info");
     // Only a verbose log fills the pipe and the queue before it.
     cluster.start_with(2, &[], &path, unread.into(), "trace");
@@ -28,8 +31,12 @@ fn nodes_continue_when_their_log_cannot_be_written() {
     cluster.cluster(&["wait", "--timeout", "60"]).good();
     for id in 1..=3 {
         cluster.signal(id, libc::SIGHUP);
-        cluster.cluster(&["transfer", &id.to_string(), "--timeout", "60"]).good();
-        until("the node has counted lost lines", || cluster.counter(id, "log.lines_dropped") > 0);
+        cluster
+            .cluster(&["transfer", &id.to_string(), "--timeout", "60"])
+            .good();
+        until("the node has counted lost lines", || {
+            cluster.counter(id, "log.lines_dropped") > 0
+        });
     }
     for id in 1..=3 {
         assert!(cluster.is_running(id), "node {id} has ended");
@@ -42,14 +49,22 @@ fn nodes_continue_when_their_log_cannot_be_written() {
 fn up_continues_without_a_reader() {
     let scratch = Scratch::new();
     let directory = scratch.path("up");
-    let full = File::options().write(true).open("/dev/full").expect("the system has this device");
+    let full = File::options()
+        .write(true)
+        .open("/dev/full")
+        .expect("the system has this device");
     let (reader, errors) = std::io::pipe().expect("a pipe can be opened");
     drop(reader);
     let mut up = Command::new(program());
-    up.args(["up", "--dir", &directory]).stdin(Stdio::null()).stdout(full).stderr(errors);
+    up.args(["up", "--dir", &directory])
+        .stdin(Stdio::null())
+        .stdout(full)
+        .stderr(errors);
     let mut up = Process::spawn(&mut up).expect("the program can be started");
     let config = format!("{directory}/default.toml");
-    until("the cluster is ready", || system_tests::run(["cluster", "wait", "--config", &config]).code == Some(0));
+    until("the cluster is ready", || {
+        system_tests::run(["cluster", "wait", "--config", &config]).code == Some(0)
+    });
     until("there is a leader", || {
         let status = system_tests::run(["status", "--json", "--config", &config]);
         status.code == Some(0) && status.json()["leader"].as_u64() > Some(0)
@@ -73,18 +88,31 @@ fn commands_report_output_that_cannot_be_written() {
         &["--version"],
         &["kv", "--help"],
     ] {
-        let full = File::options().write(true).open("/dev/full").expect("the system has this device");
-        let output = Command::new(program()).args(arguments).stdout(full).output().expect("the program can be started");
+        let full = File::options()
+            .write(true)
+            .open("/dev/full")
+            .expect("the system has this device");
+        let output = Command::new(program())
+            .args(arguments)
+            .stdout(full)
+            .output()
+            .expect("the program can be started");
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{arguments:?}: {said}");
-        assert!(said.contains("cannot write to standard output: No space left"), "{arguments:?}: {said}");
+        assert!(
+            said.contains("cannot write to standard output: No space left"),
+            "{arguments:?}: {said}"
+        );
     }
 }
 
 /// Each node finds a fresh volume where it keeps its data. A backup goes to a name without a slash.
 #[test]
 fn a_fresh_volume_and_a_bare_name_are_accepted() {
-    let mut cluster = Nodes::new(ClusterConfig { durability: Some(Durability::Sync), ..unicast_config(3) });
+    let mut cluster = Nodes::new(ClusterConfig {
+        durability: Some(Durability::Sync),
+        ..unicast_config(3)
+    });
     for id in 1..=3 {
         let volume = cluster.directory().join(format!("data/node-{id}"));
         fs::create_dir_all(volume.join("lost+found")).expect("the directory can be created");
@@ -93,7 +121,9 @@ fn a_fresh_volume_and_a_bare_name_are_accepted() {
     }
     cluster.cluster(&["wait", "--timeout", "60"]).good();
     let mut backup = Command::new(program());
-    backup.args(["cluster", "backup", "monday", "--config", "cluster.toml"]).current_dir(cluster.directory());
+    backup
+        .args(["cluster", "backup", "monday", "--config", "cluster.toml"])
+        .current_dir(cluster.directory());
     let output = backup.output().expect("the program can be started");
     assert!(output.status.success(), "{output:?}");
     assert!(cluster.directory().join("monday").is_dir());
@@ -109,16 +139,28 @@ fn readiness_is_reported_over_http() {
     let mut cluster = Nodes::new(config);
     let ask = |path: &str| {
         let mut stream = TcpStream::connect(address).ok()?;
-        stream.set_read_timeout(Some(Duration::from_secs(60))).ok()?;
+        stream
+            .set_read_timeout(Some(Duration::from_secs(60)))
+            .ok()?;
         write!(stream, "GET /{path} HTTP/1.1\r\n\r\n").ok()?;
         let mut reply = String::new();
         stream.read_to_string(&mut reply).ok()?;
         reply.split(' ').nth(1).map(str::to_owned)
     };
     cluster.start(1);
-    until("the node answers", || ask("livez").as_deref() == Some("200"));
-    let _idle: Vec<_> = (0..30).map(|_| TcpStream::connect(address).expect("the node listens")).collect();
-    assert_eq!(ask("readyz").as_deref(), Some("503"), "a single node has no leader");
+    until("the node answers", || {
+        ask("livez").as_deref() == Some("200")
+    });
+    let _idle: Vec<_> = (0..30)
+        .map(|_| TcpStream::connect(address).expect("the node listens"))
+        .collect();
+    assert_eq!(
+        ask("readyz").as_deref(),
+        Some("503"),
+        "a single node has no leader"
+    );
     cluster.start_each(2..=3);
-    until("the node is ready", || ask("readyz").as_deref() == Some("200"));
+    until("the node is ready", || {
+        ask("readyz").as_deref() == Some("200")
+    });
 }

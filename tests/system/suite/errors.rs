@@ -19,7 +19,8 @@ impl Configured {
         let mut config = local_config(3);
         config.runtime_dir = Some(directory.join("run"));
         change(&mut config);
-        fs::write(directory.join("cluster.toml"), config.to_toml()).expect("the file can be written");
+        fs::write(directory.join("cluster.toml"), config.to_toml())
+            .expect("the file can be written");
         Self { directory }
     }
 
@@ -30,7 +31,10 @@ impl Configured {
     }
 
     fn path(&self) -> String {
-        self.directory.join("cluster.toml").to_string_lossy().into_owned()
+        self.directory
+            .join("cluster.toml")
+            .to_string_lossy()
+            .into_owned()
     }
 
     fn node(&self, id: &str) -> Finished {
@@ -47,11 +51,16 @@ impl Drop for Configured {
 #[test]
 fn a_misspelled_configuration_key_is_named_with_a_suggestion() {
     let typo = Configured::with_text("fanout = \"unicast\"\n");
-    for finished in
-        [typo.node("1"), run(["up", "--config", &typo.path()]), run(["kv", "--config", &typo.path(), "get", "a"])]
-    {
+    for finished in [
+        typo.node("1"),
+        run(["up", "--config", &typo.path()]),
+        run(["kv", "--config", &typo.path(), "get", "a"]),
+    ] {
         let why = finished.bad(2);
-        assert!(why.contains("fanout") && why.contains("did you mean `fan_out`"), "{why}");
+        assert!(
+            why.contains("fanout") && why.contains("did you mean `fan_out`"),
+            "{why}"
+        );
     }
     let typo = Configured::with_text("[limits]\nrequest_max = \"big\"\n");
     assert!(typo.node("1").bad(2).contains("request_max"));
@@ -59,11 +68,14 @@ fn a_misspelled_configuration_key_is_named_with_a_suggestion() {
 
 #[test]
 fn invalid_addresses_and_unknown_nodes_are_refused() {
-    let wrong = Configured::new(|config| config.request_group = "10.0.0.1:7000".parse().expect("the address is valid"));
+    let wrong = Configured::new(|config| {
+        config.request_group = "10.0.0.1:7000".parse().expect("the address is valid")
+    });
     assert!(wrong.node("1").bad(2).contains("request_group"));
 
-    let open =
-        Configured::new(|config| config.nodes[0].peers = "192.0.2.1:7000".parse().expect("the address is valid"));
+    let open = Configured::new(|config| {
+        config.nodes[0].peers = "192.0.2.1:7000".parse().expect("the address is valid")
+    });
     assert!(open.node("1").bad(2).contains("hovercraft key new"));
 
     let missing = Configured::new(|_| {});
@@ -79,8 +91,14 @@ fn an_unknown_interface_is_named() {
         config.insecure = true;
     });
     let finished = wrong.node("1");
-    assert!(finished.code == Some(1) || finished.code == Some(2), "{finished:?}");
-    assert!(finished.stderr.contains("nosuch0") && finished.stderr.contains("choose"), "{finished:?}");
+    assert!(
+        finished.code == Some(1) || finished.code == Some(2),
+        "{finished:?}"
+    );
+    assert!(
+        finished.stderr.contains("nosuch0") && finished.stderr.contains("choose"),
+        "{finished:?}"
+    );
 }
 
 #[test]
@@ -92,8 +110,14 @@ fn a_port_in_use_is_named() {
     });
     let finished = config.node("2");
     let why = finished.bad(1);
-    assert!(why.contains("already in use") && why.contains("ss -ulnp"), "{why}");
-    assert!(why.contains("`advertise`") && why.contains("`requests`"), "{why}");
+    assert!(
+        why.contains("already in use") && why.contains("ss -ulnp"),
+        "{why}"
+    );
+    assert!(
+        why.contains("`advertise`") && why.contains("`requests`"),
+        "{why}"
+    );
 
     // `up` prints the same error and stops the other nodes.
     let directory = fresh_directory();
@@ -101,7 +125,10 @@ fn a_port_in_use_is_named() {
     let finished = run(["up", "--config", &config.path(), "--dir", &directory]);
     assert!(finished.bad(1).contains("already in use"), "{finished:?}");
     assert_eq!(finished.stdout, "");
-    assert!(!fs::exists(&*directory).expect("the path can be checked"), "some files were not removed");
+    assert!(
+        !fs::exists(&*directory).expect("the path can be checked"),
+        "some files were not removed"
+    );
 }
 
 #[test]
@@ -111,7 +138,10 @@ fn commands_without_a_running_cluster_suggest_up() {
     for args in [&["kv", "get", "a"][..], &["status"]] {
         let finished = run_in(&nowhere, args);
         let why = finished.bad(1);
-        assert!(why.contains("no cluster is running") && why.contains("hovercraft up"), "{why}");
+        assert!(
+            why.contains("no cluster is running") && why.contains("hovercraft up"),
+            "{why}"
+        );
     }
     fs::remove_dir_all(nowhere).expect("the directory can be removed");
 
@@ -122,13 +152,34 @@ fn commands_without_a_running_cluster_suggest_up() {
 #[test]
 fn commands_without_a_reply_suggest_status() {
     let config = Configured::new(|_| {});
-    let finished = run(["kv", "--config", &config.path(), "--timeout", "0.3", "set", "a", "1"]);
+    let finished = run([
+        "kv",
+        "--config",
+        &config.path(),
+        "--timeout",
+        "0.3",
+        "set",
+        "a",
+        "1",
+    ]);
     let why = finished.bad(1);
-    assert!(why.contains("300ms") && why.contains("hovercraft status"), "{why}");
+    assert!(
+        why.contains("300ms") && why.contains("hovercraft status"),
+        "{why}"
+    );
     let finished = run(["status", "--config", &config.path(), "--timeout", "0.3"]);
     assert_eq!(finished.code, Some(1));
-    assert_eq!(finished.stdout.matches("unreachable").count(), 3, "{finished:?}");
-    assert!(finished.stdout.contains("the cluster does not serve: no node answers"), "{finished:?}");
+    assert_eq!(
+        finished.stdout.matches("unreachable").count(),
+        3,
+        "{finished:?}"
+    );
+    assert!(
+        finished
+            .stdout
+            .contains("the cluster does not serve: no node answers"),
+        "{finished:?}"
+    );
 }
 
 #[test]
@@ -137,7 +188,10 @@ fn a_directory_holds_only_one_running_cluster() {
     let directory = up.directory.to_string_lossy().into_owned();
     let finished = run(["up", "--dir", &directory]);
     let why = finished.bad(1);
-    assert!(why.contains("already running") && why.contains("--dir"), "{why}");
+    assert!(
+        why.contains("already running") && why.contains("--dir"),
+        "{why}"
+    );
     // The running cluster is not affected.
     up.set("a", "1");
     signal(up.own_pid(), libc::SIGINT);
@@ -169,8 +223,14 @@ fn the_help_begins_with_the_commands_to_try() {
     let help = run(["--help"]);
     let list = help.good().lines().skip_while(|line| *line != "Try:");
     // Further indented lines continue a description.
-    let names = list.filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next());
-    assert_eq!(names.take(9).collect::<Vec<_>>().join(" "), "Try: demo up kv lock redis call Develop: new", "{help:?}");
+    let names = list
+        .filter(|line| !line.starts_with("   "))
+        .filter_map(|line| line.split_whitespace().next());
+    assert_eq!(
+        names.take(9).collect::<Vec<_>>().join(" "),
+        "Try: demo up kv lock redis call Develop: new",
+        "{help:?}"
+    );
 }
 
 #[test]

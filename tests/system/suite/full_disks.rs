@@ -16,7 +16,10 @@ use system_tests::load::Load;
 use system_tests::nodes::Nodes;
 use system_tests::{run, unicast_config, until};
 
-const DISK: DiskSpace = DiskSpace { available: 0, size: DiskSpace::SIZE_MIN };
+const DISK: DiskSpace = DiskSpace {
+    available: 0,
+    size: DiskSpace::SIZE_MIN,
+};
 const EXIT_DISK_FULL: i32 = 75;
 
 fn config(change: impl FnOnce(&mut ClusterConfig)) -> ClusterConfig {
@@ -36,7 +39,10 @@ struct Cluster {
 impl Cluster {
     fn new(change: impl FnOnce(&mut ClusterConfig)) -> Option<Self> {
         let disks = Disks::new()?;
-        let mut cluster = Self { nodes: Nodes::new(config(change)), disks };
+        let mut cluster = Self {
+            nodes: Nodes::new(config(change)),
+            disks,
+        };
         for id in 1..=3 {
             cluster.mount(id, DISK.size);
             cluster.start(id);
@@ -46,7 +52,10 @@ impl Cluster {
 
     fn mount(&self, id: u16, size: u64) {
         self.disks.mount(&self.disk(id), size as usize);
-        let own = ClusterConfig { data_dir: Some(self.disk(id)), ..self.nodes.config.clone() };
+        let own = ClusterConfig {
+            data_dir: Some(self.disk(id)),
+            ..self.nodes.config.clone()
+        };
         fs::write(self.config(id), own.to_toml()).expect("the file can be written");
     }
 
@@ -79,7 +88,12 @@ impl Cluster {
         let code = self.nodes.ended(id);
         let log = self.nodes.log(id);
         assert_eq!(code, Some(EXIT_DISK_FULL), "{log}");
-        for part in ["the disk is full", &format!("disk-{id}/node-{id}"), "bytes are missing", "Enlarge the disk"] {
+        for part in [
+            "the disk is full",
+            &format!("disk-{id}/node-{id}"),
+            "bytes are missing",
+            "Enlarge the disk",
+        ] {
             assert!(log.contains(part), "{part}: {log}");
         }
     }
@@ -91,15 +105,19 @@ impl Cluster {
     /// Writes `rows` values of 60 kB, always to the same keys.
     fn write_rows(&self, rows: usize) {
         let load = format!(
-            "bench run --workload kv --reads 0 --records {rows} --value-size 60000 --rate 10 --duration 0.1 --warm-up 0 \
-             --attempts 1 --timeout 600 --config"
+            "bench run --workload kv --reads 0 --records {rows} --value-size 60000 --rate 10 \
+             --duration 0.1 --warm-up 0 --attempts 1 --timeout 600 --config"
         );
         let finished = run(load.split_whitespace().chain(self.nodes.path().to_str()));
         assert!(!finished.stderr.contains("error"), "{finished:?}");
     }
 
     fn misses_space(&self, id: u16) -> bool {
-        let status = run(["status".as_ref(), "--config".as_ref(), self.nodes.path().as_os_str()]);
+        let status = run([
+            "status".as_ref(),
+            "--config".as_ref(),
+            self.nodes.path().as_os_str(),
+        ]);
         status.stdout.contains(&format!("disk of n{id} "))
     }
 
@@ -110,11 +128,27 @@ impl Cluster {
 
     /// Flips a bit in a file of the tables of a node. A compaction may remove that file meanwhile.
     fn damage(&self, id: u16, rng: &mut SmallRng) -> Option<()> {
-        let list = |path| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
-        let tables = list(self.disks.inside(&self.disk(id).join(format!("node-{id}/snapshots"))));
-        let file = fs::File::options().read(true).write(true).open(tables.flat_map(list).choose(rng)?).ok()?;
-        let (mut byte, at) = ([0], rng.random_range(0..file.metadata().ok()?.len().max(1)));
-        file.read_exact_at(&mut byte, at).and_then(|()| file.write_all_at(&[byte[0] ^ 4], at)).ok()
+        let list = |path| {
+            fs::read_dir(path)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .map(|entry| entry.path())
+        };
+        let tables = list(
+            self.disks
+                .inside(&self.disk(id).join(format!("node-{id}/snapshots"))),
+        );
+        let file = fs::File::options()
+            .read(true)
+            .write(true)
+            .open(tables.flat_map(list).choose(rng)?)
+            .ok()?;
+        let mut byte = [0];
+        let at = rng.random_range(0..file.metadata().ok()?.len().max(1));
+        file.read_exact_at(&mut byte, at)
+            .and_then(|()| file.write_all_at(&[byte[0] ^ 4], at))
+            .ok()
     }
 }
 
@@ -122,7 +156,9 @@ impl Cluster {
 #[test]
 #[ignore = "second tier"]
 fn nodes_with_small_disks_are_killed_filled_damaged_and_replaced_under_load() {
-    let Some(mut cluster) = Cluster::new(|config| config.limits.snapshot_bytes = 16 << 20) else { return };
+    let Some(mut cluster) = Cluster::new(|config| config.limits.snapshot_bytes = 16 << 20) else {
+        return;
+    };
     let load = Load::pipelined(&cluster.nodes.config.client_options(), 3, 4);
     load.answered(100);
     with_seeds(4, |seed| {
@@ -138,7 +174,12 @@ fn nodes_with_small_disks_are_killed_filled_damaged_and_replaced_under_load() {
         match seed % 4 {
             0 => cluster.start(id),
             1 => {
-                fs::remove_dir_all(cluster.disks.inside(&cluster.disk(id).join(format!("node-{id}")))).unwrap();
+                fs::remove_dir_all(
+                    cluster
+                        .disks
+                        .inside(&cluster.disk(id).join(format!("node-{id}"))),
+                )
+                .unwrap();
                 cluster.start(id);
             }
             2 => {
@@ -154,21 +195,32 @@ fn nodes_with_small_disks_are_killed_filled_damaged_and_replaced_under_load() {
         }
         cluster.nodes.write_bulk(2);
         cluster.await_ready();
-        assert!(
-            (1..=3).all(|id| cluster.nodes.is_running(id) && cluster.nodes.counter(id, "node.states_diverged") == 0)
-        );
+        assert!((1..=3).all(|id| cluster.nodes.is_running(id)
+            && cluster.nodes.counter(id, "node.states_diverged") == 0));
     });
     load.finish();
 }
 
 #[test]
 fn nodes_exit_below_the_floor_and_lose_nothing() {
-    let Some(mut cluster) = Cluster::new(|_| {}) else { return };
+    let Some(mut cluster) = Cluster::new(|_| {}) else {
+        return;
+    };
     let load = Load::pipelined(&cluster.nodes.config.client_options(), 3, 8);
     load.answered(100);
-    fs::create_dir(cluster.disks.inside(&cluster.disk(1).join("node-1/old-copy-of-incarnation-7"))).unwrap();
+    fs::create_dir(
+        cluster
+            .disks
+            .inside(&cluster.disk(1).join("node-1/old-copy-of-incarnation-7")),
+    )
+    .unwrap();
     cluster.fill(1, DISK.floor() / 2);
-    assert!(cluster.nodes.log(1).contains("old-copy-of-incarnation-7 was set aside"));
+    assert!(
+        cluster
+            .nodes
+            .log(1)
+            .contains("old-copy-of-incarnation-7 was set aside")
+    );
     load.answered(100);
 
     // The first of these starts has its ballast, and the later ones have no space at all.
@@ -192,7 +244,9 @@ fn nodes_exit_below_the_floor_and_lose_nothing() {
 #[test]
 #[ignore = "second tier"]
 fn nodes_that_start_without_a_free_byte_free_their_wal_and_their_garbage() {
-    let Some(mut cluster) = Cluster::new(|_| {}) else { return };
+    let Some(mut cluster) = Cluster::new(|_| {}) else {
+        return;
+    };
     cluster.await_ready();
     cluster.write_rows(500);
     cluster.write_rows(150);
@@ -214,12 +268,16 @@ fn nodes_that_start_without_a_free_byte_free_their_wal_and_their_garbage() {
 fn nodes_below_their_reserve_say_so_and_keep_serving_overwrites() {
     // At the default, the WAL of unsaved changes alone can take most of the space down to the
     // floor.
-    let Some(mut cluster) = Cluster::new(|config| config.limits.snapshot_bytes = 8 << 20) else { return };
+    let Some(mut cluster) = Cluster::new(|config| config.limits.snapshot_bytes = 8 << 20) else {
+        return;
+    };
     cluster.await_ready();
     cluster.write_rows(400);
     for id in 1..=3 {
         until("the node reports its disk", || {
-            cluster.disks.fill_except(&cluster.disk(id), DISK.reserve() - DISK.floor() / 8);
+            cluster
+                .disks
+                .fill_except(&cluster.disk(id), DISK.reserve() - DISK.floor() / 8);
             cluster.misses_space(id)
         });
     }
@@ -234,11 +292,16 @@ fn nodes_below_their_reserve_say_so_and_keep_serving_overwrites() {
 #[ignore = "second tier"]
 fn a_transfer_waits_until_it_fits_above_the_floor() {
     // With more memory the leader would still have all entries, and no transfer would be needed.
-    let Some(mut cluster) = Cluster::new(|config| config.limits.memory_bytes = Some(256 << 20)) else { return };
+    let Some(mut cluster) = Cluster::new(|config| config.limits.memory_bytes = Some(256 << 20))
+    else {
+        return;
+    };
     cluster.await_ready();
     cluster.nodes.stop(3);
     cluster.write_rows(500);
-    cluster.disks.fill_except(&cluster.disk(3), DISK.reserve() + DISK.floor() / 4);
+    cluster
+        .disks
+        .fill_except(&cluster.disk(3), DISK.reserve() + DISK.floor() / 4);
     cluster.start(3);
     until("node 3 reports its disk", || cluster.misses_space(3));
     assert!(cluster.disks.available(&cluster.disk(3)) >= DISK.reserve());
@@ -250,10 +313,22 @@ fn a_transfer_waits_until_it_fits_above_the_floor() {
 #[test]
 fn a_disk_below_the_minimum_is_refused() {
     let Some(disks) = Disks::new() else { return };
-    let mut cluster = Cluster { nodes: Nodes::new(config(|_| {})).without_init(), disks };
+    let mut cluster = Cluster {
+        nodes: Nodes::new(config(|_| {})).without_init(),
+        disks,
+    };
     cluster.mount(1, DISK.size - 4096);
     cluster.start(1);
     assert_eq!(cluster.nodes.ended(1), Some(1));
-    assert!(cluster.nodes.log(1).contains("the minimum is 256 MiB"), "{}", cluster.nodes.log(1));
-    assert!(!cluster.disks.inside(&cluster.disk(1).join("node-1")).exists());
+    assert!(
+        cluster.nodes.log(1).contains("the minimum is 256 MiB"),
+        "{}",
+        cluster.nodes.log(1)
+    );
+    assert!(
+        !cluster
+            .disks
+            .inside(&cluster.disk(1).join("node-1"))
+            .exists()
+    );
 }

@@ -20,24 +20,47 @@ fn no_increment_under_the_lock_is_lost_when_the_leader_dies() {
     let file = scratch.path("count");
     fs::write(&file, "0\n").expect("the file can be written");
     let script = format!(
-        "i=0; while [ $i -lt {INCREMENTS} ]; do \
-            \"$1\" lock --config \"$2\" --lease 4 count -- sh -c 'read n < \"$0\"; sleep 0.002; echo $((n + 1)) > \"$0\"' \"$3\" || exit 1; \
-            i=$((i + 1)); \
-        done"
+        "i=0; while [ $i -lt {INCREMENTS} ]; do \"$1\" lock --config \"$2\" --lease 4 count -- sh \
+         -c 'read n < \"$0\"; sleep 0.002; echo $((n + 1)) > \"$0\"' \"$3\" || exit 1; i=$((i + \
+         1)); done"
     );
     let mut loops: Vec<Child> = (0..LOOPS)
         .map(|_| {
             let mut shell = Command::new("sh");
-            shell.args(["-c", &script, "sh"]).arg(program()).arg(up.config_path()).arg(&file);
-            shell.stdin(Stdio::null()).spawn().expect("a shell can be started")
+            shell
+                .args(["-c", &script, "sh"])
+                .arg(program())
+                .arg(up.config_path())
+                .arg(&file);
+            shell
+                .stdin(Stdio::null())
+                .spawn()
+                .expect("a shell can be started")
         })
         .collect();
-    let count = || fs::read_to_string(&file).ok().and_then(|text| text.trim().parse::<usize>().ok()).unwrap_or(0);
-    until("a third of the increments is done", || count() >= LOOPS * INCREMENTS / 3);
+    let count = || {
+        fs::read_to_string(&file)
+            .ok()
+            .and_then(|text| text.trim().parse::<usize>().ok())
+            .unwrap_or(0)
+    };
+    until("a third of the increments is done", || {
+        count() >= LOOPS * INCREMENTS / 3
+    });
     up.kill(up.leader());
     for shell in &mut loops {
-        until("the loop has ended", || shell.try_wait().expect("the process state can be read").is_some());
-        assert!(shell.wait().expect("the process can be waited for").success());
+        until("the loop has ended", || {
+            shell
+                .try_wait()
+                .expect("the process state can be read")
+                .is_some()
+        });
+        assert!(
+            shell
+                .wait()
+                .expect("the process can be waited for")
+                .success()
+        );
     }
     assert_eq!(count(), LOOPS * INCREMENTS);
 }
@@ -49,21 +72,40 @@ fn no_increment_under_the_lock_is_lost_when_the_leader_dies() {
 #[ignore = "second tier"]
 fn the_lock_has_one_holder_and_forgets_no_client_under_chaos() {
     let mut config = local_config(3);
-    (config.durability, config.faults.loss, config.faults.duplicate) = (Some(Durability::Os), 0.05, 0.05);
+    (
+        config.durability,
+        config.faults.loss,
+        config.faults.duplicate,
+    ) = (Some(Durability::Os), 0.05, 0.05);
     let mut nodes = Nodes::new(config);
     let start = |nodes: &mut Nodes, id| nodes.start_with_options(id, "--app locks");
     (1..=3).for_each(|id| start(&mut nodes, id));
-    let (file, stop) = (nodes.directory().join("tokens"), nodes.directory().join("stop"));
-    let command = "echo $HOVERCRAFT_LOCK_TOKEN >> \"$0\"; sleep 0.02; echo $HOVERCRAFT_LOCK_TOKEN >> \"$0\"";
+    let file = nodes.directory().join("tokens");
+    let stop = nodes.directory().join("stop");
+    let command =
+        "echo $HOVERCRAFT_LOCK_TOKEN >> \"$0\"; sleep 0.02; echo $HOVERCRAFT_LOCK_TOKEN >> \"$0\"";
     let lock = format!("\"$1\" lock --config \"$2\" --lease 2 a -- sh -c '{command}' \"$3\"");
     let script = format!("until {lock} && [ -e \"$4\" ]; do [ -e \"$2\" ] || exit 1; done");
     let mut loops = [(); 5].map(|()| {
         let mut shell = Command::new("sh");
-        shell.args(["-c", &script, "sh"]).arg(program()).arg(nodes.path()).arg(&file).arg(&stop);
-        shell.stdin(Stdio::null()).spawn().expect("a shell can be started")
+        shell
+            .args(["-c", &script, "sh"])
+            .arg(program())
+            .arg(nodes.path())
+            .arg(&file)
+            .arg(&stop);
+        shell
+            .stdin(Stdio::null())
+            .spawn()
+            .expect("a shell can be started")
     });
-    let tokens =
-        || -> Vec<u64> { fs::read_to_string(&file).unwrap_or_default().lines().flat_map(str::parse).collect() };
+    let tokens = || -> Vec<u64> {
+        fs::read_to_string(&file)
+            .unwrap_or_default()
+            .lines()
+            .flat_map(str::parse)
+            .collect()
+    };
     let progress = || {
         let before = tokens().len();
         until("the lock has passed on", || tokens().len() >= before + 4);
@@ -97,7 +139,8 @@ fn the_lock_has_one_holder_and_forgets_no_client_under_chaos() {
 
 #[test]
 fn a_command_that_gives_up_with_its_lease_is_no_success() {
-    let (up, scratch) = (Up::start(&["--app", "locks"]), Scratch::new());
+    let up = Up::start(&["--app", "locks"]);
+    let scratch = Scratch::new();
     let pid = scratch.path("pid");
     let script = "trap 'exit 0' TERM; echo $$ > \"$0\"; while :; do sleep 0.01; done";
     let mut holder = start(&up, &["--lease", "4", "a", "--", "sh", "-c", script, &pid]);
@@ -112,11 +155,17 @@ fn a_command_that_gives_up_with_its_lease_is_no_success() {
 fn a_command_is_killed_when_its_lease_ends() {
     let up = Up::start(&["--app", "locks"]);
     let scratch = Scratch::new();
-    let (file, pid) = (scratch.path("alive"), scratch.path("pid"));
+    let file = scratch.path("alive");
+    let pid = scratch.path("pid");
     let child = "echo $$ > \"$1\"; while :; do echo > \"$0\"; sleep 0.01; done";
     let script = format!("trap '' TERM; sh -c '{child}' \"$0\" \"$1\" & wait");
-    let mut holder = start(&up, &["--lease", "4", "a", "--", "sh", "-c", &script, &file, &pid]);
-    until("the command runs", || fs::exists(&file).expect("the path can be checked"));
+    let mut holder = start(
+        &up,
+        &["--lease", "4", "a", "--", "sh", "-c", &script, &file, &pid],
+    );
+    until("the command runs", || {
+        fs::exists(&file).expect("the path can be checked")
+    });
     let pid = read_pid(&pid);
 
     for id in &up.ids()[1..] {
@@ -131,16 +180,32 @@ fn a_command_is_killed_when_its_lease_ends() {
 fn no_signal_lets_a_process_of_the_command_outlive_the_lock() {
     let up = Up::start(&["--app", "locks"]);
     let scratch = Scratch::new();
-    for number in [libc::SIGUSR1, libc::SIGUSR2, libc::SIGALRM, libc::SIGTERM, libc::SIGXCPU, libc::SIGPROF] {
-        let [pid, got, end] = ["pid", "got", "end"].map(|name| scratch.path(&format!("{name}-{number}")));
-        let program =
-            format!("trap \"echo > {got}\" {number}; echo $$ > {pid}; until [ -e {end} ]; do sleep 0.01; done");
+    for number in [
+        libc::SIGUSR1,
+        libc::SIGUSR2,
+        libc::SIGALRM,
+        libc::SIGTERM,
+        libc::SIGXCPU,
+        libc::SIGPROF,
+    ] {
+        let [pid, got, end] =
+            ["pid", "got", "end"].map(|name| scratch.path(&format!("{name}-{number}")));
+        let program = format!(
+            "trap \"echo > {got}\" {number}; echo $$ > {pid}; until [ -e {end} ]; do sleep 0.01; \
+             done"
+        );
         let script = format!("ulimit -c 0; sh -c '{program}'; true");
         let mut holder = start(&up, &["--lease", "4", "a", "--", "sh", "-c", &script]);
         read_pid(&pid);
         assert!(signal(holder.id(), number));
-        until("the program gets the signal", || fs::exists(&got).expect("the path can be checked"));
-        assert!(lock(&up, &["--wait", "0", "a", "--", "true"]).bad(124).contains("not free"));
+        until("the program gets the signal", || {
+            fs::exists(&got).expect("the path can be checked")
+        });
+        assert!(
+            lock(&up, &["--wait", "0", "a", "--", "true"])
+                .bad(124)
+                .contains("not free")
+        );
         fs::write(&end, "").expect("the directory is writable");
         assert_eq!(wait(&mut holder).code(), Some(128 + number));
     }
@@ -149,8 +214,14 @@ fn no_signal_lets_a_process_of_the_command_outlive_the_lock() {
 #[test]
 fn the_exit_code_is_that_of_the_command_and_tokens_grow() {
     let up = Up::start(&["--app", "locks"]);
-    let under_lock = |command: &[&str]| lock(&up, &[&["--lease", "4", "a", "--"], command].concat());
-    let token = || under_lock(&["sh", "-c", "echo $HOVERCRAFT_LOCK_TOKEN"]).good().parse::<u64>().expect("a token");
+    let under_lock =
+        |command: &[&str]| lock(&up, &[&["--lease", "4", "a", "--"], command].concat());
+    let token = || {
+        under_lock(&["sh", "-c", "echo $HOVERCRAFT_LOCK_TOKEN"])
+            .good()
+            .parse::<u64>()
+            .expect("a token")
+    };
     let first = token();
     assert!(token() > first);
     assert_eq!(under_lock(&["sh", "-c", "exit 7"]).code, Some(7));
@@ -163,9 +234,27 @@ fn a_taken_lock_is_listed_and_passes_on_when_its_holder_ends() {
     let up = Up::start(&["--app", "locks"]);
     let scratch = Scratch::new();
     let file = scratch.path("runs");
-    let mut holder = start(&up, &["--lease", "4", "a", "--", "sh", "-c", "echo > \"$0\"; exec sleep 1000", &file]);
-    until("the command runs", || fs::exists(&file).expect("the path can be checked"));
-    assert!(lock(&up, &["--wait", "0", "a", "--", "true"]).bad(124).contains("not free"));
+    let mut holder = start(
+        &up,
+        &[
+            "--lease",
+            "4",
+            "a",
+            "--",
+            "sh",
+            "-c",
+            "echo > \"$0\"; exec sleep 1000",
+            &file,
+        ],
+    );
+    until("the command runs", || {
+        fs::exists(&file).expect("the path can be checked")
+    });
+    assert!(
+        lock(&up, &["--wait", "0", "a", "--", "true"])
+            .bad(124)
+            .contains("not free")
+    );
     // The wait limits the time for the cluster's reply too, which a busy machine may exceed.
     until("the cluster replies within the wait", || {
         let waited = lock(&up, &["--wait", "0.1", "a", "--", "true"]);
@@ -179,10 +268,18 @@ fn a_taken_lock_is_listed_and_passes_on_when_its_holder_ends() {
     lock(&up, &["--lease", "4", "--wait", "0", "b", "--", "true"]).good();
     let list = lock(&up, &["--list"]);
     let held: Vec<&str> = list.good().lines().skip(1).collect();
-    assert!(matches!(held[..], [lock] if lock.contains(&format!("pid {}", holder.id()))), "{list:?}");
+    assert!(
+        matches!(held[..], [lock] if lock.contains(&format!("pid {}", holder.id()))),
+        "{list:?}"
+    );
 
     let mut next = start(&up, &["--lease", "4", "a", "--", "true"]);
-    until("another process waits", || lock(&up, &["--list"]).good().lines().any(|line| line.ends_with(" 1")));
+    until("another process waits", || {
+        lock(&up, &["--list"])
+            .good()
+            .lines()
+            .any(|line| line.ends_with(" 1"))
+    });
     assert!(signal(holder.id(), libc::SIGTERM));
     assert_eq!(wait(&mut holder).code(), Some(128 + libc::SIGTERM));
     assert!(wait(&mut next).success());
@@ -210,8 +307,12 @@ fn tokens_rise_and_claims_wait_whenever_the_cluster_loses_data() {
     let mut config = local_config(1);
     config.durability = Some(Durability::Os);
     let mut nodes = Nodes::new(config);
-    let (path, backup) = (nodes.path().display().to_string(), nodes.directory().join("backup").display().to_string());
-    let data = nodes.config.node_dir(nodes.config.nodes[0].node()).expect("the node is durable");
+    let path = nodes.path().display().to_string();
+    let backup = nodes.directory().join("backup").display().to_string();
+    let data = nodes
+        .config
+        .node_dir(nodes.config.nodes[0].node())
+        .expect("the node is durable");
     let lock = |args: &[&str]| run(["lock", "--config", &path].iter().chain(args));
     let mut tokens = Vec::new();
     for round in 0..4 {
@@ -221,25 +322,46 @@ fn tokens_rise_and_claims_wait_whenever_the_cluster_loses_data() {
         }
         nodes.cluster(&["wait", "--timeout", "60"]).good();
         let early = lock(&["--lease", "3600", "--wait", "0", "b", "--", "true"]);
-        assert!(early.bad(124).contains("restored or recovered"), "{early:?}");
+        assert!(
+            early.bad(124).contains("restored or recovered"),
+            "{early:?}"
+        );
         if round == 0 {
             nodes.cluster(&["backup", &backup]).good();
         }
-        let held = lock(&["--lease", "2", "a", "--", "sh", "-c", "echo $HOVERCRAFT_LOCK_TOKEN"]);
+        let held = lock(&[
+            "--lease",
+            "2",
+            "a",
+            "--",
+            "sh",
+            "-c",
+            "echo $HOVERCRAFT_LOCK_TOKEN",
+        ]);
         tokens.push(held.good().parse::<u64>().expect("a token"));
         nodes.stop(1);
         fs::remove_dir_all(&data).expect("the node has data");
         if round < 2 {
-            run(["cluster", "restore", &backup, "--app", "locks", "--config", &path]).good();
+            run([
+                "cluster", "restore", &backup, "--app", "locks", "--config", &path,
+            ])
+            .good();
         }
     }
-    assert!(tokens.is_sorted_by(|a, b| a < b) && tokens[3] < 1 << 53, "{tokens:?}");
+    assert!(
+        tokens.is_sorted_by(|a, b| a < b) && tokens[3] < 1 << 53,
+        "{tokens:?}"
+    );
 }
 
 #[test]
 fn another_service_is_named_as_the_reason() {
     let up = Up::start(&[]);
-    assert!(lock(&up, &["a", "--", "true"]).bad(125).contains("--app locks"));
+    assert!(
+        lock(&up, &["a", "--", "true"])
+            .bad(125)
+            .contains("--app locks")
+    );
 }
 
 /// Waits until a command has written its process id into the file.
@@ -247,7 +369,9 @@ fn another_service_is_named_as_the_reason() {
 fn read_pid(file: &str) -> u32 {
     let mut pid = None;
     until("the command has written its process id", || {
-        pid = fs::read_to_string(file).ok().and_then(|text| text.strip_suffix('\n')?.parse().ok());
+        pid = fs::read_to_string(file)
+            .ok()
+            .and_then(|text| text.strip_suffix('\n')?.parse().ok());
         pid.is_some()
     });
     pid.expect("the loop ends with a process id")
@@ -255,19 +379,33 @@ fn read_pid(file: &str) -> u32 {
 
 /// Runs `hovercraft lock` until it ends.
 fn lock(up: &Up, args: &[&str]) -> Finished {
-    let config = up.config_path().to_str().expect("the path is valid UTF-8").to_owned();
+    let config = up
+        .config_path()
+        .to_str()
+        .expect("the path is valid UTF-8")
+        .to_owned();
     run(["lock", "--config", &config].iter().chain(args))
 }
 
 /// Starts `hovercraft lock`.
 fn start(up: &Up, args: &[&str]) -> Child {
     let mut command = Command::new(program());
-    command.arg("lock").arg("--config").arg(up.config_path()).args(args).stdin(Stdio::null());
+    command
+        .arg("lock")
+        .arg("--config")
+        .arg(up.config_path())
+        .args(args)
+        .stdin(Stdio::null());
     command.spawn().expect("the program can be started")
 }
 
 #[track_caller]
 fn wait(child: &mut Child) -> std::process::ExitStatus {
-    until("the process has ended", || child.try_wait().expect("the process state can be read").is_some());
+    until("the process has ended", || {
+        child
+            .try_wait()
+            .expect("the process state can be read")
+            .is_some()
+    });
     child.wait().expect("the process can be waited for")
 }

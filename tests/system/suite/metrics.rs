@@ -26,23 +26,38 @@ fn metrics_are_complete_and_pass_promtool() {
     let [node, gateway, aggregator] = free_tcp_ports();
     config.nodes[0].metrics = Some(node);
     config.aggregator.metrics = Some(aggregator);
-    config.gateway =
-        Some(GatewaySection { address: ports.gateway(), metrics: Some(gateway), ..GatewaySection::default() });
+    config.gateway = Some(GatewaySection {
+        address: ports.gateway(),
+        metrics: Some(gateway),
+        ..GatewaySection::default()
+    });
     let mut cluster = Nodes::new(config);
     cluster.start(1);
     let _gateway = roles::gateway(&cluster.config).expect("the gateway can be started");
-    let _aggregator = roles::aggregator(&[cluster.config.clone()]).expect("the aggregator can be started");
+    let _aggregator =
+        roles::aggregator(&[cluster.config.clone()]).expect("the aggregator can be started");
     until("the node leads", || cluster.status()["leader"] == 1);
 
     let status = cluster.status();
     let len = |value: &Value| value.as_object().map_or(0, serde_json::Map::len);
     let histograms = len(&status["nodes"][0]["latency"]) * HISTOGRAM_SAMPLES;
     let counters = &status["nodes"][0]["counters"];
-    assert!(exported(counters) < len(counters), "the status also has the internal counters: {counters}");
+    assert!(
+        exported(counters) < len(counters),
+        "the status also has the internal counters: {counters}"
+    );
     let mut expected = vec![("node", node, exported(counters) + NODE_GAUGES + histograms)];
     for role in items(&status["roles"]) {
-        let (name, at) = if role["role"] == "gateway" { ("gateway", gateway) } else { ("aggregator", aggregator) };
-        expected.push((name, at, exported(&role["counters"]) + exported(&role["gauges"])));
+        let (name, at) = if role["role"] == "gateway" {
+            ("gateway", gateway)
+        } else {
+            ("aggregator", aggregator)
+        };
+        expected.push((
+            name,
+            at,
+            exported(&role["counters"]) + exported(&role["gauges"]),
+        ));
     }
     assert_eq!(expected.len(), 3, "{status}");
     for (name, at, values) in expected {
@@ -50,7 +65,8 @@ fn metrics_are_complete_and_pass_promtool() {
         let samples = text.lines().filter(|line| !line.starts_with('#')).count();
         assert_eq!(
             samples, values,
-            "the {name} does not serve the values of its status that docs/reference/metrics.md lists:\n{text}"
+            "the {name} does not serve the values of its status that docs/reference/metrics.md \
+             lists:\n{text}"
         );
         check(name, &text);
     }
@@ -61,19 +77,34 @@ fn exported(values: &Value) -> usize {
     let page = include_str!("../../../docs/reference/metrics.md");
     let is_exported = |name: &&String| {
         let name = name.split('.').take(2).collect::<Vec<_>>().join("_");
-        page.lines().filter_map(|row| row.strip_prefix("| `hovercraft_")?.split_once('`')).any(|(metric, cells)| {
-            let rest = name.strip_prefix(metric.trim_end_matches("_total").trim_end_matches("_seconds"));
-            rest.is_some_and(|rest| matches!(rest, "" | "_us") || (rest.starts_with('_') && cells.contains("reason |")))
-        })
+        page.lines()
+            .filter_map(|row| row.strip_prefix("| `hovercraft_")?.split_once('`'))
+            .any(|(metric, cells)| {
+                let rest = name.strip_prefix(
+                    metric
+                        .trim_end_matches("_total")
+                        .trim_end_matches("_seconds"),
+                );
+                rest.is_some_and(|rest| {
+                    matches!(rest, "" | "_us")
+                        || (rest.starts_with('_') && cells.contains("reason |"))
+                })
+            })
     };
-    values.as_object().map_or(0, |values| values.keys().filter(is_exported).count())
+    values
+        .as_object()
+        .map_or(0, |values| values.keys().filter(is_exported).count())
 }
 
 /// Addresses of ports that were free a moment ago.
 pub(crate) fn free_tcp_ports() -> [Address; 3] {
-    let listeners = [(); 3].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free"));
+    let listeners =
+        [(); 3].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free"));
     listeners.map(|listener| {
-        let port = listener.local_addr().expect("the socket has an address").port();
+        let port = listener
+            .local_addr()
+            .expect("the socket has an address")
+            .port();
         Address::v4(Ipv4Addr::LOCALHOST, port)
     })
 }
@@ -93,7 +124,11 @@ pub(crate) fn try_metrics(at: Address) -> io::Result<String> {
 /// Whether `promtool` is installed. If not, the part of the test that uses it is skipped.
 pub(crate) fn has_promtool() -> bool {
     let trial = prerequisites::runs("promtool --version");
-    prerequisites::check("promtool", trial.map_err(|why| format!("{why}; the rest of the test runs"))).is_some()
+    prerequisites::check(
+        "promtool",
+        trial.map_err(|why| format!("{why}; the rest of the test runs")),
+    )
+    .is_some()
 }
 
 /// Checks metrics with `promtool`, if it is installed.
@@ -102,12 +137,23 @@ pub(crate) fn check(name: &str, metrics: &str) {
         return;
     }
     let mut command = Command::new("promtool");
-    command.args(["check", "metrics"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(["check", "metrics"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut promtool = command.spawn().expect("promtool starts");
     let mut input = promtool.stdin.take().expect("the stream is piped");
-    input.write_all(metrics.as_bytes()).expect("promtool reads the metrics");
+    input
+        .write_all(metrics.as_bytes())
+        .expect("promtool reads the metrics");
     drop(input);
-    let output = promtool.wait_with_output().expect("promtool can be waited for");
+    let output = promtool
+        .wait_with_output()
+        .expect("promtool can be waited for");
     let complaints = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && complaints.is_empty(), "{name}: {complaints}\n{metrics}");
+    assert!(
+        output.status.success() && complaints.is_empty(),
+        "{name}: {complaints}\n{metrics}"
+    );
 }

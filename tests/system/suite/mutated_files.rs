@@ -29,8 +29,18 @@ const N1: NodeId = NodeId(1);
 fn mutated_files_cause_no_panic() {
     hovercraft_engines::install();
     let scratch = Scratch::new();
-    let (data, backup) = (scratch.path("data"), scratch.path("backup"));
-    let up = Up::start(&["--nodes", "1", "--fan-out", "unicast", "--data", &data, "--durability", "os"]);
+    let data = scratch.path("data");
+    let backup = scratch.path("backup");
+    let up = Up::start(&[
+        "--nodes",
+        "1",
+        "--fan-out",
+        "unicast",
+        "--data",
+        &data,
+        "--durability",
+        "os",
+    ]);
     up.set("greeting", "hello");
     up.incr("visits");
     up.cluster(&["backup", &backup]).good();
@@ -40,10 +50,15 @@ fn mutated_files_cause_no_panic() {
     drop(up);
     // FUZZ_SEED=601 has found that the index after this one overflowed.
     let (_, meta, state) = contents(backup.as_ref()).expect("the backup is genuine");
-    assert!(!is_restored(&config, ((u64::MAX, 1), meta, state), scratch.path("last").as_ref()));
+    assert!(!is_restored(
+        &config,
+        ((u64::MAX, 1), meta, state),
+        scratch.path("last").as_ref()
+    ));
     let mut loaded = 0;
     with_seeds(prerequisites::sample_size(30, 3), |seed| {
-        let (rng, directory) = (&mut SmallRng::seed_from_u64(seed), system_tests::fresh_directory());
+        let rng = &mut SmallRng::seed_from_u64(seed);
+        let directory = system_tests::fresh_directory();
         loaded += usize::from(journal(rng, &config, &directory.join("store")));
         forged_backup(rng, &keys, backup.as_ref(), &directory.join("forged"));
         trusted_backup(rng, &config, backup.as_ref(), &directory);
@@ -56,13 +71,20 @@ fn mutated_files_cause_no_panic() {
 
 /// Changes one record of the journal. Returns whether the store has accepted a change.
 fn journal(rng: &mut SmallRng, config: &ClusterConfig, to: &Path) -> bool {
-    let mut files = copy(&config.node_dir(N1).unwrap(), to).into_iter().map(|path| (fs::read(&path).unwrap(), path));
+    let mut files = copy(&config.node_dir(N1).unwrap(), to)
+        .into_iter()
+        .map(|path| (fs::read(&path).unwrap(), path));
     // The salt of a segment begins each of its records (storage/record.rs).
-    let is_segment = |bytes: &[u8]| bytes.starts_with(b"hvrcraft") && bytes.get(64..72) == bytes.get(36..44);
-    let (mut bytes, path) = files.find(|(bytes, _)| is_segment(bytes)).expect("the store has a segment");
-    let (mut records, mut at) = (Vec::new(), 64);
+    let is_segment =
+        |bytes: &[u8]| bytes.starts_with(b"hvrcraft") && bytes.get(64..72) == bytes.get(36..44);
+    let (mut bytes, path) = files
+        .find(|(bytes, _)| is_segment(bytes))
+        .expect("the store has a segment");
+    let mut records = Vec::new();
+    let mut at = 64;
     while bytes.get(at..at + 8) == bytes.get(36..44) {
-        let end = at + 32 + u32::from_be_bytes(bytes[at + 12..at + 16].try_into().unwrap()) as usize;
+        let end =
+            at + 32 + u32::from_be_bytes(bytes[at + 12..at + 16].try_into().unwrap()) as usize;
         records.push(at..end);
         at = end;
     }
@@ -76,7 +98,14 @@ fn journal(rng: &mut SmallRng, config: &ClusterConfig, to: &Path) -> bool {
     let checksum = crc32fast::hash(&[&record[..8], &record[12..]].concat());
     record[8..12].copy_from_slice(&checksum.to_be_bytes());
     fs::write(path, bytes).unwrap();
-    let store = DiskStorage::open(to, GroupId(config.group), N1, &store_config(Safety::Written)).ok().flatten();
+    let store = DiskStorage::open(
+        to,
+        GroupId(config.group),
+        N1,
+        &store_config(Safety::Written),
+    )
+    .ok()
+    .flatten();
     store.is_some_and(|mut store| store.load().is_ok()) && differs
 }
 
@@ -98,21 +127,42 @@ fn forged_backup(rng: &mut SmallRng, keys: &Keys, backup: &Path, to: &Path) {
 fn trusted_backup(rng: &mut SmallRng, config: &ClusterConfig, backup: &Path, to: &Path) {
     let (position, meta, state) = contents(backup).expect("the backup is genuine");
     let applier = || Applier::new(Kv::default(), ApplierConfig::new(N1));
-    applier().restore(&mut &state[..]).expect("the state is genuine");
+    applier()
+        .restore(&mut &state[..])
+        .expect("the state is genuine");
     for _ in 0..100 {
         _ = applier().restore(&mut &mutate(rng, &state, &meta)[..]);
     }
-    let changed = mutate(rng, &[position.0, position.1, 0, 0].map(u64::to_be_bytes).concat(), &[]);
-    let number = |at: usize| changed.get(at..at + 8).map_or(1, |bytes| u64::from_be_bytes(bytes.try_into().unwrap()));
-    let (position, meta) =
-        if rng.random() { ((number(0), number(8)), meta) } else { (position, mutate(rng, &meta, &state).to_vec()) };
+    let changed = mutate(
+        rng,
+        &[position.0, position.1, 0, 0]
+            .map(u64::to_be_bytes)
+            .concat(),
+        &[],
+    );
+    let number = |at: usize| {
+        changed
+            .get(at..at + 8)
+            .map_or(1, |bytes| u64::from_be_bytes(bytes.try_into().unwrap()))
+    };
+    let (position, meta) = if rng.random() {
+        ((number(0), number(8)), meta)
+    } else {
+        (position, mutate(rng, &meta, &state).to_vec())
+    };
     is_restored(config, (position, meta, state), to);
 }
 
 fn is_restored(config: &ClusterConfig, (position, meta, state): Contents, to: &Path) -> bool {
     let open = || FileSnapshotStore::open(&files(), &to.join("trusted"), Safety::Written);
-    open().unwrap().put(position.0, position.1, &meta, Box::new(state)).unwrap();
-    let config = ClusterConfig { data_dir: Some(to.join("restored")), ..config.clone() };
+    open()
+        .unwrap()
+        .put(position.0, position.1, &meta, Box::new(state))
+        .unwrap();
+    let config = ClusterConfig {
+        data_dir: Some(to.join("restored")),
+        ..config.clone()
+    };
     open().is_ok_and(|mut snapshot_store| restore(&config, N1, &mut snapshot_store).is_ok())
 }
 
@@ -121,9 +171,16 @@ type Contents = ((u64, u64), Vec<u8>, Vec<u8>);
 
 fn contents(backup: &Path) -> Option<Contents> {
     let mut snapshot_store = FileSnapshotStore::open(&files(), backup, Safety::Written).ok()?;
-    let (mut opened, mut state) = (snapshot_store.open(snapshot_store.list().last()?.id).ok()??, Vec::new());
+    let mut opened = snapshot_store
+        .open(snapshot_store.list().last()?.id)
+        .ok()??;
+    let mut state = Vec::new();
     opened.state.read_to_end(&mut state).ok()?;
-    Some(((opened.info.index, opened.info.term), opened.meta.to_vec(), state))
+    Some((
+        (opened.info.index, opened.info.term),
+        opened.meta.to_vec(),
+        state,
+    ))
 }
 
 /// Copies a directory. Returns the new files.
@@ -133,6 +190,10 @@ fn copy(from: &Path, to: &Path) -> Vec<PathBuf> {
         return vec![to.to_owned()];
     }
     fs::create_dir_all(to).unwrap();
-    let names = fs::read_dir(from).unwrap().map(|entry| entry.unwrap().file_name());
-    names.flat_map(|name| copy(&from.join(&name), &to.join(&name))).collect()
+    let names = fs::read_dir(from)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name());
+    names
+        .flat_map(|name| copy(&from.join(&name), &to.join(&name)))
+        .collect()
 }

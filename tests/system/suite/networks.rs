@@ -23,24 +23,43 @@ const CONFIG: &str = "/run/cluster.toml";
 /// The configuration has nothing but the name of SRV records. At last the clients move too.
 #[test]
 #[ignore = "second tier"]
-#[expect(clippy::zombie_processes, reason = "the name server ends with the namespace")]
+#[expect(
+    clippy::zombie_processes,
+    reason = "the name server ends with the namespace"
+)]
 fn all_addresses_change_under_load_and_a_name_server_follows() {
-    let Some(mut site) = Site::enter(Network::Bridge) else { return };
+    let Some(mut site) = Site::enter(Network::Bridge) else {
+        return;
+    };
     prerequisites::require!("dnsmasq", sh("dnsmasq --version"));
     sh(&format!(
-        "umount /etc/hosts && echo nameserver {OPERATOR} > /run/dns && mount --bind /run/dns /etc/resolv.conf"
+        "umount /etc/hosts && echo nameserver {OPERATOR} > /run/dns && mount --bind /run/dns \
+         /etc/resolv.conf"
     ))
     .unwrap();
     let mut server = Command::new("dnsmasq");
-    server.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/#/", "-H", HOSTS]);
-    let server = server.args((1..=3).map(|id| format!("--srv-host=_kv._udp.test,n{id}.test,7400"))).spawn().unwrap();
+    server.args([
+        "--no-daemon",
+        "--conf-file=/dev/null",
+        "--no-resolv",
+        "--no-hosts",
+        "--local=/#/",
+        "-H",
+        HOSTS,
+    ]);
+    let server = server
+        .args((1..=3).map(|id| format!("--srv-host=_kv._udp.test,n{id}.test,7400")))
+        .spawn()
+        .unwrap();
     site.start("nodes = '_kv._udp.test'\ninitial_nodes = 3", &NODES);
     let load = load();
     for host in NODES.into_iter().chain([Host::Clients]) {
         load.answered(100);
         let at = format!("{}:7400", site.namespaces.move_host(host).unwrap());
         signal(server.id(), libc::SIGHUP);
-        until("the membership has the new address", || host == Host::Clients || members().contains(&at));
+        until("the membership has the new address", || {
+            host == Host::Clients || members().contains(&at)
+        });
     }
     load.answered(100);
     multicast_arrives();
@@ -52,12 +71,18 @@ fn all_addresses_change_under_load_and_a_name_server_follows() {
 #[test]
 #[ignore = "second tier"]
 fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
-    let Some(mut site) = Site::enter(Network::NoMulticast) else { return };
+    let Some(mut site) = Site::enter(Network::NoMulticast) else {
+        return;
+    };
     let names = fs::read_to_string(HOSTS).unwrap();
     fs::write(HOSTS, names.replace("n3.test", "xx.test")).unwrap();
-    let roles = "mode = 'hovercraft++'\ngateway.address = 'gateway.test:7400'\naggregator.address = 'aggregator.test:7400'\n\
-         gateway.listen = '0.0.0.0'\naggregator.listen = '0.0.0.0'";
-    site.start(&(roles.to_owned() + &named()), &[NODES[0], NODES[1], Host::Gateway, Host::Aggregator]);
+    let roles = "mode = 'hovercraft++'\ngateway.address = 'gateway.test:7400'\naggregator.address \
+                 = 'aggregator.test:7400'\ngateway.listen = '0.0.0.0'\naggregator.listen = \
+                 '0.0.0.0'";
+    site.start(
+        &(roles.to_owned() + &named()),
+        &[NODES[0], NODES[1], Host::Gateway, Host::Aggregator],
+    );
     let load = load();
     load.answered(10);
     fs::write(HOSTS, names).unwrap();
@@ -65,7 +90,11 @@ fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
     let copies_are_shown = || {
         let status = status();
         let [aggregator, gateway] = [0, 1].map(|role| &status["roles"][role]);
-        status.to_string().matches("\"without_multicast\":true").count() == 2
+        status
+            .to_string()
+            .matches("\"without_multicast\":true")
+            .count()
+            == 2
             && aggregator["counters"]["aggregator.appends_forwarded"].as_u64() > Some(0)
             && gateway["gauges"]["gateway.nodes_without_multicast"] == 3
     };
@@ -73,16 +102,25 @@ fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
     for role in [Host::Gateway, Host::Aggregator] {
         site.namespaces.move_host(role).unwrap();
     }
-    for (role, name) in [(0, "aggregator.appends_forwarded"), (1, "gateway.feedback_accepted")] {
+    for (role, name) in [
+        (0, "aggregator.appends_forwarded"),
+        (1, "gateway.feedback_accepted"),
+    ] {
         let mut first = None;
         until(&format!("{name} rises at the new address"), || {
-            status()["roles"][role]["counters"][name].as_u64().is_some_and(|count| count > *first.get_or_insert(count))
+            status()["roles"][role]["counters"][name]
+                .as_u64()
+                .is_some_and(|count| count > *first.get_or_insert(count))
         });
     }
     sh("for at in n1 n2 n3 aggregator; do bridge link set dev v-$at mcast_flood on; done").unwrap();
     until("the copies end", || {
         let status = status();
-        status.to_string().matches("\"without_multicast\":false").count() == 2
+        status
+            .to_string()
+            .matches("\"without_multicast\":false")
+            .count()
+            == 2
             && status["roles"][0]["gauges"]["aggregator.groups_without_multicast"] == 0
             && status["roles"][1]["gauges"]["gateway.nodes_without_multicast"] == 0
     });
@@ -94,24 +132,39 @@ fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
 #[test]
 #[ignore = "second tier"]
 fn members_find_each_other_by_the_names_in_the_membership() {
-    let Some(mut site) = Site::enter(Network::Bridge) else { return };
+    let Some(mut site) = Site::enter(Network::Bridge) else {
+        return;
+    };
     let file = |own| {
-        let host = |id| if id == own { format!("n{id}.test") } else { format!("10.77.0.{id}") };
-        "fan_out = 'unicast'".to_owned() + &nodes(|id| format!("listen = '0.0.0.0'\nadvertise = '{}:7400'", host(id)))
+        let host = |id| {
+            if id == own {
+                format!("n{id}.test")
+            } else {
+                format!("10.77.0.{id}")
+            }
+        };
+        "fan_out = 'unicast'".to_owned()
+            + &nodes(|id| format!("listen = '0.0.0.0'\nadvertise = '{}:7400'", host(id)))
     };
     for id in 1..=2 {
         configure(&file(id));
         site.run(Host::Node(id));
-        until("the node has read its file", || status()["nodes"][usize::from(id) - 1]["reachable"] == true);
+        until("the node has read its file", || {
+            status()["nodes"][usize::from(id) - 1]["reachable"] == true
+        });
     }
     // The clients know no name at all.
     site.start(&file(0), &[]);
-    until("the membership has both names", || members().matches(".test").count() == 2);
+    until("the membership has both names", || {
+        members().matches(".test").count() == 2
+    });
     let load = load();
     load.answered(100);
     // Node 2 stays unplugged until it has moved too.
     sh("ip link set v-n2 down").unwrap();
-    NODES[..2].iter().for_each(|host| _ = site.namespaces.move_host(*host).unwrap());
+    NODES[..2]
+        .iter()
+        .for_each(|host| _ = site.namespaces.move_host(*host).unwrap());
     load.answered(100);
     load.finish();
 }
@@ -119,8 +172,13 @@ fn members_find_each_other_by_the_names_in_the_membership() {
 #[test]
 #[ignore = "second tier"]
 fn a_cluster_has_only_ipv6() {
-    let Some(mut site) = Site::enter(Network::Bridge).filter(|_| has_ipv6()) else { return };
-    site.start(&nodes(|id| format!("advertise = '[fd77::{id}]:7400'")), &NODES);
+    let Some(mut site) = Site::enter(Network::Bridge).filter(|_| has_ipv6()) else {
+        return;
+    };
+    site.start(
+        &nodes(|id| format!("advertise = '[fd77::{id}]:7400'")),
+        &NODES,
+    );
     let load = load();
     load.answered(100);
     multicast_arrives();
@@ -131,9 +189,20 @@ fn a_cluster_has_only_ipv6() {
 #[test]
 #[ignore = "second tier"]
 fn a_cluster_has_both_families() {
-    let Some(mut site) = Site::enter(Network::Bridge).filter(|_| has_ipv6()) else { return };
-    let host = |id| if id == 1 { "[fd77::1]".to_owned() } else { format!("10.77.0.{id}") };
-    site.start(&nodes(|id| format!("listen = '::'\nadvertise = '{}:7400'", host(id))), &NODES[..2]);
+    let Some(mut site) = Site::enter(Network::Bridge).filter(|_| has_ipv6()) else {
+        return;
+    };
+    let host = |id| {
+        if id == 1 {
+            "[fd77::1]".to_owned()
+        } else {
+            format!("10.77.0.{id}")
+        }
+    };
+    site.start(
+        &nodes(|id| format!("listen = '::'\nadvertise = '{}:7400'", host(id))),
+        &NODES[..2],
+    );
     let load = load();
     load.answered(200);
     load.finish();
@@ -144,12 +213,19 @@ fn a_cluster_has_both_families() {
 #[test]
 #[ignore = "second tier"]
 fn clients_behind_nat_discover_the_nodes() {
-    let Some(mut site) = Site::enter(Network::Nat) else { return };
+    let Some(mut site) = Site::enter(Network::Nat) else {
+        return;
+    };
     sh("for id in 1 2 3; do ip -n n$id addr add 10.77.9.$id/16 dev eth0; done").unwrap();
     let floating = nodes(|id| format!("listen = '0.0.0.0'\nadvertise = '10.77.9.{id}:7400'"));
     site.start(&format!("fan_out = 'unicast'{floating}"), &NODES);
-    until("all nodes have read the file", || (0..3).all(|at| status()["nodes"][at]["reachable"] == true));
-    sh(&format!("for id in 1 2 3; do echo 10.77.9.$id all.test; done >> {HOSTS}")).unwrap();
+    until("all nodes have read the file", || {
+        (0..3).all(|at| status()["nodes"][at]["reachable"] == true)
+    });
+    sh(&format!(
+        "for id in 1 2 3; do echo 10.77.9.$id all.test; done >> {HOSTS}"
+    ))
+    .unwrap();
     site.start("nodes = 'all.test:7400'", &[]);
     let load = load();
     load.answered(200);
@@ -162,11 +238,22 @@ fn clients_behind_nat_discover_the_nodes() {
 #[test]
 #[ignore = "second tier"]
 fn clients_behind_nat_avoid_the_port_for_group_requests() {
-    let Some(mut site) = Site::enter(Network::Nat) else { return };
-    let ports = nodes(|id| format!("advertise = '10.77.0.{id}:7400'\ngroup_requests = '10.77.0.{id}:7402'"));
-    site.start(&format!("mode = 'raft'\nfan_out = 'unicast'{ports}"), &NODES);
-    let mut client: PipelinedClient = on_clients(|| PipelinedClient::connect(&client_options()).unwrap());
-    let read = Request::Get { key: "greeting".into() }.encode();
+    let Some(mut site) = Site::enter(Network::Nat) else {
+        return;
+    };
+    let ports = nodes(|id| {
+        format!("advertise = '10.77.0.{id}:7400'\ngroup_requests = '10.77.0.{id}:7402'")
+    });
+    site.start(
+        &format!("mode = 'raft'\nfan_out = 'unicast'{ports}"),
+        &NODES,
+    );
+    let mut client: PipelinedClient =
+        on_clients(|| PipelinedClient::connect(&client_options()).unwrap());
+    let read = Request::Get {
+        key: "greeting".into(),
+    }
+    .encode();
     for _ in 0..3 {
         (0..64).for_each(|_| _ = client.submit_as(Class::Read, &read).unwrap());
         while client.outstanding() > 0 {
@@ -178,33 +265,49 @@ fn clients_behind_nat_avoid_the_port_for_group_requests() {
     }
     // With lucky timing, a retransmission to a single node would have got its reply too.
     let status = status();
-    assert_eq!([1, 2, 3].map(|id| counter(&status, id, "socket.received_datagrams.group_requests")), [0; 3]);
+    assert_eq!(
+        [1, 2, 3].map(|id| counter(&status, id, "socket.received_datagrams.group_requests")),
+        [0; 3]
+    );
 }
 
 /// Later a port of the bridge drops long frames, and no ICMP message tells that.
 #[test]
 #[ignore = "second tier"]
 fn long_messages_cross_tunnels_without_ip_fragments() {
-    let Some(mut site) = Site::enter(Network::Vxlan) else { return };
+    let Some(mut site) = Site::enter(Network::Vxlan) else {
+        return;
+    };
     site.start(&format!("mode = 'raft'{}", named()), &NODES);
     let value = "v".repeat(50_000);
     for (mtu, payload) in [(1450, 1422), (1300, 1232)] {
-        sh(&format!("for id in 1 2 3; do ip link set v-n$id mtu {mtu}; done")).unwrap();
+        sh(&format!(
+            "for id in 1 2 3; do ip link set v-n$id mtu {mtu}; done"
+        ))
+        .unwrap();
         until("the nodes know the path", || {
             let status = status();
             (0..3).all(|at| status["nodes"][at]["packet_max"] == payload - r2p2::wire::SEAL_LEN)
         });
-        let kv = |words: &[&str]| on_clients(|| run([&["kv", "--config", CONFIG, "--timeout", "60"], words].concat()));
+        let kv = |words: &[&str]| {
+            on_clients(|| run([&["kv", "--config", CONFIG, "--timeout", "60"], words].concat()))
+        };
         kv(&["set", "long", &value]).good();
         assert_eq!(kv(&["get", "long"]).good().trim(), value);
     }
-    sh("for at in n1 n2 n3 clients; do ip netns exec $at nstat -asz IpFragCreates | grep -q 'Creates  *0 ' || exit 1; done").unwrap();
+    sh(
+        "for at in n1 n2 n3 clients; do ip netns exec $at nstat -asz IpFragCreates | grep -q \
+         'Creates  *0 ' || exit 1; done",
+    )
+    .unwrap();
 }
 
 #[test]
 #[ignore = "second tier"]
 fn up_works_without_any_multicast_route() {
-    let Some(_site) = Site::enter(Network::Bridge) else { return };
+    let Some(_site) = Site::enter(Network::Bridge) else {
+        return;
+    };
     sh("ip link del eth0 && test -z \"$(ip route)\"").unwrap();
     assert_eq!(Up::start(&[]).kv(&["incr", "n"]).good().trim(), "1");
 }
@@ -223,11 +326,21 @@ impl Site {
         if !is_in_namespaces("namespaces") {
             return None;
         }
-        let roles = [Host::Gateway, Host::Aggregator].into_iter().filter(|_| network == Network::NoMulticast);
-        let hosts: Vec<Host> = NODES.into_iter().chain(roles).chain([Host::Clients]).collect();
+        let roles = [Host::Gateway, Host::Aggregator]
+            .into_iter()
+            .filter(|_| network == Network::NoMulticast);
+        let hosts: Vec<Host> = NODES
+            .into_iter()
+            .chain(roles)
+            .chain([Host::Clients])
+            .collect();
         let namespaces = Namespaces::new(&hosts, network).unwrap();
         create_cluster(Path::new("/run/key")).unwrap();
-        Some(Self { namespaces, processes: Vec::new(), has_begun: false })
+        Some(Self {
+            namespaces,
+            processes: Vec::new(),
+            has_begun: false,
+        })
     }
 
     /// Writes the configuration, starts processes, and begins the cluster with those that run.
@@ -235,15 +348,28 @@ impl Site {
         configure(keys);
         hosts.iter().for_each(|host| self.run(*host));
         if !std::mem::replace(&mut self.has_begun, true) {
-            let has_third = self.processes.iter().any(|process| process.host == NODES[2]);
+            let has_third = self
+                .processes
+                .iter()
+                .any(|process| process.host == NODES[2]);
             let without: &[&str] = if has_third { &[] } else { &["--without", "3"] };
-            on_clients(|| run([&["cluster", "init", "--timeout", "60", "--config", CONFIG], without].concat())).good();
+            on_clients(|| {
+                run([
+                    &["cluster", "init", "--timeout", "60", "--config", CONFIG],
+                    without,
+                ]
+                .concat())
+            })
+            .good();
         }
         until("a node leads", || status()["leader"].is_u64());
     }
 
     fn run(&mut self, host: Host) {
-        self.processes.iter_mut().filter(|old| old.host == host).for_each(Process::kill);
+        self.processes
+            .iter_mut()
+            .filter(|old| old.host == host)
+            .for_each(Process::kill);
         let mut process = Process::new(host, Path::new("/run"));
         process.start(program(), Path::new(CONFIG), &[]).unwrap();
         self.processes.push(process);
@@ -253,7 +379,9 @@ impl Site {
 impl Drop for Site {
     fn drop(&mut self) {
         if thread::panicking() {
-            self.processes.iter().for_each(|process| eprintln!("{:?}: {}", process.host, process.log_tail()));
+            self.processes
+                .iter()
+                .for_each(|process| eprintln!("{:?}: {}", process.host, process.log_tail()));
             let status = on_clients(|| run(["status", "--config", CONFIG]));
             eprintln!("{}{}", status.stdout, status.stderr);
         }
@@ -267,17 +395,30 @@ pub(crate) fn is_in_namespaces(prerequisite: &str) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
     }
-    let Some(words) = prerequisites::check(prerequisite, namespace_command()) else { return false };
+    let Some(words) = prerequisites::check(prerequisite, namespace_command()) else {
+        return false;
+    };
 
     let mut again = Command::new(&words[0]);
-    again.args(&words[1..]).arg(std::env::current_exe().unwrap()).env(INSIDE, "1");
+    again
+        .args(&words[1..])
+        .arg(std::env::current_exe().unwrap())
+        .env(INSIDE, "1");
     let output = again
-        .args(["--nocapture", "--include-ignored", "--exact", thread::current().name().unwrap()])
+        .args([
+            "--nocapture",
+            "--include-ignored",
+            "--exact",
+            thread::current().name().unwrap(),
+        ])
         .output()
         .unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     prerequisites::show_skips_in(&stderr);
-    assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{stderr}");
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"),
+        "{stderr}"
+    );
     false
 }
 
@@ -287,7 +428,9 @@ fn configure(keys: &str) {
 }
 
 pub(crate) fn nodes(keys: impl Fn(u16) -> String) -> String {
-    (1..=3).map(|id| format!("\n[[nodes]]\nid = {id}\n{}", keys(id))).collect()
+    (1..=3)
+        .map(|id| format!("\n[[nodes]]\nid = {id}\n{}", keys(id)))
+        .collect()
 }
 
 fn named() -> String {
@@ -295,13 +438,21 @@ fn named() -> String {
 }
 
 fn has_ipv6() -> bool {
-    prerequisites::check("ipv6", sh("ip -n n1 addr | grep -q fd77").map_err(|_| "this kernel has none")).is_some()
+    prerequisites::check(
+        "ipv6",
+        sh("ip -n n1 addr | grep -q fd77").map_err(|_| "this kernel has none"),
+    )
+    .is_some()
 }
 
 /// Runs `work` on the host of the clients. Its threads and processes stay there.
 fn on_clients<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| {
-        scope.spawn(|| Namespaces::move_thread(Host::Clients).map(|()| work())).join().unwrap().unwrap()
+        scope
+            .spawn(|| Namespaces::move_thread(Host::Clients).map(|()| work()))
+            .join()
+            .unwrap()
+            .unwrap()
     })
 }
 
@@ -314,7 +465,8 @@ fn load() -> Load {
 }
 
 fn status() -> Value {
-    serde_json::from_str(&on_clients(|| run(["status", "--config", CONFIG, "--json"])).stdout).unwrap_or_default()
+    serde_json::from_str(&on_clients(|| run(["status", "--config", CONFIG, "--json"])).stdout)
+        .unwrap_or_default()
 }
 
 fn members() -> String {
@@ -326,12 +478,17 @@ fn members() -> String {
 fn multicast_arrives() {
     for (id, socket) in (1..=3).flat_map(|id| [(id, "group_requests"), (id, "peer_group")]) {
         let mut first = None;
-        until(&format!("multicast arrives at {socket} of node {id}"), || {
-            let status = status();
-            status["nodes"][usize::from(id) - 1]["reachable"] == true && {
-                let count = counter(&status, id, &format!("socket.received_datagrams.{socket}"));
-                count > *first.get_or_insert(count) || socket == "peer_group" && status["leader"] == id
-            }
-        });
+        until(
+            &format!("multicast arrives at {socket} of node {id}"),
+            || {
+                let status = status();
+                status["nodes"][usize::from(id) - 1]["reachable"] == true && {
+                    let count =
+                        counter(&status, id, &format!("socket.received_datagrams.{socket}"));
+                    count > *first.get_or_insert(count)
+                        || socket == "peer_group" && status["leader"] == id
+                }
+            },
+        );
     }
 }

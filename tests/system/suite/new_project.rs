@@ -13,12 +13,26 @@ fn another_program_runs_the_nodes_and_its_requests_are_json() {
     let up = Up::start(&["--exec", book().to_str().expect("the path is valid UTF-8")]);
     assert_eq!(up.ready["app"], "book");
     let config = up.config_path().to_string_lossy().into_owned();
-    let call = |request: &str| run_book(&temporary, ["call", "--timeout=30", "--config", &config, request]);
-    assert_eq!(call(r#"{"Add": {"item": "bolt", "count": 3}}"#).json(), json!({ "Left": 3 }));
-    assert_eq!(call(r#"{"Take": {"item": "bolt", "count": 4}}"#).json(), json!({ "NotEnough": 3 }));
+    let call = |request: &str| {
+        run_book(
+            &temporary,
+            ["call", "--timeout=30", "--config", &config, request],
+        )
+    };
+    assert_eq!(
+        call(r#"{"Add": {"item": "bolt", "count": 3}}"#).json(),
+        json!({ "Left": 3 })
+    );
+    assert_eq!(
+        call(r#"{"Take": {"item": "bolt", "count": 4}}"#).json(),
+        json!({ "NotEnough": 3 })
+    );
     assert_eq!(call("Show").json(), json!({ "Stock": { "bolt": 3 } }));
     let why = call("Hide");
-    assert!(why.bad(2).contains("unknown variant `Hide`") && why.stderr.contains("Nothing was sent"), "{why:?}");
+    assert!(
+        why.bad(2).contains("unknown variant `Hide`") && why.stderr.contains("Nothing was sent"),
+        "{why:?}"
+    );
 
     // A program whose command line is different gets the same facts in its own way.
     let command = format!("{} node --id={{id}} --config={{config}}", book().display());
@@ -29,11 +43,18 @@ fn another_program_runs_the_nodes_and_its_requests_are_json() {
 #[test]
 fn its_demo_compares_every_reply_with_a_new_execution_of_the_log() {
     let scratch = Scratch::new();
-    let (temporary, report) = (PathBuf::from(scratch.path("")), scratch.path("report"));
-    let finished = run_book(&temporary, ["demo", "--json", "--seconds", "3", "--report", &report]);
+    let temporary = PathBuf::from(scratch.path(""));
+    let report = scratch.path("report");
+    let finished = run_book(
+        &temporary,
+        ["demo", "--json", "--seconds", "3", "--report", &report],
+    );
     let last = finished.good().lines().last().unwrap_or_default();
     let value: Value = serde_json::from_str(last).expect("the last line is JSON");
-    assert_eq!((&value["linearizable"], &value["parts_name"]), (&true.into(), &"log entries executed again".into()));
+    assert_eq!(
+        (&value["linearizable"], &value["parts_name"]),
+        (&true.into(), &"log entries executed again".into())
+    );
     assert!(value["parts"].as_u64() > Some(100), "{value}");
     assert_ne!(value["killed"], value["leader_after"]);
 }
@@ -44,24 +65,50 @@ fn its_texts_have_its_own_name() {
     let temporary = PathBuf::from(scratch.path(""));
     let lost = run_book(&temporary, ["status"]);
     assert!(lost.bad(1).contains("`book up`"), "{lost:?}");
-    for command in [&["help"][..], &["help", "up"], &["help", "node"], &["help", "cluster", "add"], &["help", "bench"]]
-    {
+    for command in [
+        &["help"][..],
+        &["help", "up"],
+        &["help", "node"],
+        &["help", "cluster", "add"],
+        &["help", "bench"],
+    ] {
         let help = run_book(&temporary, command);
-        assert!(help.good().contains("book ") && !help.stdout.contains("hovercraft up"), "{help:?}");
-        assert!(!help.stdout.contains("hovercraft node") && !help.stdout.contains("hovercraft bench"), "{help:?}");
+        assert!(
+            help.good().contains("book ") && !help.stdout.contains("hovercraft up"),
+            "{help:?}"
+        );
+        assert!(
+            !help.stdout.contains("hovercraft node") && !help.stdout.contains("hovercraft bench"),
+            "{help:?}"
+        );
     }
     let scale = run_book(&temporary, ["help", "bench", "scale"]);
-    assert!(scale.good().contains("--nodes 5") && !scale.stdout.contains("--service-time"), "{scale:?}");
-    assert!(run_book(&temporary, ["--version"]).good().starts_with("book (HovercRaft "));
+    assert!(
+        scale.good().contains("--nodes 5") && !scale.stdout.contains("--service-time"),
+        "{scale:?}"
+    );
+    assert!(
+        run_book(&temporary, ["--version"])
+            .good()
+            .starts_with("book (HovercRaft ")
+    );
     let absent = run_book(&temporary, ["kv", "get", "a"]);
-    assert!(absent.bad(2).contains("unrecognized subcommand"), "{absent:?}");
+    assert!(
+        absent.bad(2).contains("unrecognized subcommand"),
+        "{absent:?}"
+    );
 }
 
 #[test]
 fn the_recorded_version_of_the_template_is_current() {
     let scratch = Scratch::new();
-    let (temporary, directory) = (PathBuf::from(scratch.path("")), scratch.path("versions"));
-    assert!(run_book(&temporary, ["record", &directory]).good().contains("recorded version 1 of book"));
+    let temporary = PathBuf::from(scratch.path(""));
+    let directory = scratch.path("versions");
+    assert!(
+        run_book(&temporary, ["record", &directory])
+            .good()
+            .contains("recorded version 1 of book")
+    );
     let recorded = fs::read_to_string(format!("{directory}/1.txt")).expect("the file exists");
     let file = root().join("apps/template/versions/1.txt");
     if std::env::var_os("HOVERCRAFT_UPDATE_DOCS").is_some() {
@@ -69,15 +116,28 @@ fn the_recorded_version_of_the_template_is_current() {
         return fs::write(&file, &recorded).expect("the file can be written");
     }
     let is_current = fs::read_to_string(&file).is_ok_and(|text| text == recorded);
-    assert!(is_current, "{} is outdated; run this test with HOVERCRAFT_UPDATE_DOCS=1", file.display());
+    assert!(
+        is_current,
+        "{} is outdated; run this test with HOVERCRAFT_UPDATE_DOCS=1",
+        file.display()
+    );
 
     // The file of a project with another name is that of the same service under this name.
     let path = scratch.path("shelf");
     run(["new", "order-shelf", "--path", &path]).good();
     let renamed = run_book(&temporary, ["record", &format!("{path}/versions")]);
-    assert!(renamed.bad(1).contains("the service `order-shelf`, but this program has `book`"), "{renamed:?}");
+    assert!(
+        renamed
+            .bad(1)
+            .contains("the service `order-shelf`, but this program has `book`"),
+        "{renamed:?}"
+    );
     let text = fs::read_to_string(format!("{path}/versions/1.txt")).expect("the file exists");
-    assert_eq!(text.replace("order-shelf", "book").replace("OrderShelf", "Book"), recorded);
+    assert_eq!(
+        text.replace("order-shelf", "book")
+            .replace("OrderShelf", "Book"),
+        recorded
+    );
 }
 
 #[test]
@@ -88,14 +148,42 @@ fn a_new_project_never_replaces_files() {
     assert!(created.good().contains("cargo run"), "{created:?}");
     let by_version = format!("hovercraft = \"{}\"\n", env!("CARGO_PKG_VERSION"));
     let manifest = fs::read_to_string(format!("{path}/Cargo.toml")).expect("the file exists");
-    assert!(manifest.contains("name = \"shelf\"") && manifest.contains(&by_version), "{manifest}");
+    assert!(
+        manifest.contains("name = \"shelf\"") && manifest.contains(&by_version),
+        "{manifest}"
+    );
     let main = fs::read_to_string(format!("{path}/src/main.rs")).expect("the file exists");
-    assert!(main.contains("hovercraft::main(\"shelf\", Shelf::default)"), "{main}");
+    assert!(
+        main.contains("hovercraft::main(\"shelf\", Shelf::default)"),
+        "{main}"
+    );
 
-    assert!(run(["new", "shelf", "--path", &path]).bad(2).contains("not empty"));
-    let nowhere = run(["new", "shelf", "--path", &scratch.path("other"), "--from-path", "/nonexistent"]);
-    assert!(nowhere.bad(2).contains("there is no HovercRaft"), "{nowhere:?}");
-    run(["new", "shelf", "--path", &scratch.path("other"), "--from-path", &root().to_string_lossy()]).good();
+    assert!(
+        run(["new", "shelf", "--path", &path])
+            .bad(2)
+            .contains("not empty")
+    );
+    let nowhere = run([
+        "new",
+        "shelf",
+        "--path",
+        &scratch.path("other"),
+        "--from-path",
+        "/nonexistent",
+    ]);
+    assert!(
+        nowhere.bad(2).contains("there is no HovercRaft"),
+        "{nowhere:?}"
+    );
+    run([
+        "new",
+        "shelf",
+        "--path",
+        &scratch.path("other"),
+        "--from-path",
+        &root().to_string_lossy(),
+    ])
+    .good();
     let manifest = fs::read_to_string(scratch.path("other/Cargo.toml")).expect("the file exists");
     assert!(manifest.contains("/framework/hovercraft\" }"), "{manifest}");
 }
@@ -104,11 +192,25 @@ fn a_new_project_never_replaces_files() {
 fn every_program_has_completions_and_manual_pages_under_its_own_name() {
     let scratch = Scratch::new();
     let directory = PathBuf::from(scratch.path("man1"));
-    assert!(run_book(scratch.path("").as_ref(), ["completions", "bash"]).good().contains("complete -F _book"));
+    assert!(
+        run_book(scratch.path("").as_ref(), ["completions", "bash"])
+            .good()
+            .contains("complete -F _book")
+    );
     run_book(scratch.path("").as_ref(), ["manual", &scratch.path("man1")]).good();
-    let page = fs::read_to_string(directory.join("book-cluster-backup.1")).expect("the page exists");
-    assert!(page.contains("book cluster backup") && !page.contains("hovercraft cluster"), "{page}");
-    assert!(page.contains(".SH EXAMPLES\n") && !page.contains(".SH EXTRA"), "{page}");
+    let page =
+        fs::read_to_string(directory.join("book-cluster-backup.1")).expect("the page exists");
+    assert!(
+        page.contains("book cluster backup") && !page.contains("hovercraft cluster"),
+        "{page}"
+    );
+    assert!(
+        page.contains(".SH EXAMPLES\n") && !page.contains(".SH EXTRA"),
+        "{page}"
+    );
     let version = run(["--version"]);
-    assert!(version.good().contains(", commit ") && version.good().contains("journal "), "{version:?}");
+    assert!(
+        version.good().contains(", commit ") && version.good().contains("journal "),
+        "{version:?}"
+    );
 }

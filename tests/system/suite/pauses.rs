@@ -34,15 +34,20 @@ fn pause_the_leader_with_pending_reads(mode: Mode) {
     let options = cluster.config.client_options();
     let mut writer: Client = Client::connect(&options).expect("a client socket can be opened");
     let mut set = |value: String| {
-        let request = Request::Set { key: KEY.into(), value: value.into() }.encode();
+        let request = Request::Set {
+            key: KEY.into(),
+            value: value.into(),
+        }
+        .encode();
         assert_eq!(writer.call(&request), Ok(Response::Stored.encode()));
     };
     for number in 0..4 {
         set(format!("old {number}"));
         let leader = leader(&cluster);
         // After this read, the readers have sessions and know the leader.
-        let mut readers: Vec<_> =
-            (0..8).map(|_| PipelinedClient::connect(&options).expect("a client socket can be opened")).collect();
+        let mut readers: Vec<_> = (0..8)
+            .map(|_| PipelinedClient::connect(&options).expect("a client socket can be opened"))
+            .collect();
         for reader in &mut readers {
             ask(reader);
             assert_eq!(answers(reader), [format!("old {number}")]);
@@ -57,7 +62,11 @@ fn pause_the_leader_with_pending_reads(mode: Mode) {
         }
         cluster.signal(leader, libc::SIGCONT);
         for reader in &mut readers {
-            assert_eq!(answers(reader), [now.as_str()], "n{leader} was the leader before");
+            assert_eq!(
+                answers(reader),
+                [now.as_str()],
+                "n{leader} was the leader before"
+            );
         }
     }
 }
@@ -70,21 +79,34 @@ fn leader(cluster: &Nodes) -> u16 {
         leader = status["leader"].as_u64();
         leader.is_some() && nodes.iter().all(|node| node["leader"].as_u64() == leader)
     });
-    let leader = NodeId(leader.and_then(|id| u16::try_from(id).ok()).expect("the loop ends with a leader"));
+    let leader = NodeId(
+        leader
+            .and_then(|id| u16::try_from(id).ok())
+            .expect("the loop ends with a leader"),
+    );
     leader.0
 }
 
 fn ask(reader: &mut PipelinedClient) {
-    reader.submit_as(Class::Read, &Request::Get { key: KEY.into() }.encode()).expect("the window has room");
+    reader
+        .submit_as(Class::Read, &Request::Get { key: KEY.into() }.encode())
+        .expect("the window has room");
 }
 
 /// Waits for all replies to the reader's requests.
 fn answers(reader: &mut PipelinedClient) -> Vec<String> {
     let mut all = Vec::new();
     while reader.outstanding() > 0 {
-        for completion in reader.wait(Duration::from_millis(20)).expect("the socket works") {
-            let Ok(body) = completion.result else { panic!("{completion:?}") };
-            let Ok(Response::Value(Some(value))) = Response::decode(&body) else { panic!("{body:?}") };
+        for completion in reader
+            .wait(Duration::from_millis(20))
+            .expect("the socket works")
+        {
+            let Ok(body) = completion.result else {
+                panic!("{completion:?}")
+            };
+            let Ok(Response::Value(Some(value))) = Response::decode(&body) else {
+                panic!("{body:?}")
+            };
             all.push(String::from_utf8_lossy(&value).into_owned());
         }
     }

@@ -12,19 +12,27 @@ use system_tests::{Finished, finish, local_config, program, run, until};
 
 fn three_nodes() -> Nodes {
     let config = local_config(3);
-    Nodes::new(ClusterConfig { durability: Some(Durability::Os), ..config })
+    Nodes::new(ClusterConfig {
+        durability: Some(Durability::Os),
+        ..config
+    })
 }
 
 /// Writes the configuration of `nodes` with another datapath, and returns its path.
 fn with_datapath(nodes: &Nodes, name: &str) -> String {
     let path = nodes.directory().join(format!("{name}.toml"));
-    let config = ClusterConfig { datapath: name.to_owned(), ..nodes.config.clone() };
+    let config = ClusterConfig {
+        datapath: name.to_owned(),
+        ..nodes.config.clone()
+    };
     fs::write(&path, config.to_toml()).expect("the file can be written");
     path.to_str().expect("the path is valid UTF-8").to_owned()
 }
 
 fn increment(config: &str) -> String {
-    run(["kv", "--config", config, "--timeout=30", "incr", "n"]).good().to_owned()
+    run(["kv", "--config", config, "--timeout=30", "incr", "n"])
+        .good()
+        .to_owned()
 }
 
 fn with_fallbacks(line: &str) -> Finished {
@@ -56,7 +64,8 @@ fn nodes_and_clients_with_different_datapaths_form_one_cluster() {
 fn a_sandbox_without_batched_calls_leads_to_the_portable_datapath() {
     require!("linux", hovercraft_platform::require_linux("this test"));
     require!("strace", runs("strace -o /dev/null true"));
-    let sandbox = "strace -D -f --seccomp-bpf -o /dev/null -e trace=sendmmsg -e inject=sendmmsg:error=EPERM";
+    let sandbox =
+        "strace -D -f --seccomp-bpf -o /dev/null -e trace=sendmmsg -e inject=sendmmsg:error=EPERM";
     let sandbox: Vec<OsString> = sandbox.split(' ').map(OsString::from).collect();
     let mut nodes = three_nodes();
     let linux = with_datapath(&nodes, "linux");
@@ -67,31 +76,59 @@ fn a_sandbox_without_batched_calls_leads_to_the_portable_datapath() {
     nodes.init(&["--without", "1"]).good();
     assert_eq!(increment(&linux), "1");
     for id in [1, 2] {
-        let names_the_way_out = |log: String| log.contains("sendmmsg") && log.contains("datapath = \"portable\"");
-        until("the log names the way out", || names_the_way_out(nodes.log(id)));
+        let names_the_way_out =
+            |log: String| log.contains("sendmmsg") && log.contains("datapath = \"portable\"");
+        until("the log names the way out", || {
+            names_the_way_out(nodes.log(id))
+        });
     }
 }
 
 #[test]
 fn an_unknown_datapath_is_refused_with_the_known_ones() {
     let nodes = three_nodes();
-    let refused = run(["node", "--id", "1", "--config", &with_datapath(&nodes, "dpdk")]);
-    assert!(["\"dpdk\"", "auto", "portable"].iter().all(|part| refused.bad(2).contains(part)), "{refused:?}");
+    let refused = run([
+        "node",
+        "--id",
+        "1",
+        "--config",
+        &with_datapath(&nodes, "dpdk"),
+    ]);
+    assert!(
+        ["\"dpdk\"", "auto", "portable"]
+            .iter()
+            .all(|part| refused.bad(2).contains(part)),
+        "{refused:?}"
+    );
 }
 
 #[test]
 fn without_linux_http_demands_tokens() {
     let nodes = three_nodes();
-    let refused = with_fallbacks(&format!("http --listen 127.0.0.1:0 --config {}", nodes.path().display()));
+    let refused = with_fallbacks(&format!(
+        "http --listen 127.0.0.1:0 --config {}",
+        nodes.path().display()
+    ));
     assert!(refused.bad(2).contains("--tokens"), "{refused:?}");
 }
 
 #[test]
 fn commands_that_need_linux_say_so() {
     let nodes = three_nodes();
-    let node = format!("node --app redis --id 1 --config {}", nodes.path().display());
-    for (line, code) in [("redis --listen 127.0.0.1:0", 2), (&node, 1), ("bench scale", 2), ("lock name -- true", 2)] {
+    let node = format!(
+        "node --app redis --id 1 --config {}",
+        nodes.path().display()
+    );
+    for (line, code) in [
+        ("redis --listen 127.0.0.1:0", 2),
+        (&node, 1),
+        ("bench scale", 2),
+        ("lock name -- true", 2),
+    ] {
         let refused = with_fallbacks(line);
-        assert!(refused.bad(code).contains("needs Linux"), "{line}: {refused:?}");
+        assert!(
+            refused.bad(code).contains("needs Linux"),
+            "{line}: {refused:?}"
+        );
     }
 }

@@ -28,7 +28,10 @@ fn the_gateway_follows_new_members() {
     replace_all_nodes(|config| {
         config.fan_out = FanOut::Unicast;
         let address = LocalPorts::free(1).expect("there are free ports").gateway();
-        config.gateway = Some(GatewaySection { address, ..GatewaySection::default() });
+        config.gateway = Some(GatewaySection {
+            address,
+            ..GatewaySection::default()
+        });
     });
 }
 
@@ -53,12 +56,16 @@ fn replace_all_nodes(change: impl FnOnce(&mut ClusterConfig)) {
     let mut known = cluster.config.clone();
     known.nodes.truncate(3);
     let options = known.client_options();
-    let gateway = known.gateway.map(|_| roles::gateway(&known).expect("the gateway can be started"));
+    let gateway = known
+        .gateway
+        .map(|_| roles::gateway(&known).expect("the gateway can be started"));
     let load = Load::start(&options, 3);
     load.answered(50);
     for old in 1..=3 {
         cluster.start(old + 3);
-        until("the new node is a voter", || cluster.role(old + 3).as_deref() == Some("voter"));
+        until("the new node is a voter", || {
+            cluster.role(old + 3).as_deref() == Some("voter")
+        });
         load.answered(20);
         cluster.remove(old);
         load.answered(50);
@@ -68,11 +75,22 @@ fn replace_all_nodes(change: impl FnOnce(&mut ClusterConfig)) {
     assert_eq!(nodes, [4, 5, 6]);
     let (answered, epoch) = load.finish();
     assert!(answered >= 3 * 260, "{answered}");
-    assert_eq!(Some(epoch), members["epoch"].as_u64(), "every client knows the latest membership");
+    assert_eq!(
+        Some(epoch),
+        members["epoch"].as_u64(),
+        "every client knows the latest membership"
+    );
     if let Some(gateway) = gateway {
-        until("the gateway knows the latest membership and has no request in flight", || {
-            let status = admin::role_status(&options, gateway.address()).expect("the gateway answers");
-            (status.value("gateway.membership_epoch"), status.value("gateway.in_flight_requests")) == (epoch, 0)
-        });
+        until(
+            "the gateway knows the latest membership and has no request in flight",
+            || {
+                let status =
+                    admin::role_status(&options, gateway.address()).expect("the gateway answers");
+                (
+                    status.value("gateway.membership_epoch"),
+                    status.value("gateway.in_flight_requests"),
+                ) == (epoch, 0)
+            },
+        );
     }
 }

@@ -47,8 +47,16 @@ fn rolling_restart_in_memory_under_saturation() {
     restart_all_nodes_in_turn(Durability::Memory, Mode::Hovercraft, Load::saturating);
 }
 
-fn restart_all_nodes_in_turn(durability: Durability, mode: Mode, start_load: fn(&ClientOptions, u64, usize) -> Load) {
-    let mut config = ClusterConfig { durability: Some(durability), mode, ..unicast_config(3) };
+fn restart_all_nodes_in_turn(
+    durability: Durability,
+    mode: Mode,
+    start_load: fn(&ClientOptions, u64, usize) -> Load,
+) {
+    let mut config = ClusterConfig {
+        durability: Some(durability),
+        mode,
+        ..unicast_config(3)
+    };
     // Only a busy machine makes operations take this long.
     config.client.operation_timeout_ms = 60_000;
     // At most 500 entries.
@@ -64,15 +72,28 @@ fn restart_all_nodes_in_turn(durability: Durability, mode: Mode, start_load: fn(
             // One status for both nodes, because each waits a second for the stopped node.
             let status = cluster.status();
             let nodes = items(&status["nodes"]);
-            let before = nodes.iter().filter_map(|node| node["applied"].as_u64()).max().expect("two nodes answer");
+            let before = nodes
+                .iter()
+                .filter_map(|node| node["applied"].as_u64())
+                .max()
+                .expect("two nodes answer");
             cluster.start(id);
             // The command must end before it counts as hung, so that it can print its reason.
-            cluster.cluster(&["wait", &id.to_string(), "--timeout", "55"]).good();
-            assert!(cluster.applied(id) >= Some(before), "the node has executed what was committed");
+            cluster
+                .cluster(&["wait", &id.to_string(), "--timeout", "55"])
+                .good();
+            assert!(
+                cluster.applied(id) >= Some(before),
+                "the node has executed what was committed"
+            );
             assert_eq!(cluster.role(id).as_deref(), Some("voter"));
             load.answered(30);
         }
-        assert_eq!(cluster.members()["members"].as_array().map(Vec::len), Some(3), "after round {round}");
+        assert_eq!(
+            cluster.members()["members"].as_array().map(Vec::len),
+            Some(3),
+            "after round {round}"
+        );
     }
     let (answered, _) = load.finish();
     assert!(answered >= 3 * (50 + 2 * 3 * 60), "{answered}");

@@ -29,15 +29,20 @@ const NOW: u64 = 1_798_502_400_000_000;
 
 fn releases() -> Vec<PathBuf> {
     let entries = fs::read_dir(root().join("tests/fixtures/samples")).expect("the folder exists");
-    let folders: Vec<_> = entries.map(|entry| entry.unwrap().path()).filter(|path| path.is_dir()).collect();
+    let folders: Vec<_> = entries
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.is_dir())
+        .collect();
     assert!(!folders.is_empty());
     folders
 }
 
 /// Unpacks a `.tar.gz` file into a new directory.
 fn unpack(file: &Path) -> Scratch {
-    let (scratch, mut tar) = (Scratch::new(), Command::new("tar"));
-    tar.args(["--no-same-owner", "-C", &scratch.path(""), "-xzf"]).arg(file);
+    let scratch = Scratch::new();
+    let mut tar = Command::new("tar");
+    tar.args(["--no-same-owner", "-C", &scratch.path(""), "-xzf"])
+        .arg(file);
     finish(tar, b"").good();
     scratch
 }
@@ -46,7 +51,10 @@ fn unpack(file: &Path) -> Scratch {
 fn configure(scratch: &Scratch, nodes: usize, data: &str) -> String {
     let mut config = unicast_config(nodes);
     config.durability = Some(Durability::Os);
-    (config.data_dir, config.key_file) = (Some(scratch.path(data).into()), Some(scratch.path("cluster.key").into()));
+    (config.data_dir, config.key_file) = (
+        Some(scratch.path(data).into()),
+        Some(scratch.path("cluster.key").into()),
+    );
     fs::write(scratch.path("cluster.toml"), config.to_toml()).expect("the file can be written");
     config.key_file = Some(scratch.path("alice.key").into());
     fs::write(scratch.path("alice.toml"), config.to_toml()).expect("the file can be written");
@@ -56,7 +64,10 @@ fn configure(scratch: &Scratch, nodes: usize, data: &str) -> String {
 /// Checks the pairs that `tests/fixtures/samples/make` has written before the backup.
 fn assert_has_pairs(cluster: &Up, visits: &str) {
     for number in [1, 150, 300] {
-        assert_eq!(cluster.kv(&["get", &format!("key-{number}")]).good(), format!("{number:01000}"));
+        assert_eq!(
+            cluster.kv(&["get", &format!("key-{number}")]).good(),
+            format!("{number:01000}")
+        );
     }
     assert_eq!(cluster.incr("visits"), visits);
 }
@@ -68,8 +79,9 @@ fn a_node_continues_from_the_data_directory_of_every_release() {
         let cluster = Up::start(&["--config", &configure(&scratch, 1, "data")]);
         // The last two increments are only in the journal.
         assert_has_pairs(&cluster, "4");
-        let as_reader =
-            |arguments: &[&str]| run([&["kv", "--config", &scratch.path("alice.toml")], arguments].concat());
+        let as_reader = |arguments: &[&str]| {
+            run([&["kv", "--config", &scratch.path("alice.toml")], arguments].concat())
+        };
         assert_eq!(as_reader(&["--timeout=60", "get", "visits"]).good(), "4");
         as_reader(&["--timeout=60", "del", "visits"]).bad(1);
         assert_eq!(cluster.get("visits"), "4");
@@ -81,17 +93,36 @@ fn the_backup_of_every_release_is_restored_and_the_json_of_commands_keeps_its_fi
     for release in releases() {
         let scratch = unpack(&release.join("cluster.tar.gz"));
         let config = configure(&scratch, 3, "restored");
-        run(["cluster", "restore", &scratch.path("backup"), "--config", &config]).good();
+        run([
+            "cluster",
+            "restore",
+            &scratch.path("backup"),
+            "--config",
+            &config,
+        ])
+        .good();
         let cluster = Up::start(&["--config", &config]);
         assert_has_pairs(&cluster, "2");
 
         for line in read(&release.join("fields.txt")).lines() {
-            let (command, promised) = line.split_once(": ").expect("a line has a command and its fields");
+            let (command, promised) = line
+                .split_once(": ")
+                .expect("a line has a command and its fields");
             let output = run(command.split(' ').chain(["--json", "--config", &config]));
             let mut found = BTreeSet::new();
-            fields("", &serde_json::from_str(&output.stdout).expect("the output is JSON"), &mut found);
-            let missing: Vec<_> = promised.split(' ').filter(|field| !found.contains(*field)).collect();
-            assert!(missing.is_empty(), "`{command} --json` has lost {missing:?}");
+            fields(
+                "",
+                &serde_json::from_str(&output.stdout).expect("the output is JSON"),
+                &mut found,
+            );
+            let missing: Vec<_> = promised
+                .split(' ')
+                .filter(|field| !found.contains(*field))
+                .collect();
+            assert!(
+                missing.is_empty(),
+                "`{command} --json` has lost {missing:?}"
+            );
         }
     }
 }
@@ -101,7 +132,16 @@ fn the_backup_of_every_release_is_restored_and_the_json_of_commands_keeps_its_fi
 pub(crate) fn restore_earlier_backup(app: &str) -> (Scratch, String) {
     let scratch = unpack(&root().join("tests/fixtures/samples/earlier-backups.tar.gz"));
     let config = configure(&scratch, 3, "restored");
-    run(["cluster", "restore", &scratch.path(app), "--app", app, "--config", &config]).good();
+    run([
+        "cluster",
+        "restore",
+        &scratch.path(app),
+        "--app",
+        app,
+        "--config",
+        &config,
+    ])
+    .good();
     (scratch, config)
 }
 
@@ -115,8 +155,12 @@ fn a_backup_of_commit_6e648bc2_is_restored() {
 fn fields(path: &str, value: &Value, found: &mut BTreeSet<String>) {
     found.insert(path.to_owned());
     match value {
-        Value::Array(items) => items.iter().for_each(|item| fields(&format!("{path}[]"), item, found)),
-        Value::Object(all) => all.iter().for_each(|(name, value)| fields(&format!("{path}.{name}"), value, found)),
+        Value::Array(items) => items
+            .iter()
+            .for_each(|item| fields(&format!("{path}[]"), item, found)),
+        Value::Object(all) => all
+            .iter()
+            .for_each(|(name, value)| fields(&format!("{path}.{name}"), value, found)),
         _ => {}
     }
 }
@@ -124,12 +168,16 @@ fn fields(path: &str, value: &Value, found: &mut BTreeSet<String>) {
 #[test]
 fn the_configuration_of_every_release_is_valid() {
     for release in releases() {
-        ClusterConfig::parse(&read(&release.join("cluster.toml"))).unwrap_or_else(|error| panic!("{error}"));
+        ClusterConfig::parse(&read(&release.join("cluster.toml")))
+            .unwrap_or_else(|error| panic!("{error}"));
     }
 }
 
 fn keys(scratch: &Scratch, name: &str) -> Keys {
-    KeySource::File(scratch.path(name).into()).load().expect("the file is valid").expect("it has keys")
+    KeySource::File(scratch.path(name).into())
+        .load()
+        .expect("the file is valid")
+        .expect("it has keys")
 }
 
 /// Decodes a sample of a layer. Checks that this program encodes the result as the same bytes.
@@ -140,21 +188,43 @@ fn describe(layer: &str, bytes: &Bytes, scratch: &Scratch) -> String {
             let header = Header::parse(&packet).unwrap();
             let mut encoded = vec![0; header.header_len()];
             header.emit(&mut encoded);
-            (format!("{header:?}"), [&encoded, packet.payload()].concat().into())
+            (
+                format!("{header:?}"),
+                [&encoded, packet.payload()].concat().into(),
+            )
         }
-        "message" => {
-            Message::parse(bytes).map(|(head, body)| (format!("{body:?} {head:?}"), body.emit(&head).into())).unwrap()
-        }
-        "command" => AdminMessage::decode(bytes).map(|command| (format!("{command:?}"), command.encode())).unwrap(),
-        "reply" => AdminReply::decode(bytes).map(|reply| (format!("{reply:?}"), reply.encode())).unwrap(),
+        "message" => Message::parse(bytes)
+            .map(|(head, body)| (format!("{body:?} {head:?}"), body.emit(&head).into()))
+            .unwrap(),
+        "command" => AdminMessage::decode(bytes)
+            .map(|command| (format!("{command:?}"), command.encode()))
+            .unwrap(),
+        "reply" => AdminReply::decode(bytes)
+            .map(|reply| (format!("{reply:?}"), reply.encode()))
+            .unwrap(),
         "sealed" => {
             let address: Address = "127.0.0.1:7400".parse().unwrap();
-            let config = keys(scratch, "cluster.key").node(vec![SocketRole { address, answers: 0 }], false).unwrap();
-            let (mut protector, mut packet) =
-                (PacketProtector::new(ProtectorConfig { started: 0, ..config }), bytes.to_vec());
-            let opened =
-                protector.open(NOW, 0, address, &mut packet).unwrap_or_else(|| panic!("{:?}", protector.counters()));
-            (format!("{:?}", Bytes::copy_from_slice(&packet[opened])), bytes.clone())
+            let config = keys(scratch, "cluster.key")
+                .node(
+                    vec![SocketRole {
+                        address,
+                        answers: 0,
+                    }],
+                    false,
+                )
+                .unwrap();
+            let mut protector = PacketProtector::new(ProtectorConfig {
+                started: 0,
+                ..config
+            });
+            let mut packet = bytes.to_vec();
+            let opened = protector
+                .open(NOW, 0, address, &mut packet)
+                .unwrap_or_else(|| panic!("{:?}", protector.counters()));
+            (
+                format!("{:?}", Bytes::copy_from_slice(&packet[opened])),
+                bytes.clone(),
+            )
         }
         other => panic!("there is no layer `{other}`"),
     };
@@ -166,12 +236,19 @@ fn describe(layer: &str, bytes: &Bytes, scratch: &Scratch) -> String {
 fn the_datagrams_of_every_release_keep_their_meaning() {
     let mut messages = BTreeMap::new();
     for release in releases() {
-        let (file, scratch, mut described) =
-            (release.join("datagrams.txt"), unpack(&release.join("cluster.tar.gz")), String::new());
+        let file = release.join("datagrams.txt");
+        let scratch = unpack(&release.join("cluster.tar.gz"));
+        let mut described = String::new();
         for line in read(&file).lines() {
-            let [layer, hex, ..] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
+            let [layer, hex, ..] = line.split(' ').collect::<Vec<_>>()[..] else {
+                panic!("{line}")
+            };
             let bytes = Bytes::from(from_hex(hex).unwrap());
-            _ = writeln!(described, "{layer} {hex} {}", describe(layer, &bytes, &scratch));
+            _ = writeln!(
+                described,
+                "{layer} {hex} {}",
+                describe(layer, &bytes, &scratch)
+            );
             if layer == "message" && bytes[0] == VERSION {
                 messages.insert(bytes[1], bytes);
             }
@@ -180,15 +257,26 @@ fn the_datagrams_of_every_release_keep_their_meaning() {
             fs::write(&file, &described).unwrap();
         }
         for (found, recorded) in described.lines().zip(read(&file).lines()) {
-            assert_eq!(found, recorded, "if only a name has changed, run this test with {UPDATE}=1");
+            assert_eq!(
+                found, recorded,
+                "if only a name has changed, run this test with {UPDATE}=1"
+            );
         }
         assert!(keys(&scratch, "gateway.key").role_status().is_ok());
-        assert!(keys(&scratch, "aggregator.key").aggregator(Vec::new()).is_ok());
+        assert!(
+            keys(&scratch, "aggregator.key")
+                .aggregator(Vec::new())
+                .is_ok()
+        );
     }
     for kind in (0..=u8::MAX).filter(|kind| !messages.contains_key(kind)) {
         let mut bytes = messages[&1].to_vec();
         bytes[1] = kind;
-        assert_eq!(Message::parse(&bytes.into()), Err(MessageError::UnknownKind(kind)), "this kind has no sample");
+        assert_eq!(
+            Message::parse(&bytes.into()),
+            Err(MessageError::UnknownKind(kind)),
+            "this kind has no sample"
+        );
     }
 }
 
@@ -199,16 +287,28 @@ fn the_promised_metrics_exist_and_are_all_that_alerts_and_dashboard_use() {
         let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
         let series = words.filter(|word| word.starts_with("hovercraft_"));
         let metric = |name: &str| {
-            ["_bucket", "_count", "_sum"].iter().fold(name, |name, end| name.trim_end_matches(end)).to_owned()
+            ["_bucket", "_count", "_sum"]
+                .iter()
+                .fold(name, |name, end| name.trim_end_matches(end))
+                .to_owned()
         };
         series.map(metric).collect()
     };
-    let (promised, all) = (names("docs/reference/compatibility.md"), names("docs/reference/metrics.md"));
+    let promised = names("docs/reference/compatibility.md");
+    let all = names("docs/reference/metrics.md");
     assert!(!promised.is_empty());
-    assert_eq!(Vec::from_iter(promised.difference(&all)), [] as [&String; 0]);
-    for file in ["deploy/prometheus/alerts.yml", "deploy/grafana/hovercraft.json"] {
-        let internal: Vec<_> =
-            names(file).into_iter().filter(|name| all.contains(name) && !promised.contains(name)).collect();
+    assert_eq!(
+        Vec::from_iter(promised.difference(&all)),
+        [] as [&String; 0]
+    );
+    for file in [
+        "deploy/prometheus/alerts.yml",
+        "deploy/grafana/hovercraft.json",
+    ] {
+        let internal: Vec<_> = names(file)
+            .into_iter()
+            .filter(|name| all.contains(name) && !promised.contains(name))
+            .collect();
         assert!(internal.is_empty(), "{file} uses {internal:?}");
     }
 }

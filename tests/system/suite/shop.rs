@@ -50,12 +50,17 @@ fn no_webhook_is_lost_when_each_process_is_killed() {
     let count = orders.len() as u64;
     for id in IDS {
         until("the replica has all orders and an empty outbox", || {
-            shop.metric(id, "shop_orders_total") == Some(count) && shop.metric(id, "shop_webhooks_pending") == Some(0)
+            shop.metric(id, "shop_orders_total") == Some(count)
+                && shop.metric(id, "shop_webhooks_pending") == Some(0)
         });
     }
     assert_eq!(receiver.orders(), orders);
     let stock = web.get(1, "/items/tea", &Position::default().to_string());
-    assert_eq!(stock.body, json!({ "stock": TEA - count }), "each order takes exactly one item");
+    assert_eq!(
+        stock.body,
+        json!({ "stock": TEA - count }),
+        "each order takes exactly one item"
+    );
 
     for id in IDS {
         shop.nodes.stop(id);
@@ -73,8 +78,15 @@ fn a_retry_holds_one_item_and_a_hold_expires() {
     let retry = web.post(2, "/items/pot/holds", "first");
     assert_eq!(first.status, 200);
     assert_eq!(retry.body, first.body);
-    assert_eq!(web.get(3, "/items/pot", &retry.position).body, json!({ "stock": 1 }));
-    assert_eq!(web.post(3, "/items/tea/holds", "first").status, 400, "the key belongs to another request");
+    assert_eq!(
+        web.get(3, "/items/pot", &retry.position).body,
+        json!({ "stock": 1 })
+    );
+    assert_eq!(
+        web.post(3, "/items/tea/holds", "first").status,
+        400,
+        "the key belongs to another request"
+    );
 
     shop.nodes.stop(1);
     shop.configure("hold_seconds", 1.into());
@@ -83,12 +95,21 @@ fn a_retry_holds_one_item_and_a_hold_expires() {
 
     let brief = web.post(1, "/items/pot/holds", "brief");
     assert_eq!(brief.status, 200);
-    until("the hold has expired", || web.get(2, "/items/pot", &brief.position).body == json!({ "stock": 1 }));
-    assert_eq!(web.post(3, &format!("/holds/{}/order", brief.body["hold"]), "late").status, 404);
+    until("the hold has expired", || {
+        web.get(2, "/items/pot", &brief.position).body == json!({ "stock": 1 })
+    });
+    assert_eq!(
+        web.post(3, &format!("/holds/{}/order", brief.body["hold"]), "late")
+            .status,
+        404
+    );
 
     // The outbox is ordered, so a webhook for the refused order would have arrived first.
     let id = first.body["hold"].as_u64().unwrap();
-    assert_eq!(web.post(3, &format!("/holds/{id}/order"), "in time").status, 200);
+    assert_eq!(
+        web.post(3, &format!("/holds/{id}/order"), "in time").status,
+        200
+    );
     until("a webhook has arrived", || !receiver.orders().is_empty());
     assert_eq!(receiver.orders(), BTreeSet::from([id]));
 }
@@ -108,10 +129,20 @@ fn nodes_recover_when_idle_connections_have_used_up_all_file_descriptors() {
     shop.restock("tea", 1);
 
     let addresses = IDS.iter().flat_map(|id| [web.address(*id); OPEN_FILES]);
-    let idle: Vec<_> = addresses.map(|address| TcpStream::connect(address).unwrap()).collect();
+    let idle: Vec<_> = addresses
+        .map(|address| TcpStream::connect(address).unwrap())
+        .collect();
     until("a node has failed to save a checkpoint", || {
-        shop.run(&["cluster", "snapshot", "--config", "shop.toml", "--timeout", "1"]);
-        IDS.iter().any(|id| shop.nodes.log(*id).contains("out of file descriptors"))
+        shop.run(&[
+            "cluster",
+            "snapshot",
+            "--config",
+            "shop.toml",
+            "--timeout",
+            "1",
+        ]);
+        IDS.iter()
+            .any(|id| shop.nodes.log(*id).contains("out of file descriptors"))
     });
 
     drop(idle);
@@ -134,7 +165,10 @@ impl Shop {
         let listeners = [(); 6].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
         let ports = listeners.map(|listener| listener.local_addr().unwrap().port());
         let (web_ports, metrics_ports) = ports.split_at(3);
-        let mut config = ClusterConfig { durability: Some(Durability::Sync), ..unicast_config(3) };
+        let mut config = ClusterConfig {
+            durability: Some(Durability::Sync),
+            ..unicast_config(3)
+        };
         for (entry, port) in config.nodes.iter_mut().zip(metrics_ports) {
             entry.metrics = Some(Address::v4(Ipv4Addr::LOCALHOST, *port));
         }
@@ -143,16 +177,35 @@ impl Shop {
         ClusterConfig::parse(&example).expect("the example's configuration is valid");
         let nodes = Nodes::new(config).without_init();
         let cluster: toml::Table = nodes.config.to_toml().parse().unwrap();
-        let mut shop = Self { nodes, web: Web::new(web_ports), settings: example.parse().unwrap() };
+        let mut shop = Self {
+            nodes,
+            web: Web::new(web_ports),
+            settings: example.parse().unwrap(),
+        };
         shop.configure("webhook", webhook.into());
         shop.configure("hovercraft", cluster.into());
 
-        let cluster_key = shop.nodes.config.key_file.as_deref().and_then(Path::to_str).unwrap();
-        shop.run(&["key", "client", "web", "--cluster", cluster_key]).good();
+        let cluster_key = shop
+            .nodes
+            .config
+            .key_file
+            .as_deref()
+            .and_then(Path::to_str)
+            .unwrap();
+        shop.run(&["key", "client", "web", "--cluster", cluster_key])
+            .good();
         for id in IDS {
             shop.serve(id);
         }
-        shop.run(&["cluster", "init", "--config", "shop.toml", "--timeout", "30"]).good();
+        shop.run(&[
+            "cluster",
+            "init",
+            "--config",
+            "shop.toml",
+            "--timeout",
+            "30",
+        ])
+        .good();
         for id in IDS {
             shop.web.wait_until_ready(id);
         }
@@ -162,7 +215,11 @@ impl Shop {
     /// Changes a top-level key of the file, for processes that start later.
     fn configure(&mut self, key: &str, value: toml::Value) {
         self.settings.insert(key.to_owned(), value);
-        fs::write(self.nodes.directory().join("shop.toml"), self.settings.to_string()).unwrap();
+        fs::write(
+            self.nodes.directory().join("shop.toml"),
+            self.settings.to_string(),
+        )
+        .unwrap();
     }
 
     fn binary() -> PathBuf {
@@ -171,7 +228,10 @@ impl Shop {
 
     fn command(&self, binary: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(binary);
-        command.current_dir(self.nodes.directory()).env("NO_PROXY", "127.0.0.1").env("no_proxy", "127.0.0.1");
+        command
+            .current_dir(self.nodes.directory())
+            .env("NO_PROXY", "127.0.0.1")
+            .env("no_proxy", "127.0.0.1");
         command
     }
 
@@ -188,12 +248,20 @@ impl Shop {
     /// Like `serve`, with a hard limit on open files.
     fn serve_with_limit(&mut self, id: u16, open_files: usize) {
         let mut shell = self.command("sh");
-        shell.args(["-c", &format!("ulimit -n {open_files}; exec \"$0\" \"$@\"")]).arg(Self::binary());
+        shell
+            .args(["-c", &format!("ulimit -n {open_files}; exec \"$0\" \"$@\"")])
+            .arg(Self::binary());
         self.launch(id, shell);
     }
 
     fn launch(&mut self, id: u16, mut command: Command) {
-        command.args(["serve", "--id", &id.to_string(), "--listen", self.web.address(id)]);
+        command.args([
+            "serve",
+            "--id",
+            &id.to_string(),
+            "--listen",
+            self.web.address(id),
+        ]);
         self.nodes.launch(id, &mut command);
     }
 
@@ -204,7 +272,9 @@ impl Shop {
 
     fn restock(&self, item: &str, count: u64) {
         let request = json!({ "Restock": { "item": item, "count": count } }).to_string();
-        let reply = self.run(&["call", "--config", "shop.toml", &request]).json();
+        let reply = self
+            .run(&["call", "--config", "shop.toml", &request])
+            .json();
         assert_eq!(reply, json!({ "Ok": { "stock": count } }));
     }
 
@@ -234,9 +304,18 @@ type HttpResult = Result<ureq::http::Response<ureq::Body>, ureq::Error>;
 
 impl Web {
     fn new(ports: &[u16]) -> Self {
-        let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None).timeout_global(Some(HANG));
-        let addresses = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        Self { http: config.build().new_agent(), addresses }
+        let config = ureq::Agent::config_builder()
+            .http_status_as_error(false)
+            .proxy(None)
+            .timeout_global(Some(HANG));
+        let addresses = ports
+            .iter()
+            .map(|port| format!("127.0.0.1:{port}"))
+            .collect();
+        Self {
+            http: config.build().new_agent(),
+            addresses,
+        }
     }
 
     fn address(&self, id: u16) -> &str {
@@ -245,15 +324,27 @@ impl Web {
 
     fn wait_until_ready(&self, id: u16) {
         let url = format!("http://{}/ready", self.address(id));
-        until("the process is ready", || self.http.get(&url).call().is_ok_and(|response| response.status() == 200));
+        until("the process is ready", || {
+            self.http
+                .get(&url)
+                .call()
+                .is_ok_and(|response| response.status() == 200)
+        });
     }
 
     fn get(&self, first: u16, path: &str, position: &str) -> Answer {
-        self.retry(first, path, |url| self.http.get(url).header(POSITION, position).call())
+        self.retry(first, path, |url| {
+            self.http.get(url).header(POSITION, position).call()
+        })
     }
 
     fn post(&self, first: u16, path: &str, key: &str) -> Answer {
-        self.retry(first, path, |url| self.http.post(url).header("idempotency-key", key).send_empty())
+        self.retry(first, path, |url| {
+            self.http
+                .post(url)
+                .header("idempotency-key", key)
+                .send_empty()
+        })
     }
 
     /// Tries one process after the other, as a load balancer does, until there is a final answer.
@@ -274,7 +365,10 @@ impl Answer {
     fn read(response: HttpResult) -> Option<Self> {
         let mut response = response.ok()?;
         let body = response.body_mut().read_to_string().ok()?;
-        let position = response.headers().get(POSITION).map_or("", |value| value.to_str().unwrap());
+        let position = response
+            .headers()
+            .get(POSITION)
+            .map_or("", |value| value.to_str().unwrap());
         Some(Self {
             status: response.status().as_u16(),
             body: serde_json::from_str(&body).unwrap_or_default(),
@@ -314,13 +408,19 @@ impl Load {
                 orders
             })
         });
-        Self { progress, customers: customers.into() }
+        Self {
+            progress,
+            customers: customers.into(),
+        }
     }
 
     fn wait_for_more_orders(&self) {
         let target = self.progress.orders.load(Ordering::Relaxed) + 20;
         until("more orders are acknowledged", || {
-            assert!(!self.customers.iter().any(JoinHandle::is_finished), "a customer has failed");
+            assert!(
+                !self.customers.iter().any(JoinHandle::is_finished),
+                "a customer has failed"
+            );
             self.progress.orders.load(Ordering::Relaxed) >= target
         });
     }
@@ -328,7 +428,10 @@ impl Load {
     /// Returns the ids of all acknowledged orders.
     fn finish(mut self) -> BTreeSet<u64> {
         self.progress.is_stopping.store(true, Ordering::Relaxed);
-        self.customers.drain(..).flat_map(|customer| customer.join().expect("the customer has not failed")).collect()
+        self.customers
+            .drain(..)
+            .flat_map(|customer| customer.join().expect("the customer has not failed"))
+            .collect()
     }
 }
 
@@ -346,8 +449,17 @@ fn order_tea(web: &Web, home: u16, number: usize) -> u64 {
     let ordered = web.post(home, &format!("/holds/{id}/order"), &format!("order-{id}"));
     assert_eq!(ordered.status, 200);
 
-    let seen = web.get(next_process(home), &format!("/orders/{id}"), &ordered.position);
-    assert_eq!(seen.body, json!({ "order": { "id": id, "item": "tea" } }), "status {}", seen.status);
+    let seen = web.get(
+        next_process(home),
+        &format!("/orders/{id}"),
+        &ordered.position,
+    );
+    assert_eq!(
+        seen.body,
+        json!({ "order": { "id": id, "item": "tea" } }),
+        "status {}",
+        seen.status
+    );
     id
 }
 
@@ -367,20 +479,34 @@ struct Inbox {
 
 impl Receiver {
     fn start() -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
+        let listener = runtime
+            .block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))
+            .unwrap();
         let url = format!("http://{}/orders", listener.local_addr().unwrap());
 
         let inbox = Arc::new(Mutex::new(Inbox::default()));
-        let router = Router::new().route("/orders", routing::post(receive)).with_state(Arc::clone(&inbox));
+        let router = Router::new()
+            .route("/orders", routing::post(receive))
+            .with_state(Arc::clone(&inbox));
         runtime.spawn(async move { axum::serve(listener, router).await });
-        Self { url, inbox, _runtime: runtime }
+        Self {
+            url,
+            inbox,
+            _runtime: runtime,
+        }
     }
 
     /// Starts refusing webhooks, and returns when the worker has one that it must retry.
     fn start_refusing(&self) {
         self.inbox.lock().unwrap().refused = Some(0);
-        until("a webhook was refused", || self.inbox.lock().unwrap().refused != Some(0));
+        until("a webhook was refused", || {
+            self.inbox.lock().unwrap().refused != Some(0)
+        });
     }
 
     fn accept(&self) {

@@ -20,44 +20,82 @@ fn another_process_reproduces_a_run_from_its_seed() {
         let told = json(&format!("sim replay --seed {}", report.seed));
         assert_eq!(told["trace"], format!("{:016x}", report.trace));
         assert_eq!(items(&told["recent"]).len(), report.recent.len());
-        assert_eq!(told, json(&format!("sim replay --seed {:#x}", report.seed)), "a second process reports the same");
+        assert_eq!(
+            told,
+            json(&format!("sim replay --seed {:#x}", report.seed)),
+            "a second process reports the same"
+        );
     }
 }
 
 #[test]
 fn the_replay_command_contains_all_overrides() {
     let mut overrides = Overrides::default();
-    overrides.leave_out(&registers().features(), "loss").expect("`loss` is a feature");
-    overrides.set("operations=5").expect("`operations` is a quantity");
+    overrides
+        .leave_out(&registers().features(), "loss")
+        .expect("`loss` is a feature");
+    overrides
+        .set("operations=5")
+        .expect("`operations` is a quantity");
     overrides.keep_none();
     let case = Case { seed: 7, overrides };
     let told = json(&format!("sim run {case}"));
-    assert_eq!(told["replay"], format!("{} sim replay {case}", lab::cli::NAME));
-    assert_eq!(told["trace"], format!("{:016x}", registers().run(&case).trace));
+    assert_eq!(
+        told["replay"],
+        format!("{} sim replay {case}", lab::cli::NAME)
+    );
+    assert_eq!(
+        told["trace"],
+        format!("{:016x}", registers().run(&case).trace)
+    );
     assert_ne!(told["trace"], json("sim run --seed 7")["trace"]);
     let wrong = run_lab(["sim", "run", "--seed", "7", "--without", "snow"]);
     assert_eq!(wrong.code, Some(2));
-    assert!(wrong.stderr.contains("unknown feature 'snow'"), "{}", wrong.stderr);
+    assert!(
+        wrong.stderr.contains("unknown feature 'snow'"),
+        "{}",
+        wrong.stderr
+    );
 }
 
 #[test]
 fn a_swarm_continues_from_its_file() {
     let path = std::env::temp_dir().join(format!("hovercraft-swarm-{}.json", std::process::id()));
     let swarm = |more: &str| {
-        let args = ["sim", "swarm", "--runs", "3", "--resume", path.to_str().expect("the path is text")];
+        let args = [
+            "sim",
+            "swarm",
+            "--runs",
+            "3",
+            "--resume",
+            path.to_str().expect("the path is text"),
+        ];
         run_lab(args.into_iter().chain(more.split_whitespace()))
     };
     let [first, second, other] = ["--seed 3", "", "--seed 4"].map(swarm);
     std::fs::remove_file(&path).expect("the swarm has written its file");
     assert_eq!([first.code, second.code, other.code], [0, 0, 2].map(Some));
-    assert!(second.stdout.starts_with("swarm with seed 3:"), "{}", second.stdout);
-    assert!(second.stdout.contains("6 runs since the first start, 0 failed"), "{}", second.stdout);
+    assert!(
+        second.stdout.starts_with("swarm with seed 3:"),
+        "{}",
+        second.stdout
+    );
+    assert!(
+        second
+            .stdout
+            .contains("6 runs since the first start, 0 failed"),
+        "{}",
+        second.stdout
+    );
 }
 
 #[test]
 fn a_swarm_of_one_mode_reports_its_coverage() {
     let told = json("sim swarm --runs 8 --seed 3 --mode raft");
-    assert_eq!((&told["runs"], &told["modes"]["raft"]), (&8.into(), &8.into()));
+    assert_eq!(
+        (&told["runs"], &told["modes"]["raft"]),
+        (&8.into(), &8.into())
+    );
     assert_eq!(told["failed"], Value::Null);
     assert!(told["messages"]["append"]["delivered"]["count"].as_u64() > Some(0));
     assert!(told["counters"]["elections_won"]["runs"].as_u64() > Some(0));
@@ -66,9 +104,19 @@ fn a_swarm_of_one_mode_reports_its_coverage() {
 #[test]
 fn the_bundled_services_survive_simulated_faults() {
     for app in ["kv", "locks", "counter"] {
-        let told = run(["sim", "swarm", "--app", app, "--runs", "4", "--seed", "1", "--json"]).json();
-        assert_eq!((&told["runs"], &told["failed"]), (&4.into(), &Value::Null), "{app}");
-        assert!(told["messages"]["request"]["delivered"]["count"].as_u64() > Some(0), "{app}");
+        let told = run([
+            "sim", "swarm", "--app", app, "--runs", "4", "--seed", "1", "--json",
+        ])
+        .json();
+        assert_eq!(
+            (&told["runs"], &told["failed"]),
+            (&4.into(), &Value::Null),
+            "{app}"
+        );
+        assert!(
+            told["messages"]["request"]["delivered"]["count"].as_u64() > Some(0),
+            "{app}"
+        );
     }
 }
 
@@ -86,16 +134,31 @@ fn the_shipped_binary_simulates_the_key_value_store_by_default() {
 fn a_service_without_a_simulation_is_refused() {
     for app in ["redis", "synthetic"] {
         let refused = run(["sim", "run", "--seed", "7", "--app", app]);
-        assert!(refused.bad(2).contains("possible values: kv, locks, counter"), "{refused:?}");
+        assert!(
+            refused
+                .bad(2)
+                .contains("possible values: kv, locks, counter"),
+            "{refused:?}"
+        );
     }
 }
 
 #[test]
 fn only_the_lab_has_the_benchmarks_of_the_project() {
-    assert!(run(["bench", "floor"]).bad(2).contains("unrecognized subcommand"));
+    assert!(
+        run(["bench", "floor"])
+            .bad(2)
+            .contains("unrecognized subcommand")
+    );
 
     let help = run_lab(["bench", "floor", "--help"]);
     let command = format!("{} bench floor", lab::cli::NAME);
-    assert!(help.good().contains(&format!("Usage: {command}")), "{help:?}");
-    assert!(help.stdout.contains(&format!("\n  {command}\n")), "{help:?}");
+    assert!(
+        help.good().contains(&format!("Usage: {command}")),
+        "{help:?}"
+    );
+    assert!(
+        help.stdout.contains(&format!("\n  {command}\n")),
+        "{help:?}"
+    );
 }

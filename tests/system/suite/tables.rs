@@ -14,7 +14,10 @@ use system_tests::{Finished, run, unicast_config, until};
 fn start() -> (Nodes, Load) {
     let mut config = unicast_config(3);
     config.durability = Some(Durability::Os);
-    (config.limits.snapshot_bytes, config.client.operation_timeout_ms) = (320_000, 600_000);
+    (
+        config.limits.snapshot_bytes,
+        config.client.operation_timeout_ms,
+    ) = (320_000, 600_000);
     let mut cluster = Nodes::new(config);
     cluster.start_each(1..=3);
     let load = Load::pipelined(&cluster.config.client_options(), 3, 4);
@@ -22,15 +25,30 @@ fn start() -> (Nodes, Load) {
 }
 
 fn kv(cluster: &Nodes, arguments: &[&str]) -> Finished {
-    run([&["kv", "--timeout=60", "--config", &cluster.path().to_string_lossy()], arguments].concat())
+    run([
+        &[
+            "kv",
+            "--timeout=60",
+            "--config",
+            &cluster.path().to_string_lossy(),
+        ],
+        arguments,
+    ]
+    .concat())
 }
 
 /// The files of a node with this extension.
 fn files(cluster: &Nodes, id: u16, extension: &str) -> Vec<PathBuf> {
-    let all =
-        fs::read_dir(cluster.directory().join(format!("data/node-{id}/snapshots"))).expect("the node has started");
+    let all = fs::read_dir(
+        cluster
+            .directory()
+            .join(format!("data/node-{id}/snapshots")),
+    )
+    .expect("the node has started");
     let paths = all.map(|file| file.expect("the directory can be read").path());
-    paths.filter(|path| path.extension().is_some_and(|end| end == extension)).collect()
+    paths
+        .filter(|path| path.extension().is_some_and(|end| end == extension))
+        .collect()
 }
 
 /// Writes so much that the journal of node 1 no longer has its first entries.
@@ -51,20 +69,41 @@ fn a_restart_needs_no_snapshot_and_a_damaged_page_is_replaced_by_a_peer() {
     assert_eq!(files(&cluster, 1, "snapshot"), [] as [PathBuf; 0]);
 
     // No request reads this value, so only a scrub can find the damage.
-    let tables = files(&cluster, 1, "tables").pop().expect("the node has a checkpoint");
-    for path in fs::read_dir(tables).expect("it exists").map(|file| file.expect("it can be read").path()) {
-        let (bytes, file) = (fs::read(&path).expect("it exists"), fs::File::options().write(true).open(&path));
-        for (at, _) in bytes.windows(8).enumerate().filter(|(_, word)| word == b"precious") {
-            file.as_ref().expect("it exists").write_all_at(b"P", at as u64).expect("it can be written");
+    let tables = files(&cluster, 1, "tables")
+        .pop()
+        .expect("the node has a checkpoint");
+    for path in fs::read_dir(tables)
+        .expect("it exists")
+        .map(|file| file.expect("it can be read").path())
+    {
+        let bytes = fs::read(&path).expect("it exists");
+        let file = fs::File::options().write(true).open(&path);
+        for (at, _) in bytes
+            .windows(8)
+            .enumerate()
+            .filter(|(_, word)| word == b"precious")
+        {
+            file.as_ref()
+                .expect("it exists")
+                .write_all_at(b"P", at as u64)
+                .expect("it can be written");
         }
     }
     cluster.start(1);
     let counters = ["node.snapshots_received", "node.checkpoints_saved"];
     until("node 1 has new tables", || {
-        assert!(cluster.is_running(1), "node 1 has exited: {:?}", cluster.log(1).lines().last());
+        assert!(
+            cluster.is_running(1),
+            "node 1 has exited: {:?}",
+            cluster.log(1).lines().last()
+        );
         counters.iter().all(|name| cluster.counter(1, name) > 0)
     });
-    assert!(cluster.log(1).contains("does not match its checksum"), "{}", cluster.log(1));
+    assert!(
+        cluster.log(1).contains("does not match its checksum"),
+        "{}",
+        cluster.log(1)
+    );
 
     // A majority needs node 1, and its state must be equal to that of node 2.
     cluster.kill_all();
@@ -81,12 +120,19 @@ fn a_node_whose_file_was_deleted_fetches_the_tables_under_load() {
     let (mut cluster, load) = start();
     outlast_journal(&cluster);
     cluster.stop(1);
-    files(&cluster, 1, "tables").iter().for_each(|path| fs::remove_dir_all(path).expect("it exists"));
+    files(&cluster, 1, "tables")
+        .iter()
+        .for_each(|path| fs::remove_dir_all(path).expect("it exists"));
     let config = cluster.path().to_string_lossy().into_owned();
     let findings = run(["doctor", "--before-start", "--id", "1", "--config", &config]).stdout;
-    assert!(findings.contains("n1 cannot read the snapshot or file of tables"), "{findings}");
+    assert!(
+        findings.contains("n1 cannot read the snapshot or file of tables"),
+        "{findings}"
+    );
     cluster.start(1);
-    until("node 1 has new tables", || cluster.counter(1, "node.checkpoints_saved") > 0);
+    until("node 1 has new tables", || {
+        cluster.counter(1, "node.checkpoints_saved") > 0
+    });
     assert!(cluster.counter(1, "node.snapshots_received") > 0);
     cluster.stop(2);
     load.answered(200);
@@ -98,9 +144,17 @@ fn the_quota_refuses_growth_and_survives_a_restart() {
     let (mut cluster, load) = start();
     load.finish();
     kv(&cluster, &["set", "key", "value"]).good();
-    assert!(kv(&cluster, &["quota", "0"]).good().ends_with(" of 0 bytes"));
+    assert!(
+        kv(&cluster, &["quota", "0"])
+            .good()
+            .ends_with(" of 0 bytes")
+    );
     cluster.kill_all();
     cluster.start_each(1..=3);
-    assert!(kv(&cluster, &["set", "key", "longer value"]).bad(1).contains("cluster quota"));
+    assert!(
+        kv(&cluster, &["set", "key", "longer value"])
+            .bad(1)
+            .contains("cluster quota")
+    );
     kv(&cluster, &["del", "key"]).good();
 }

@@ -10,10 +10,13 @@ use hovercraft::config::ReplierChoice;
 use hovercraft_config::{ClusterConfig, Durability};
 use serde_json::{Value, json};
 use system_tests::nodes::Nodes;
-use system_tests::{Finished, Scratch, book, counter, finish, items, program, unicast_config, until};
+use system_tests::{
+    Finished, Scratch, book, counter, finish, items, program, unicast_config, until,
+};
 
 /// The difference between the first program and those with an inserted variant.
-const MOVED: &str = "`Request::Drop` was variant 2 and is now variant 3; append new variants at the end";
+const MOVED: &str =
+    "`Request::Drop` was variant 2 and is now variant 3; append new variants at the end";
 
 /// Where a restarted node finds its state.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -81,12 +84,18 @@ fn a_migration_without_snapshots() {
 fn migrate(stored: Stored) {
     let urgent = r#"{"Add": {"priority": 1, "id": "99", "text": "urgent"}}"#;
     let mut cluster = roll("migrated", urgent, stored);
-    let mut jobs: Vec<String> = cluster.jobs.values().map(|text| format!("5 {text}")).collect();
+    let mut jobs: Vec<String> = cluster
+        .jobs
+        .values()
+        .map(|text| format!("5 {text}"))
+        .collect();
     jobs.insert(0, "1 urgent".to_owned());
     assert_eq!(cluster.call("migrated", urgent).json(), json!(jobs));
     cluster.refusal("first", "List");
 
-    until("no node needs version 1", || cluster.upgrade(&[]).json()["needs_previous_version"] == false);
+    until("no node needs version 1", || {
+        cluster.upgrade(&[]).json()["needs_previous_version"] == false
+    });
     cluster.check("third", &[]).good();
     cluster.restart(1, "third");
     cluster.nodes.stop(2);
@@ -109,7 +118,14 @@ fn the_rows_of_a_large_table_get_two_fields_under_load() {
     let path = cluster.nodes.path();
     let raise = |first: u64, count: u64| {
         let mut command = command("rows-1");
-        command.args(["call", &json!({ "Raise": [first, count] }).to_string(), "--timeout=30", "--config"]).arg(&path);
+        command
+            .args([
+                "call",
+                &json!({ "Raise": [first, count] }).to_string(),
+                "--timeout=30",
+                "--config",
+            ])
+            .arg(&path);
         finish(command, b"").good();
     };
     (0..ROWS / 2000).for_each(|part| raise(part * 2000, 2000));
@@ -117,8 +133,12 @@ fn the_rows_of_a_large_table_get_two_fields_under_load() {
     let batches = std::thread::scope(|scope| {
         // Half of the rows are never written again.
         let load = scope.spawn(move || {
-            let runs = |_: &u64| stopped.try_recv() != Err(std::sync::mpsc::TryRecvError::Disconnected);
-            (0..).take_while(runs).inspect(|batch| raise(batch * BATCH % (ROWS / 2), BATCH)).count() as u64
+            let runs =
+                |_: &u64| stopped.try_recv() != Err(std::sync::mpsc::TryRecvError::Disconnected);
+            (0..)
+                .take_while(runs)
+                .inspect(|batch| raise(batch * BATCH % (ROWS / 2), BATCH))
+                .count() as u64
         });
         let _stop = stop;
         cluster.upgrade(&["hold"]).good();
@@ -129,7 +149,9 @@ fn the_rows_of_a_large_table_get_two_fields_under_load() {
         }
         cluster.upgrade(&["release"]).good();
         cluster.wait_for_version(2);
-        until("no node needs version 1", || cluster.upgrade(&[]).json()["needs_previous_version"] == false);
+        until("no node needs version 1", || {
+            cluster.upgrade(&[]).json()["needs_previous_version"] == false
+        });
         (1..=3).for_each(|id| cluster.restart(id, "rows-3"));
         cluster.wait_for_version(3);
         cluster.nodes.stop(2);
@@ -141,7 +163,10 @@ fn the_rows_of_a_large_table_get_two_fields_under_load() {
     });
     cluster.restart_all("rows-3");
     let sums: [u64; 5] = serde_json::from_value(cluster.call("rows-3", "Sums").json()).unwrap();
-    assert_eq!(sums[..4], [ROWS, ROWS + batches * BATCH, 7 * ROWS, 7 * ROWS]);
+    assert_eq!(
+        sums[..4],
+        [ROWS, ROWS + batches * BATCH, 7 * ROWS, 7 * ROWS]
+    );
     // A row of the first version has 69 bytes with its key, and each new field takes one more.
     assert!((69 * ROWS..=70 * ROWS).contains(&sums[4]), "{sums:?}");
     cluster.assert_replicas_agree();
@@ -162,13 +187,28 @@ fn roll(new: &str, request: &str, stored: Stored) -> Cluster {
         cluster.lead(leader);
         cluster.add("first");
         // A client that has retransmitted its ClientHello may not learn the difference.
-        [(); 3].map(|()| cluster.refusal(new, request).split(['.', '\n']).next().map(str::to_owned))
+        [(); 3].map(|()| {
+            cluster
+                .refusal(new, request)
+                .split(['.', '\n'])
+                .next()
+                .map(str::to_owned)
+        })
     });
-    assert!(refusals.as_flattened().iter().all(|refusal| *refusal == refusals[0][0]), "{refusals:#?}");
+    assert!(
+        refusals
+            .as_flattened()
+            .iter()
+            .all(|refusal| *refusal == refusals[0][0]),
+        "{refusals:#?}"
+    );
     cluster.assert_jobs_on_all_nodes("first");
     let status = cluster.nodes.status();
     let versions = |name: &str| [0, 1, 2].map(|node| status["nodes"][node][name].as_u64());
-    assert_eq!((versions("program_version"), versions("version_in_force")), ([2, 2, 1].map(Some), [Some(1); 3]));
+    assert_eq!(
+        (versions("program_version"), versions("version_in_force")),
+        ([2, 2, 1].map(Some), [Some(1); 3])
+    );
 
     // The old program continues from the files that the new one has written.
     cluster.store(stored);
@@ -196,13 +236,18 @@ fn programs_that_do_not_fit_change_no_file_and_their_clients_no_state() {
         ("inserted-raised", MOVED),
         ("third", "give the service a `migration` from version 1"),
         ("other", "does not fit the requests"),
-        ("book", "the cluster has the service `jobs`, but this program has `book`"),
+        (
+            "book",
+            "the cluster has the service `jobs`, but this program has `book`",
+        ),
         ("tagged", "the requests of the service cannot be encoded"),
     ];
     for stored in [Stored::InLog, Stored::InSnapshots] {
         cluster.store(stored);
         cluster.nodes.stop(1);
-        incompatibilities.iter().for_each(|(program, why)| cluster.assert_refused_start(1, program, why));
+        incompatibilities
+            .iter()
+            .for_each(|(program, why)| cluster.assert_refused_start(1, program, why));
         cluster.start(1, "first", &[]);
         cluster.wait(1);
     }
@@ -215,13 +260,26 @@ fn programs_that_do_not_fit_change_no_file_and_their_clients_no_state() {
             let check = cluster.check(program, source);
             assert!(check.bad(1).contains(why), "{program}: {check:?}");
         }
-        ["first", "fields", "migrated"].iter().for_each(|program| _ = cluster.check(program, source).good());
+        ["first", "fields", "migrated"]
+            .iter()
+            .for_each(|program| _ = cluster.check(program, source).good());
     }
 
     // The cluster could decode each of these requests. The first one has the bytes of `Drop`.
-    until("a refusal names the difference", || cluster.refusal("inserted", r#"{"Peek": "1"}"#).contains("Request::"));
+    until("a refusal names the difference", || {
+        cluster
+            .refusal("inserted", r#"{"Peek": "1"}"#)
+            .contains("Request::")
+    });
     cluster.refusal("other", "0");
-    assert!(cluster.refusal("book", r#"{"Take": {"item": "sixteen letters!", "count": 0}}"#).contains("jobs"));
+    assert!(
+        cluster
+            .refusal(
+                "book",
+                r#"{"Take": {"item": "sixteen letters!", "count": 0}}"#
+            )
+            .contains("jobs")
+    );
     cluster.assert_jobs_on_all_nodes("first");
 }
 
@@ -241,7 +299,9 @@ fn in_memory_a_program_that_does_not_fit_stops_and_one_that_fits_joins() {
     cluster.start(1, "fields", &[]);
     cluster.wait(1);
     cluster.assert_jobs_on_all_nodes("first");
-    [2, 3].into_iter().for_each(|id| cluster.restart(id, "fields"));
+    [2, 3]
+        .into_iter()
+        .for_each(|id| cluster.restart(id, "fields"));
     cluster.wait_for_version(2);
     cluster.assert_jobs_on_all_nodes("fields");
 }
@@ -252,7 +312,10 @@ fn changed_replies_stop_the_replay_until_an_operator_accepts_them() {
     cluster.assert_replicas_agree();
     cluster.nodes.stop(1);
     let log = cluster.failed_start(1, "forgotten");
-    assert!(log.contains("has changed the behaviour of the service without a higher `VERSION`"), "{log}");
+    assert!(
+        log.contains("has changed the behaviour of the service without a higher `VERSION`"),
+        "{log}"
+    );
     cluster.start(1, "first", &[]);
     cluster.wait(1);
     cluster.assert_jobs_on_all_nodes("first");
@@ -261,7 +324,9 @@ fn changed_replies_stop_the_replay_until_an_operator_accepts_them() {
     (1..=3).for_each(|id| cluster.nodes.stop(id));
     let logs = [1, 2, 3].map(|id| cluster.failed_start(id, "forgotten"));
     for (id, log) in (1..).zip(logs) {
-        let (_, rest) = log.split_once("`accept_changed_replies = ").unwrap_or_else(|| panic!("{log}"));
+        let (_, rest) = log
+            .split_once("`accept_changed_replies = ")
+            .unwrap_or_else(|| panic!("{log}"));
         let index = rest.split('`').next().expect("`split` returns a part");
         cluster.start(id, "forgotten", &["--accept-changed-replies", index]);
     }
@@ -297,11 +362,20 @@ fn diverge_after_a_snapshot(leader: u16) {
     cluster.call("first", r#"{"Add": ["9", "job 9"]}"#).good();
     cluster.jobs.insert(9, "job 9".to_owned());
     let after = (1..=3).filter_map(|id| cluster.nodes.applied(id)).max();
-    let blame = "the upgrade changes the behaviour of the service without a higher `VERSION`. Replies from entry ";
-    until("node 1 blames the upgrade", || cluster.nodes.log(1).contains(blame));
+    let blame = "the upgrade changes the behaviour of the service without a higher `VERSION`. \
+                 Replies from entry ";
+    until("node 1 blames the upgrade", || {
+        cluster.nodes.log(1).contains(blame)
+    });
     let log = cluster.nodes.log(1);
-    let affected = log.split(blame).nth(1).and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok());
-    assert!(before < affected && affected <= after, "the write is between entries {before:?} and {after:?}: {log}");
+    let affected = log
+        .split(blame)
+        .nth(1)
+        .and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok());
+    assert!(
+        before < affected && affected <= after,
+        "the write is between entries {before:?} and {after:?}: {log}"
+    );
     cluster.restart(1, "first");
     cluster.assert_jobs_on_all_nodes("first");
 }
@@ -315,7 +389,11 @@ fn an_operator_holds_the_change_and_releases_it_without_a_dead_member() {
     cluster.add("fields");
     cluster.refusal("fields", "Audit");
     let shown = cluster.upgrade(&[]).json();
-    assert_eq!((&shown["held"], &shown["version_in_force"]), (&json!(true), &json!(1)), "{shown}");
+    assert_eq!(
+        (&shown["held"], &shown["version_in_force"]),
+        (&json!(true), &json!(1)),
+        "{shown}"
+    );
 
     // After the trial, all nodes can still go back.
     cluster.store(Stored::InSnapshots);
@@ -327,10 +405,16 @@ fn an_operator_holds_the_change_and_releases_it_without_a_dead_member() {
     cluster.call("fields", "Audit").good();
 
     let mut cluster = Cluster::new(Durability::Os);
-    [1, 2].into_iter().for_each(|id| cluster.restart(id, "appended"));
+    [1, 2]
+        .into_iter()
+        .for_each(|id| cluster.restart(id, "appended"));
     cluster.nodes.stop(3);
     cluster.refusal("appended", "Clear");
-    assert!(cluster.upgrade(&[]).json()["waits"].as_str().is_some_and(|waits| waits.contains("n3")));
+    assert!(
+        cluster.upgrade(&[]).json()["waits"]
+            .as_str()
+            .is_some_and(|waits| waits.contains("n3"))
+    );
     cluster.upgrade(&["release", "--without", "3"]).good();
     cluster.jobs.clear();
     assert_eq!(cluster.call("appended", "Clear").json(), json!([]));
@@ -350,7 +434,12 @@ fn the_recorded_first_version_tells_the_same_programs_apart() {
         finish(command, b"")
     };
     let first = record("first");
-    assert!(["Add", "Drop", "List"].iter().all(|request| first.good().contains(request)), "{first:?}");
+    assert!(
+        ["Add", "Drop", "List"]
+            .iter()
+            .all(|request| first.good().contains(request)),
+        "{first:?}"
+    );
     assert!(record("forgotten").bad(1).contains("raise `VERSION` to 2"));
     assert!(record("inserted").bad(1).contains(MOVED));
     assert!(record("tagged").bad(1).contains("cannot be encoded"));
@@ -377,11 +466,18 @@ struct Cluster {
 
 impl Cluster {
     fn stopped(durability: Durability) -> Self {
-        let mut config = ClusterConfig { durability: Some(durability), ..unicast_config(3) };
+        let mut config = ClusterConfig {
+            durability: Some(durability),
+            ..unicast_config(3)
+        };
         // Otherwise the leader of an idle cluster gives all replies.
         config.replier_choice = ReplierChoice::Random;
         config.client.direct_reads = false;
-        Self { nodes: Nodes::new(config), jobs: BTreeMap::new(), last_id: 0 }
+        Self {
+            nodes: Nodes::new(config),
+            jobs: BTreeMap::new(),
+            last_id: 0,
+        }
     }
 
     /// Starts the first program, adds six jobs, and drops two of them.
@@ -391,7 +487,12 @@ impl Cluster {
         (0..6).for_each(|_| cluster.add("first"));
         for id in [2, 5] {
             cluster.jobs.remove(&id);
-            assert_eq!(cluster.call("first", &json!({ "Drop": id.to_string() }).to_string()).json(), cluster.texts());
+            assert_eq!(
+                cluster
+                    .call("first", &json!({ "Drop": id.to_string() }).to_string())
+                    .json(),
+                cluster.texts()
+            );
         }
         cluster.nodes.cluster(&["wait"]).good();
         cluster
@@ -435,8 +536,12 @@ impl Cluster {
     fn failed_start(&mut self, id: u16, program: &str) -> String {
         let earlier = self.nodes.log(id).len();
         self.start(id, program, &[]);
-        let (code, log) = (self.nodes.ended(id), self.nodes.log(id).split_off(earlier));
-        assert!(code == Some(78) && !log.contains("panicked"), "{program} has ended with {code:?}: {log}");
+        let code = self.nodes.ended(id);
+        let log = self.nodes.log(id).split_off(earlier);
+        assert!(
+            code == Some(78) && !log.contains("panicked"),
+            "{program} has ended with {code:?}: {log}"
+        );
         log
     }
 
@@ -448,7 +553,10 @@ impl Cluster {
         let log = self.failed_start(id, program);
         assert!(log.contains(why), "{program}: {log}");
         let after = files(&self.data(id));
-        let changed = before.keys().chain(after.keys()).find(|path| before.get(*path) != after.get(*path));
+        let changed = before
+            .keys()
+            .chain(after.keys())
+            .find(|path| before.get(*path) != after.get(*path));
         assert_eq!(changed, None, "{program} has changed a file");
     }
 
@@ -464,7 +572,8 @@ impl Cluster {
             return;
         }
         self.nodes.cluster(&["wait"]).good();
-        let (before, taken) = (self.nodes.status(), "node.snapshots_taken");
+        let before = self.nodes.status();
+        let taken = "node.snapshots_taken";
         self.nodes.cluster(&["snapshot"]).good();
         until("all nodes have a snapshot", || {
             let now = self.nodes.status();
@@ -475,7 +584,10 @@ impl Cluster {
     /// Runs a command of a program against this cluster.
     fn run(&self, program: &str, arguments: &[&str]) -> Finished {
         let mut command = command(program);
-        command.args(arguments).args(["--timeout=30", "--config"]).arg(self.nodes.path());
+        command
+            .args(arguments)
+            .args(["--timeout=30", "--config"])
+            .arg(self.nodes.path());
         finish(command, b"")
     }
 
@@ -484,11 +596,15 @@ impl Cluster {
     }
 
     fn check(&self, program: &str, options: &[&str]) -> Finished {
-        self.run(program, &[&["cluster", "upgrade", "check"], options].concat())
+        self.run(
+            program,
+            &[&["cluster", "upgrade", "check"], options].concat(),
+        )
     }
 
     fn upgrade(&self, arguments: &[&str]) -> Finished {
-        self.nodes.cluster(&[&["upgrade"], arguments, &["--json"]].concat())
+        self.nodes
+            .cluster(&[&["upgrade"], arguments, &["--json"]].concat())
     }
 
     #[track_caller]
@@ -503,8 +619,12 @@ impl Cluster {
     #[track_caller]
     fn add(&mut self, program: &str) {
         self.last_id += 1;
-        let (id, text) = (self.last_id, format!("job {}", self.last_id));
-        let reply = self.call(program, &json!({ "Add": [id.to_string(), text] }).to_string());
+        let id = self.last_id;
+        let text = format!("job {}", self.last_id);
+        let reply = self.call(
+            program,
+            &json!({ "Add": [id.to_string(), text] }).to_string(),
+        );
         self.jobs.insert(id, text);
         assert_eq!(reply.json(), self.texts());
     }
@@ -513,7 +633,10 @@ impl Cluster {
     #[track_caller]
     fn refusal(&self, program: &str, request: &str) -> String {
         let refused = self.call(program, request);
-        assert!(refused.bad(1).contains("refused") && refused.stderr.contains("was not executed"), "{refused:?}");
+        assert!(
+            refused.bad(1).contains("refused") && refused.stderr.contains("was not executed"),
+            "{refused:?}"
+        );
         refused.stderr
     }
 
@@ -525,7 +648,8 @@ impl Cluster {
     /// Lists the jobs until every node has replied.
     #[track_caller]
     fn assert_on_all_nodes(&self, program: &str, jobs: &Value) {
-        let (before, reads) = (self.nodes.status(), "applier.reads_executed");
+        let before = self.nodes.status();
+        let reads = "applier.reads_executed";
         until("every node has executed a read", || {
             (0..3).for_each(|_| assert_eq!(self.call(program, "List").json(), *jobs));
             let now = self.nodes.status();
@@ -541,8 +665,15 @@ impl Cluster {
         until("all replicas are confirmed", || {
             let status = self.nodes.members();
             let members = items(&status["members"]);
-            assert!(members.iter().all(|member| member["affected_from"].is_null()), "{status}");
-            members.iter().all(|member| member["confirmed"].as_u64() >= applied)
+            assert!(
+                members
+                    .iter()
+                    .all(|member| member["affected_from"].is_null()),
+                "{status}"
+            );
+            members
+                .iter()
+                .all(|member| member["confirmed"].as_u64() >= applied)
         });
         applied
     }

@@ -17,7 +17,10 @@ fn a_watch_prints_each_change_once_while_the_leader_dies() {
             up.kill(up.leader());
         }
         // The value names the change, so that a missing or repeated one shows.
-        assert_eq!(up.kv(&["--timeout", "60", "incr", "a/n"]).good(), number.to_string());
+        assert_eq!(
+            up.kv(&["--timeout", "60", "incr", "a/n"]).good(),
+            number.to_string()
+        );
         if number % 10 == 0 {
             up.kv(&["--timeout", "60", "set", "b", "elsewhere"]).good();
         }
@@ -28,7 +31,11 @@ fn a_watch_prints_each_change_once_while_the_leader_dies() {
     }
     assert_eq!(watch.next_line(), "del\ta/n");
     up.set("a/end", "x");
-    assert_eq!(watch.next_line(), "set\ta/end\tx", "nothing is repeated later");
+    assert_eq!(
+        watch.next_line(),
+        "set\ta/end\tx",
+        "nothing is repeated later"
+    );
 }
 
 #[test]
@@ -54,7 +61,11 @@ impl Watch {
     /// Returns when the watch has begun.
     fn start(up: &Up, prefix: &str) -> Self {
         let mut command = Command::new(program());
-        command.arg("kv").arg("--config").arg(up.config_path()).args(["watch", prefix]);
+        command
+            .arg("kv")
+            .arg("--config")
+            .arg(up.config_path())
+            .args(["watch", prefix]);
         let mut child = command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -64,16 +75,30 @@ impl Watch {
         let [(sender, lines), (begin, begun)] = [mpsc::channel(), mpsc::channel()];
         let stdout = BufReader::new(child.stdout.take().expect("the stream is piped"));
         let stderr = BufReader::new(child.stderr.take().expect("the stream is piped"));
-        std::thread::spawn(move || stdout.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
-        std::thread::spawn(move || stderr.lines().map_while(Result::ok).try_for_each(|line| begin.send(line)));
-        let first = begun.recv_timeout(HANG).expect("the watch says that it has begun");
+        std::thread::spawn(move || {
+            stdout
+                .lines()
+                .map_while(Result::ok)
+                .try_for_each(|line| sender.send(line))
+        });
+        std::thread::spawn(move || {
+            stderr
+                .lines()
+                .map_while(Result::ok)
+                .try_for_each(|line| begin.send(line))
+        });
+        let first = begun
+            .recv_timeout(HANG)
+            .expect("the watch says that it has begun");
         assert!(first.starts_with("watching"), "{first}");
         Self { child, lines }
     }
 
     #[track_caller]
     fn next_line(&self) -> String {
-        self.lines.recv_timeout(HANG).expect("the watch prints another change")
+        self.lines
+            .recv_timeout(HANG)
+            .expect("the watch prints another change")
     }
 }
 

@@ -28,42 +28,84 @@ fn requests_of_the_c_implementation_are_answered_in_its_format() {
     std::fs::create_dir(&directory).expect("the directory can be created");
     let path = directory.join("plain.toml");
     let config = local_config(3);
-    let mut config = ClusterConfig { sessionless_clients: true, ..config };
+    let mut config = ClusterConfig {
+        sessionless_clients: true,
+        ..config
+    };
     // This client never retransmits, so an election could lose its request.
     config.timing.tolerate_stalls();
     std::fs::write(&path, config.to_toml()).expect("the file can be written");
     let up = Up::start(&["--config", path.to_str().expect("the path is text")]);
     up.cluster(&["wait"]).good();
     let group = config.request_fan_out();
-    let socket = group.sender_socket(TTL_DEFAULT).expect("the socket can be opened");
-    socket.set_read_timeout(Some(HANG)).expect("the timeout is valid");
+    let socket = group
+        .sender_socket(TTL_DEFAULT)
+        .expect("the socket can be opened");
+    socket
+        .set_read_timeout(Some(HANG))
+        .expect("the timeout is valid");
     let nodes: Vec<Address> = config.nodes.iter().map(|entry| entry.requests).collect();
 
     let mut answered = Vec::new();
     let mut ask = |policy: u8, rid: u16, request: &Request| {
         let packet = c_request(policy, rid, &request.encode());
-        socket.send_to(&packet, config.request_group).expect("the datagram can be sent");
+        socket
+            .send_to(&packet, config.request_group)
+            .expect("the datagram can be sent");
         let mut buffer = [0xa5; 2048];
         let (len, from) = socket.recv_from(&mut buffer).expect("a node answers");
         let [high, low] = rid.to_be_bytes();
         // Type RESPONSE, policy FIXED, first and last of 1 packet.
         assert_eq!(buffer[..8], [0xcc, 8, 0x11, 0xc0, high, low, 0, 1]);
         answered.push(rid);
-        assert!(nodes.iter().any(|node| from == (*node).into()), "{from} is not the unicast address of a node");
-        Response::decode(&Bytes::copy_from_slice(&buffer[8..len])).expect("the service's reply is valid")
+        assert!(
+            nodes.iter().any(|node| from == (*node).into()),
+            "{from} is not the unicast address of a node"
+        );
+        Response::decode(&Bytes::copy_from_slice(&buffer[8..len]))
+            .expect("the service's reply is valid")
     };
     // Policies REPLICATED and REPLICATED_NO_SIDE_EFFECTS.
-    let set = Request::Set { key: "k".into(), value: "v".into() };
+    let set = Request::Set {
+        key: "k".into(),
+        value: "v".into(),
+    };
     assert_eq!(ask(2, 7, &set), Response::Stored);
-    assert_eq!(ask(3, 8, &Request::Get { key: "k".into() }), Response::Value(Some("v".into())));
+    assert_eq!(
+        ask(3, 8, &Request::Get { key: "k".into() }),
+        Response::Value(Some("v".into()))
+    );
     // Each request is answered once, by one node. A second reply would be taken for the reply to
     // the next request.
     for rid in 100..200 {
-        assert_eq!(ask(2, rid, &Request::Incr { key: "n".into(), delta: 1 }), Response::Number(i64::from(rid) - 99));
+        assert_eq!(
+            ask(
+                2,
+                rid,
+                &Request::Incr {
+                    key: "n".into(),
+                    delta: 1
+                }
+            ),
+            Response::Number(i64::from(rid) - 99)
+        );
     }
     // Nodes ignore the policy: the service decides whether a request is a write.
-    assert_eq!(ask(3, 300, &Request::Set { key: "k".into(), value: "w".into() }), Response::Stored);
-    assert_eq!(ask(2, 301, &Request::Get { key: "k".into() }), Response::Value(Some("w".into())));
+    assert_eq!(
+        ask(
+            3,
+            300,
+            &Request::Set {
+                key: "k".into(),
+                value: "w".into()
+            }
+        ),
+        Response::Stored
+    );
+    assert_eq!(
+        ask(2, 301, &Request::Get { key: "k".into() }),
+        Response::Value(Some("w".into()))
+    );
     drop(answered);
     std::fs::remove_dir_all(directory).expect("the directory can be removed");
 }
@@ -73,7 +115,10 @@ struct Noise(u64);
 
 impl Noise {
     fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         self.0 >> 33
     }
 
@@ -105,7 +150,10 @@ fn garbage_at_every_port_is_counted_and_ignored() {
         let up = Up::start(&["--fan-out", fan_out]);
         up.set("before", "1");
         let config = up.config();
-        let stranger = config.request_fan_out().sender_socket(TTL_DEFAULT).expect("the socket can be opened");
+        let stranger = config
+            .request_fan_out()
+            .sender_socket(TTL_DEFAULT)
+            .expect("the socket can be opened");
         let mut targets: Vec<Address> = Vec::new();
         for entry in &config.nodes {
             targets.extend([entry.requests, entry.peers]);
@@ -122,15 +170,23 @@ fn garbage_at_every_port_is_counted_and_ignored() {
             // reaches the node.
             for _ in 0..AT_A_TIME {
                 for target in &targets {
-                    stranger.send_to(&noise.datagram(), target).expect("the datagram can be sent");
+                    stranger
+                        .send_to(&noise.datagram(), target)
+                        .expect("the datagram can be sent");
                 }
             }
             let status = up.status();
-            up.ids().into_iter().all(|id| counter(&status, id, "protector.packets_refused_unsealed") > ENOUGH)
+            up.ids()
+                .into_iter()
+                .all(|id| counter(&status, id, "protector.packets_refused_unsealed") > ENOUGH)
         });
         assert_eq!(up.get("before"), "1");
         up.set("after", "2");
-        assert!(up.ids().into_iter().all(|id| system_tests::alive(up.pid(id))));
+        assert!(
+            up.ids()
+                .into_iter()
+                .all(|id| system_tests::alive(up.pid(id)))
+        );
     }
 }
 
@@ -138,15 +194,30 @@ fn garbage_at_every_port_is_counted_and_ignored() {
 fn empty_and_maximum_length_datagrams_are_ignored() {
     let up = Up::start(&["--fan-out", "unicast"]);
     let stranger = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("the socket can be opened");
-    stranger.set_write_timeout(Some(Duration::from_secs(10))).expect("the timeout is valid");
+    stranger
+        .set_write_timeout(Some(Duration::from_secs(10)))
+        .expect("the timeout is valid");
     for entry in &up.config().nodes {
-        for port in [Some(entry.requests), Some(entry.peers), entry.group_requests].into_iter().flatten() {
+        for port in [
+            Some(entry.requests),
+            Some(entry.peers),
+            entry.group_requests,
+        ]
+        .into_iter()
+        .flatten()
+        {
             for len in [0, 1, 7, 8, 9, 1472, 1473, 16_384, 65_507] {
-                stranger.send_to(&vec![0xcc; len], port).expect("the datagram can be sent");
+                stranger
+                    .send_to(&vec![0xcc; len], port)
+                    .expect("the datagram can be sent");
             }
         }
     }
     up.set("a", "1");
     assert_eq!(up.get("a"), "1");
-    assert!(up.ids().into_iter().all(|id| system_tests::alive(up.pid(id))));
+    assert!(
+        up.ids()
+            .into_iter()
+            .all(|id| system_tests::alive(up.pid(id)))
+    );
 }

@@ -41,15 +41,26 @@ fn spawn_with_guardian(command: &mut Command) -> io::Result<(Child, Tether)> {
     let mut shell = Command::new("/bin/sh");
     // In a process group of its own, the guardian survives the Ctrl-C that ends this process.
     shell.args(["-c", GUARDIAN]).env_clear().process_group(0);
-    let guardian = shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-    let pipe = guardian.stdin.as_ref().ok_or(ErrorKind::BrokenPipe)?.as_raw_fd();
-    let tether = Tether { guardian: Some(guardian) };
+    let guardian = shell
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()?;
+    let pipe = guardian
+        .stdin
+        .as_ref()
+        .ok_or(ErrorKind::BrokenPipe)?
+        .as_raw_fd();
+    let tether = Tether {
+        guardian: Some(guardian),
+    };
     // The child itself tells its id. So it is guarded even if this process ends during the start.
     // SAFETY: between fork and exec the closure allocates nothing, and calls only getpid and write.
     // `tether` keeps the pipe open until the child has started.
     unsafe {
         command.pre_exec(move || {
-            let (mut line, mut rest) = (*b"          \n", libc::getpid().unsigned_abs());
+            let mut line = *b"          \n";
+            let mut rest = libc::getpid().unsigned_abs();
             for digit in line[..10].iter_mut().rev() {
                 if rest > 0 {
                     (*digit, rest) = (b'0' + (rest % 10) as u8, rest / 10);
@@ -69,7 +80,11 @@ fn spawn_with_guardian(command: &mut Command) -> io::Result<(Child, Tether)> {
 /// of [`spawn`] for a program with file capabilities (`setcap`). Returns `false` if the process
 /// `parent` has already ended.
 pub fn stay_tethered(parent: u32) -> bool {
-    prefer_linux!(process::die_with(parent).err().is_none_or(|error| error.raw_os_error() != Some(libc::ESRCH)));
+    prefer_linux!(
+        process::die_with(parent)
+            .err()
+            .is_none_or(|error| error.raw_os_error() != Some(libc::ESRCH))
+    );
     _ = parent;
     true
 }
@@ -77,7 +92,10 @@ pub fn stay_tethered(parent: u32) -> bool {
 /// Returns a command that runs this program. On Linux it does so even if the file was replaced.
 pub fn this_program() -> Command {
     prefer_linux!(process::this_program());
-    Command::new(std::env::current_exe().unwrap_or_else(|_| std::env::args_os().next().unwrap_or_default().into()))
+    Command::new(
+        std::env::current_exe()
+            .unwrap_or_else(|_| std::env::args_os().next().unwrap_or_default().into()),
+    )
 }
 
 /// Makes this process the parent of all its orphaned descendants. So
@@ -88,7 +106,9 @@ pub fn this_program() -> Command {
 /// On every system but Linux.
 pub fn adopt_orphans() -> io::Result<()> {
     prefer_linux!(process::adopt_orphans());
-    Err(crate::needs_linux("finding all processes that a command starts"))
+    Err(crate::needs_linux(
+        "finding all processes that a command starts",
+    ))
 }
 
 #[cfg(test)]
@@ -106,7 +126,10 @@ mod tests {
         let (mut child, mut tether) = guarded_cat();
         let _input = child.stdin.take();
         tether.guardian.as_mut().expect("there is a guardian").stdin = None;
-        assert_eq!(child.wait().expect("the child exists").signal(), Some(libc::SIGKILL));
+        assert_eq!(
+            child.wait().expect("the child exists").signal(),
+            Some(libc::SIGKILL)
+        );
     }
 
     #[test]

@@ -89,10 +89,20 @@ pub fn drop_cache(file: &File, offsets: Range<u64>) {
     // SAFETY: the call accesses no memory.
     let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.max(1) as u64;
     let from = offsets.start - offsets.start % page;
-    let (Ok(from), Ok(len @ 1..)) = (from.try_into(), offsets.end.saturating_sub(from).try_into()) else { return };
+    let (Ok(from), Ok(len @ 1..)) = (from.try_into(), offsets.end.saturating_sub(from).try_into())
+    else {
+        return;
+    };
     // SAFETY: the system chooses the place of the mapping, and nothing accesses its memory.
     unsafe {
-        let map = libc::mmap(std::ptr::null_mut(), len, libc::PROT_READ, libc::MAP_SHARED, file.as_raw_fd(), from);
+        let map = libc::mmap(
+            std::ptr::null_mut(),
+            len,
+            libc::PROT_READ,
+            libc::MAP_SHARED,
+            file.as_raw_fd(),
+            from,
+        );
         if map != libc::MAP_FAILED {
             libc::msync(map, len, libc::MS_INVALIDATE);
             libc::munmap(map, len);
@@ -128,9 +138,12 @@ mod tests {
 
     #[test]
     fn an_unnamed_file_leaves_its_directory_empty() {
-        let directory = std::env::temp_dir().join(format!("hovercraft-unnamed-{}", std::process::id()));
+        let directory =
+            std::env::temp_dir().join(format!("hovercraft-unnamed-{}", std::process::id()));
         fs::create_dir(&directory).expect("the name is free");
-        create_unnamed(&directory).and_then(|mut file| file.write_all(b"x")).expect("the disk has room");
+        create_unnamed(&directory)
+            .and_then(|mut file| file.write_all(b"x"))
+            .expect("the disk has room");
         let (available, size) = disk_space(&directory).expect("the directory exists");
         assert!(available <= size && size > 0 && !is_read_only(&directory));
         fs::remove_dir(&directory).expect("the directory is empty");

@@ -43,7 +43,8 @@ pub const FALLBACKS: &str = "HOVERCRAFT_FALLBACKS";
 
 /// Returns whether this process uses the features of Linux. The result never changes.
 pub fn has_linux() -> bool {
-    static IS_WANTED: LazyLock<bool> = LazyLock::new(|| std::env::var_os(FALLBACKS).is_none_or(|value| value != "1"));
+    static IS_WANTED: LazyLock<bool> =
+        LazyLock::new(|| std::env::var_os(FALLBACKS).is_none_or(|value| value != "1"));
     cfg!(target_os = "linux") && *IS_WANTED
 }
 
@@ -54,7 +55,11 @@ pub fn has_linux() -> bool {
 /// An error of the kind [`Unsupported`](io::ErrorKind::Unsupported), which says that `subject`
 /// needs Linux.
 pub fn require_linux(subject: &str) -> io::Result<()> {
-    if has_linux() { Ok(()) } else { Err(needs_linux(subject)) }
+    if has_linux() {
+        Ok(())
+    } else {
+        Err(needs_linux(subject))
+    }
 }
 
 /// Returns an `Unsupported` error which says that the feature named `subject` needs Linux.
@@ -63,12 +68,19 @@ pub fn needs_linux(subject: &str) -> io::Error {
         "linux" => format!("{FALLBACKS}=1 turns its features off"),
         system => format!("this is {system}"),
     };
-    io::Error::new(io::ErrorKind::Unsupported, format!("{subject} needs Linux, and {here}"))
+    io::Error::new(
+        io::ErrorKind::Unsupported,
+        format!("{subject} needs Linux, and {here}"),
+    )
 }
 
 /// Converts the result of a system call that returns 0, or -1 with the error in `errno`.
 fn check(result: libc::c_int) -> io::Result<()> {
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if result == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 /// Reads `clock` with `clock_gettime`. The caller must pass a clock that exists on this operating
@@ -79,10 +91,18 @@ fn read_clock(clock: libc::clockid_t) -> std::time::Duration {
 
 /// Reads `clock` with `clock_gettime`, and returns its value in nanoseconds.
 #[inline]
-#[allow(clippy::unnecessary_cast, reason = "the fields have 32 bits on some targets")]
+#[allow(
+    clippy::unnecessary_cast,
+    reason = "the fields have 32 bits on some targets"
+)]
 fn read_nanos(clock: libc::clockid_t) -> i64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
     // SAFETY: the call writes only to `time`. It cannot fail, because the clock exists.
     unsafe { libc::clock_gettime(clock, &raw mut time) };
-    (time.tv_sec as i64).wrapping_mul(1_000_000_000).wrapping_add(time.tv_nsec as i64)
+    (time.tv_sec as i64)
+        .wrapping_mul(1_000_000_000)
+        .wrapping_add(time.tv_nsec as i64)
 }

@@ -55,7 +55,11 @@ pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     // SAFETY: the pointer and the length describe `bytes`, which the call may overwrite.
     let result = unsafe { libc::getentropy(bytes.as_mut_ptr().cast(), N) };
-    assert!(result == 0, "keys need the system call getrandom or getentropy: {}", io::Error::last_os_error());
+    assert!(
+        result == 0,
+        "keys need the system call getrandom or getentropy: {}",
+        io::Error::last_os_error()
+    );
     bytes
 }
 
@@ -63,9 +67,21 @@ pub fn random_bytes<const N: usize>() -> [u8; N] {
 /// group.
 pub fn memory() -> Option<u64> {
     // SAFETY: the calls access no memory.
-    let (pages, page) = unsafe { (libc::sysconf(libc::_SC_PHYS_PAGES), libc::sysconf(libc::_SC_PAGESIZE)) };
+    let (pages, page) = unsafe {
+        (
+            libc::sysconf(libc::_SC_PHYS_PAGES),
+            libc::sysconf(libc::_SC_PAGESIZE),
+        )
+    };
     let installed = u64::try_from(pages).ok().map(|pages| pages * page as u64);
-    installed.into_iter().chain(limit_of_cgroup("memory", "memory.limit_in_bytes", "memory.max")).min()
+    installed
+        .into_iter()
+        .chain(limit_of_cgroup(
+            "memory",
+            "memory.limit_in_bytes",
+            "memory.max",
+        ))
+        .min()
 }
 
 /// Returns whether a quota pauses this process when it has used its share of processor time.
@@ -115,9 +131,16 @@ pub fn names() -> Names {
     };
     let text = |field: &[libc::c_char]| {
         let bytes: Vec<u8> = field.iter().map(|letter| letter.to_ne_bytes()[0]).collect();
-        CStr::from_bytes_until_nul(&bytes).unwrap_or_default().to_string_lossy().into_owned()
+        CStr::from_bytes_until_nul(&bytes)
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned()
     };
-    Names { host: text(&found.nodename), system: text(&found.sysname), release: text(&found.release) }
+    Names {
+        host: text(&found.nodename),
+        system: text(&found.sysname),
+        release: text(&found.release),
+    }
 }
 
 #[cfg(test)]
@@ -128,6 +151,12 @@ mod tests {
     fn the_machine_describes_itself() {
         assert_ne!(random_bytes::<32>(), random_bytes::<32>());
         assert!(memory() > Some(1 << 20) && uptime() > Duration::ZERO);
-        assert!(names().release.starts_with(|letter: char| letter.is_ascii_digit()), "{:?}", names());
+        assert!(
+            names()
+                .release
+                .starts_with(|letter: char| letter.is_ascii_digit()),
+            "{:?}",
+            names()
+        );
     }
 }

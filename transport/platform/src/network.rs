@@ -31,7 +31,11 @@ pub fn buffer_limits() -> Option<[usize; 2]> {
 /// `index` on Linux, otherwise `address`. macOS would ignore the index, and use the interface of
 /// the default route.
 pub fn multicast_interface(index: u32, address: Ipv4Addr) -> InterfaceIndexOrAddress {
-    if crate::has_linux() { InterfaceIndexOrAddress::Index(index) } else { InterfaceIndexOrAddress::Address(address) }
+    if crate::has_linux() {
+        InterfaceIndexOrAddress::Index(index)
+    } else {
+        InterfaceIndexOrAddress::Address(address)
+    }
 }
 
 /// Stops `socket` from receiving multicast for groups that only other sockets of this machine have
@@ -42,7 +46,11 @@ pub fn multicast_interface(index: u32, address: Ipv4Addr) -> InterfaceIndexOrAdd
 pub fn receive_only_joined_groups(socket: &Socket, is_ipv4: bool) -> io::Result<()> {
     // Linux needs this with fallbacks too, to behave like the other systems.
     #[cfg(target_os = "linux")]
-    return if is_ipv4 { socket.set_multicast_all_v4(false) } else { socket.set_multicast_all_v6(false) };
+    return if is_ipv4 {
+        socket.set_multicast_all_v4(false)
+    } else {
+        socket.set_multicast_all_v6(false)
+    };
     #[cfg(not(target_os = "linux"))]
     {
         _ = (socket, is_ipv4);
@@ -102,22 +110,39 @@ impl SourceControl {
     /// does not allocate, because each datagram may need one.
     pub fn new(source: IpAddr) -> Self {
         let (level, kind, value_len) = match source {
-            IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_PKTINFO, size_of::<libc::in_pktinfo>()),
-            IpAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, size_of::<libc::in6_pktinfo>()),
+            IpAddr::V4(_) => (
+                libc::IPPROTO_IP,
+                libc::IP_PKTINFO,
+                size_of::<libc::in_pktinfo>(),
+            ),
+            IpAddr::V6(_) => (
+                libc::IPPROTO_IPV6,
+                libc::IPV6_PKTINFO,
+                size_of::<libc::in6_pktinfo>(),
+            ),
         };
         let mut bytes = [0; 40];
         // SAFETY: the macros only compute lengths, and a header consists of integers. The array has
         // room for the header.
         let (value_at, len) = unsafe {
             let mut header: libc::cmsghdr = std::mem::zeroed();
-            (header.cmsg_len, header.cmsg_level, header.cmsg_type) = (libc::CMSG_LEN(value_len as _) as _, level, kind);
-            bytes.as_mut_ptr().cast::<libc::cmsghdr>().write_unaligned(header);
-            (libc::CMSG_LEN(0) as usize, libc::CMSG_SPACE(value_len as _) as usize)
+            (header.cmsg_len, header.cmsg_level, header.cmsg_type) =
+                (libc::CMSG_LEN(value_len as _) as _, level, kind);
+            bytes
+                .as_mut_ptr()
+                .cast::<libc::cmsghdr>()
+                .write_unaligned(header);
+            (
+                libc::CMSG_LEN(0) as usize,
+                libc::CMSG_SPACE(value_len as _) as usize,
+            )
         };
         let value = &mut bytes[value_at..len];
         match source {
-            IpAddr::V4(ip) => value[offset_of!(libc::in_pktinfo, ipi_spec_dst)..][..4].copy_from_slice(&ip.octets()),
-            IpAddr::V6(ip) => value[offset_of!(libc::in6_pktinfo, ipi6_addr)..][..16].copy_from_slice(&ip.octets()),
+            IpAddr::V4(ip) => value[offset_of!(libc::in_pktinfo, ipi_spec_dst)..][..4]
+                .copy_from_slice(&ip.octets()),
+            IpAddr::V6(ip) => value[offset_of!(libc::in6_pktinfo, ipi6_addr)..][..16]
+                .copy_from_slice(&ip.octets()),
         }
         Self { bytes, len }
     }

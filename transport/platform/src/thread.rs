@@ -49,7 +49,9 @@ pub fn run_soon(realtime: bool) {
 
 /// Returns whether the system permits real-time priority for threads of this process.
 pub fn may_be_realtime() -> bool {
-    std::thread::spawn(become_realtime).join().is_ok_and(|result| result.is_ok())
+    std::thread::spawn(become_realtime)
+        .join()
+        .is_ok_and(|result| result.is_ok())
 }
 
 /// Returns the cores on which the calling thread may run.
@@ -80,7 +82,11 @@ pub fn pin(cores: &[usize]) -> io::Result<()> {
 /// # Errors
 /// As for [`pin`].
 pub fn on_cores<T>(chosen: &[usize], work: impl FnOnce() -> T) -> io::Result<T> {
-    let before = if chosen.is_empty() { Vec::new() } else { cores()? };
+    let before = if chosen.is_empty() {
+        Vec::new()
+    } else {
+        cores()?
+    };
     pin(chosen)?;
     let result = work();
     pin(&before).map(|()| result)
@@ -118,8 +124,16 @@ mod tests {
     #[test]
     fn a_thread_is_pinned_to_one_of_its_cores_or_says_that_it_cannot_be() {
         assert!(pin(&[usize::MAX]).is_err() && on_cores(&[], || ()).is_ok());
-        let Ok(all) = cores() else { return assert!(!crate::has_linux() && pin(&[0]).is_err()) };
-        assert_eq!(on_cores(&all[..1], || cores().ok()).ok().flatten().as_deref(), Some(&all[..1]));
+        let Ok(all) = cores() else {
+            return assert!(!crate::has_linux() && pin(&[0]).is_err());
+        };
+        assert_eq!(
+            on_cores(&all[..1], || cores().ok())
+                .ok()
+                .flatten()
+                .as_deref(),
+            Some(&all[..1])
+        );
         assert_eq!(cores().ok(), Some(all));
     }
 }

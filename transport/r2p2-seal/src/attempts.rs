@@ -44,7 +44,10 @@ pub(crate) struct Slot {
 
 impl Attempts {
     pub(crate) fn new(hash: RandomState, slots: usize) -> Self {
-        Self { hash, slots: std::iter::repeat_with(Slot::default).take(slots).collect() }
+        Self {
+            hash,
+            slots: std::iter::repeat_with(Slot::default).take(slots).collect(),
+        }
     }
 
     fn slot(&mut self, item: impl Hash) -> (u64, &mut Slot) {
@@ -63,15 +66,22 @@ impl Attempts {
     /// cause. Packets are tracked separately for each sender and each value of `circumstances`,
     /// which describes how the packet arrived. Returns the sender's tracking state, or `None` if
     /// this packet or one with a much higher number was already recorded.
-    pub(crate) fn note(&mut self, Sealed { seal, len, .. }: &Sealed, circumstances: impl Hash) -> Option<&mut Slot> {
+    pub(crate) fn note(
+        &mut self,
+        Sealed { seal, len, .. }: &Sealed,
+        circumstances: impl Hash,
+    ) -> Option<&mut Slot> {
         // Packets to a group arrive on another socket, and may overtake many others.
-        let ((stream, slot), number) = (self.slot((seal.salt_id(), seal.receiver(), circumstances)), seal.number());
+        let (stream, slot) = self.slot((seal.salt_id(), seal.receiver(), circumstances));
+        let number = seal.number();
         if slot.stream != stream {
             (slot.stream, slot.highest, slot.seen) = (stream, number, 0);
         } else if number > slot.highest {
             (slot.highest, slot.seen) = (number, slot.seen.unbounded_shl(number - slot.highest));
         }
-        slot.seen |= 1_u64.checked_shl(slot.highest - number).filter(|bit| slot.seen & bit == 0)?;
+        slot.seen |= 1_u64
+            .checked_shl(slot.highest - number)
+            .filter(|bit| slot.seen & bit == 0)?;
         slot.received = slot.received.saturating_add(*len);
         Some(slot)
     }
@@ -81,7 +91,11 @@ impl Attempts {
     /// limit is needed because a compromised gateway can forge such packets.
     pub(crate) fn may_disturb(&mut self, now: WallTime, host: impl Hash) -> bool {
         let (second, count) = &mut self.slot(host).1.forwarded;
-        *count = if *second == now / SECOND { count.saturating_add(1) } else { 1 };
+        *count = if *second == now / SECOND {
+            count.saturating_add(1)
+        } else {
+            1
+        };
         *second = now / SECOND;
         *count <= FORWARDED_PER_S
     }

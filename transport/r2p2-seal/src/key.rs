@@ -44,7 +44,10 @@ impl Secret {
     /// data that is too long to be in memory at once.
     pub fn tagger(&self) -> Tagger {
         let key: [u8; Self::LEN] = self.expand(&[b"tagger"]);
-        Tagger(hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &key)))
+        Tagger(hmac::Context::with_key(&hmac::Key::new(
+            hmac::HMAC_SHA256,
+            &key,
+        )))
     }
 
     /// HKDF-Expand with SHA-256 over the concatenated parts. `N` is at most 32.
@@ -52,7 +55,9 @@ impl Secret {
         const { assert!(N <= Self::LEN) };
         let mut output = [0; Self::LEN];
         let key = hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, &self.0);
-        let filled = key.expand(info, hkdf::HKDF_SHA256).and_then(|expanded| expanded.fill(&mut output));
+        let filled = key
+            .expand(info, hkdf::HKDF_SHA256)
+            .and_then(|expanded| expanded.fill(&mut output));
         filled.expect("a secret has the length of a SHA-256 hash");
         std::array::from_fn(|i| output[i])
     }
@@ -78,7 +83,11 @@ impl Tagger {
     /// Returns the authentication tag (HMAC-SHA256) of all input so far.
     #[must_use]
     pub fn finish(self) -> [u8; Secret::LEN] {
-        self.0.sign().as_ref().try_into().expect("a SHA-256 hash has 32 bytes")
+        self.0
+            .sign()
+            .as_ref()
+            .try_into()
+            .expect("a SHA-256 hash has 32 bytes")
     }
 }
 
@@ -188,20 +197,46 @@ impl KeyName {
     /// Name of a key that nodes, gateways, routers or aggregators share, and that belongs to no
     /// client.
     pub const fn shared(purpose: Purpose, epoch: u8) -> Self {
-        Self { client: None, purpose, epoch, expiry: 0 }
+        Self {
+            client: None,
+            purpose,
+            epoch,
+            expiry: 0,
+        }
     }
 
     /// Returns the name of the encryption key for replies or refusals to the client `number`.
     /// `epoch` is the generation of the cluster's secrets from which the key is derived.
     pub const fn to_client(purpose: Purpose, epoch: u8, number: u32) -> Self {
-        Self { client: ClientKey::of_reply(number), purpose, epoch, expiry: 0 }
+        Self {
+            client: ClientKey::of_reply(number),
+            purpose,
+            epoch,
+            expiry: 0,
+        }
     }
 
     pub(crate) fn emit(&self) -> [u8; NAME_LEN] {
-        let ClientKey { number, rights } = self.client.unwrap_or(ClientKey { number: 0, rights: 0 });
+        let ClientKey { number, rights } = self.client.unwrap_or(ClientKey {
+            number: 0,
+            rights: 0,
+        });
         let [a, b, c, d] = number.to_be_bytes();
         let [e, f, g, h] = self.expiry.to_be_bytes();
-        [a, b, c, d, rights, self.purpose as u8, self.epoch, 0, e, f, g, h]
+        [
+            a,
+            b,
+            c,
+            d,
+            rights,
+            self.purpose as u8,
+            self.epoch,
+            0,
+            e,
+            f,
+            g,
+            h,
+        ]
     }
 
     pub(crate) fn parse(bytes: &[u8; NAME_LEN]) -> Option<Self> {
@@ -209,7 +244,12 @@ impl KeyName {
         let number = u32::from_be_bytes([a, b, c, d]);
         let client = (number != 0).then_some(ClientKey { number, rights });
         let purpose = Purpose::from_wire(purpose).filter(|_| number != 0 || rights == 0)?;
-        Some(Self { client, purpose, epoch, expiry: u32::from_be_bytes([e, f, g, h]) })
+        Some(Self {
+            client,
+            purpose,
+            epoch,
+            expiry: u32::from_be_bytes([e, f, g, h]),
+        })
     }
 
     /// Number of the client's key; 0 for keys of nodes, gateways, routers and aggregators.
@@ -245,7 +285,11 @@ impl Key {
         let (name, rest) = bytes.split_first_chunk()?;
         let (root, gate) = rest.split_first_chunk()?;
         let gate = GateKey(gate.try_into().ok()?);
-        Some(Self { name: KeyName::parse(name)?, root: Secret::new(*root), gate })
+        Some(Self {
+            name: KeyName::parse(name)?,
+            root: Secret::new(*root),
+            gate,
+        })
     }
 }
 
@@ -285,12 +329,19 @@ pub struct Source {
 impl Source {
     /// Prepares a secret for derivation.
     pub fn new(secret: &Secret) -> Self {
-        Self { secret: secret.clone(), gates: Gates(GateKey(secret.expand(&[b"gates"]))) }
+        Self {
+            secret: secret.clone(),
+            gates: Gates(GateKey(secret.expand(&[b"gates"]))),
+        }
     }
 
     /// Derives the key with this name.
     pub fn key(&self, name: KeyName) -> Key {
-        Key { name, root: Secret(self.secret.expand(&[b"key", &name.emit()])), gate: self.gate(&name.emit()) }
+        Key {
+            name,
+            root: Secret(self.secret.expand(&[b"key", &name.emit()])),
+            gate: self.gate(&name.emit()),
+        }
     }
 
     /// Derives only the key for the gate tag, a short tag that cheaply rejects floods. That takes

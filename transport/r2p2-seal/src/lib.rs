@@ -47,9 +47,13 @@ mod window;
 mod windows;
 
 pub use key::{Gates, Key, KeyName, Purpose, Secret, Source, Tagger, is_equal};
-pub use protector::{Accepted, Aggregation, Outbound, PacketProtector, ProtectorConfig, ProtectorCounters, SocketRole};
+pub use protector::{
+    Accepted, Aggregation, Outbound, PacketProtector, ProtectorConfig, ProtectorCounters,
+    SocketRole,
+};
 pub use salt::WallTime;
 pub use sealer::Batch;
 pub use secrets::{
-    AggregatedMessages, AggregatorKeys, ClientKeys, ClusterSecrets, Epochs, GatewayKeys, Rotation, status_protector,
+    AggregatedMessages, AggregatorKeys, ClientKeys, ClusterSecrets, Epochs, GatewayKeys, Rotation,
+    status_protector,
 };

@@ -74,7 +74,12 @@ impl Seal {
     /// Creates the cryptographic header (seal) of a packet. The header's short authentication tag,
     /// which lets receivers reject floods cheaply, is filled in later, when the packet's length is
     /// known.
-    pub(crate) fn new(name: KeyName, salt: Salt, (number, random): (u32, u64), options: Options) -> Self {
+    pub(crate) fn new(
+        name: KeyName,
+        salt: Salt,
+        (number, random): (u32, u64),
+        options: Options,
+    ) -> Self {
         let mut value = [0; SEALED_KEY_LEN];
         value[..SALT].copy_from_slice(&name.emit());
         value[FLAGS] = options.flags;
@@ -88,12 +93,17 @@ impl Seal {
 
     #[inline]
     fn field<const N: usize>(&self, at: usize) -> [u8; N] {
-        *self.0[at..].first_chunk().expect("the fields lie within the seal")
+        *self.0[at..]
+            .first_chunk()
+            .expect("the fields lie within the seal")
     }
 
     #[inline]
     pub(crate) fn salt_id(&self) -> SaltId {
-        (u128::from_le_bytes(self.field(0)) & !(0xff << (8 * FLAGS)), u64::from_le_bytes(self.field(16)))
+        (
+            u128::from_le_bytes(self.field(0)) & !(0xff << (8 * FLAGS)),
+            u64::from_le_bytes(self.field(16)),
+        )
     }
 
     pub(crate) const fn has(&self, flag: u8) -> bool {
@@ -134,7 +144,12 @@ impl Seal {
     /// Writes a packet's associated data for AEAD into `to`, and returns it. The data comes from
     /// the `fixed` header, this authentication extension, and the other header `extensions`. Every
     /// 16 bytes cost time, so fields that the key and the nonce already cover are omitted.
-    fn associated<'a>(&self, fixed: &[u8], extensions: &[u8], to: &'a mut [u8; HEADER_LEN_MAX]) -> Aad<&'a [u8]> {
+    fn associated<'a>(
+        &self,
+        fixed: &[u8],
+        extensions: &[u8],
+        to: &'a mut [u8; HEADER_LEN_MAX],
+    ) -> Aad<&'a [u8]> {
         const START: usize = HEADER_LEN + SEALED_KEY_LEN - TOKEN;
         let end = START + extensions.len();
         (to[0], to[1]) = (self.0[FLAGS], 0);
@@ -165,15 +180,19 @@ pub(crate) struct Traffic(Box<LessSafeKey>);
 impl Traffic {
     pub(crate) fn new(root: &Secret, salt: Salt) -> Self {
         let key: [u8; 16] = root.expand(&[b"traffic", &salt.0]);
-        Self(Box::new(LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &key).expect("AES-128 has keys of 16 bytes"))))
+        Self(Box::new(LessSafeKey::new(
+            UnboundKey::new(&AES_128_GCM, &key).expect("AES-128 has keys of 16 bytes"),
+        )))
     }
 }
 
 /// Returns the address of the original client, which a gateway or router puts into the first header
 /// extension when it forwards a packet. `None` if the header does not have that extension.
 pub(crate) fn forwarded(header: &[u8]) -> Option<Address> {
-    let [kind, len, client @ .., _hop] = *header.get(HEADER_LEN..)?.first_chunk::<FORWARDED_LEN>()?;
-    (kind == FORWARDED && usize::from(len) == FORWARDED_LEN - PREFIX_LEN).then(|| Address::from_bytes(client))
+    let [kind, len, client @ .., _hop] =
+        *header.get(HEADER_LEN..)?.first_chunk::<FORWARDED_LEN>()?;
+    (kind == FORWARDED && usize::from(len) == FORWARDED_LEN - PREFIX_LEN)
+        .then(|| Address::from_bytes(client))
 }
 
 /// Finds the header extension of type *key*, which names the key that protects the packet. Returns
@@ -230,7 +249,10 @@ pub(crate) fn seal(
     let (new_header, new_body) = to.split_at_mut(header_len);
     let room = &mut [0; HEADER_LEN_MAX];
     let associated = seal.associated(header, &new_header[HEADER_LEN..seal_at], room);
-    let tag = traffic.0.seal_in_place_separate_tag(seal.nonce(), associated, new_body).ok()?;
+    let tag = traffic
+        .0
+        .seal_in_place_separate_tag(seal.nonce(), associated, new_body)
+        .ok()?;
     to.extend_from_slice(tag.as_ref());
     Some(())
 }
@@ -258,13 +280,21 @@ pub(crate) struct Malformed;
 /// no such header.
 #[inline]
 pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
-    let [r2p2::wire::MAGIC, header_len, kind, ..] = *packet else { return Err(Malformed) };
+    let [r2p2::wire::MAGIC, header_len, kind, ..] = *packet else {
+        return Err(Malformed);
+    };
     let header_len = usize::from(header_len);
     if header_len < HEADER_LEN || header_len > packet.len() {
         return Err(Malformed);
     }
-    let Some((key_at, len)) = find_key(packet) else { return Ok(None) };
-    let seal = Seal(packet[key_at + PREFIX_LEN..header_len].try_into().map_err(|_| Malformed)?);
+    let Some((key_at, len)) = find_key(packet) else {
+        return Ok(None);
+    };
+    let seal = Seal(
+        packet[key_at + PREFIX_LEN..header_len]
+            .try_into()
+            .map_err(|_| Malformed)?,
+    );
     let name = KeyName::parse(&seal.field(0)).ok_or(Malformed)?;
     let forwarded = forwarded(&packet[..key_at]);
     let is_diverted = forwarded.is_some() && !seal.has(FORWARDABLE);
@@ -272,7 +302,14 @@ pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
         return Err(Malformed);
     }
     let len = packet.len() - forwarded.map_or(0, |_| FORWARDED_LEN);
-    Ok(Some(Sealed { seal, name, kind: kind >> 4, forwarded, len, header_len }))
+    Ok(Some(Sealed {
+        seal,
+        name,
+        kind: kind >> 4,
+        forwarded,
+        len,
+        header_len,
+    }))
 }
 
 impl Sealed {
@@ -292,7 +329,11 @@ impl Sealed {
         let extensions = &header[HEADER_LEN + self.forwarded.map_or(0, |_| FORWARDED_LEN)..key_at];
         let room = &mut [0; HEADER_LEN_MAX];
         let associated = self.seal.associated(header, extensions, room);
-        let body_len = traffic.0.open_in_place(self.seal.nonce(), associated, rest).ok()?.len();
+        let body_len = traffic
+            .0
+            .open_in_place(self.seal.nonce(), associated, rest)
+            .ok()?
+            .len();
         // Of the seal, only the number and the rights of a client's key remain.
         header[key_at + 1] = KEY_LEN as u8;
         let new_len = key_at + self.name.client.map_or(0, |_| PREFIX_LEN + KEY_LEN);

@@ -15,7 +15,9 @@ const YOUNG_FOR: WallTime = 35 * SECOND;
 /// Time for which a receiver remembers a salt, the value from which a sender derives its current
 /// encryption keys.
 pub(crate) const FORGET_AFTER: WallTime = 40 * SECOND;
-const _: () = assert!(RENEW_AFTER + CLOCK_TOLERANCE < YOUNG_FOR && YOUNG_FOR + CLOCK_TOLERANCE < FORGET_AFTER);
+const _: () = assert!(
+    RENEW_AFTER + CLOCK_TOLERANCE < YOUNG_FOR && YOUNG_FOR + CLOCK_TOLERANCE < FORGET_AFTER
+);
 
 /// A salt from which a sending thread derives its current encryption keys. The thread's packets are
 /// numbered separately for each salt. A salt consists of a 48-bit timestamp in milliseconds and 48

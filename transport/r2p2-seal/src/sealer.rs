@@ -79,14 +79,27 @@ impl Sequence {
         true
     }
 
-    fn seal(&mut self, batch: Batch, key: &Key, traffic: &Traffic, packet: &[u8], options: Options) -> Option<Bytes> {
+    fn seal(
+        &mut self,
+        batch: Batch,
+        key: &Key,
+        traffic: &Traffic,
+        packet: &[u8],
+        options: Options,
+    ) -> Option<Bytes> {
         let value = Seal::new(key.name, self.salt, (self.next, batch.random), options);
         self.next += 1;
         let needed = packet.len() + SEAL_LEN + HEADER_LEN_MAX;
         if self.buffer.capacity() < needed && !self.buffer.try_reclaim(needed) {
             self.buffer = BytesMut::with_capacity(CHUNK.max(needed));
         }
-        seal(packet, value, (key.gate, traffic), options, &mut self.buffer)?;
+        seal(
+            packet,
+            value,
+            (key.gate, traffic),
+            options,
+            &mut self.buffer,
+        )?;
         Some(self.buffer.split().freeze())
     }
 }
@@ -101,7 +114,11 @@ pub(crate) struct Sealer {
 
 impl Sealer {
     pub(crate) fn new(key: Key, random: u64, packets_max: u32) -> Self {
-        Self { key, sequence: Sequence::new(random, packets_max), traffic: None }
+        Self {
+            key,
+            sequence: Sequence::new(random, packets_max),
+            traffic: None,
+        }
     }
 
     /// The salt (the id of this thread's packet sequence) and the sequence number of the packet
@@ -130,7 +147,8 @@ impl Sealer {
         if self.sequence.renew(batch) {
             self.traffic = Some(Traffic::new(&self.key.root, self.sequence.salt));
         }
-        self.sequence.seal(batch, &self.key, self.traffic.as_ref()?, packet, options)
+        self.sequence
+            .seal(batch, &self.key, self.traffic.as_ref()?, packet, options)
     }
 }
 
@@ -156,19 +174,33 @@ impl ClientSealer {
         packets_max: u32,
         hash: RandomState,
     ) -> Self {
-        Self { purpose, sources, sequence: Sequence::new(random, packets_max), clients: HashMap::with_hasher(hash) }
+        Self {
+            purpose,
+            sources,
+            sequence: Sequence::new(random, packets_max),
+            clients: HashMap::with_hasher(hash),
+        }
     }
 
     /// Encrypts and authenticates `packet` for the client whose key has the number `client`.
     /// Returns `None` if this process lacks the secret from which that key is derived.
-    pub(crate) fn seal(&mut self, batch: Batch, client: u32, packet: &[u8], options: Options) -> Option<Bytes> {
+    pub(crate) fn seal(
+        &mut self,
+        batch: Batch,
+        client: u32,
+        packet: &[u8],
+        options: Options,
+    ) -> Option<Bytes> {
         if self.sequence.renew(batch) || self.clients.len() >= CLIENTS_MAX {
             self.clients.clear();
         }
         let (key, traffic) = match self.clients.entry(client) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
-                let (epoch, source) = self.sources.iter().find(|(epoch, _)| ClientKey::epoch(client) == *epoch)?;
+                let (epoch, source) = self
+                    .sources
+                    .iter()
+                    .find(|(epoch, _)| ClientKey::epoch(client) == *epoch)?;
                 let key = source.key(KeyName::to_client(self.purpose, *epoch, client));
                 let traffic = Traffic::new(&key.root, self.sequence.salt);
                 new.insert((key, traffic))

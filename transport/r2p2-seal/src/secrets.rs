@@ -58,13 +58,21 @@ pub struct ClusterSecrets {
 impl ClusterSecrets {
     /// Creates the secrets of a new cluster. `draw` returns a new random secret.
     pub fn generate(mut draw: impl FnMut() -> Secret) -> Self {
-        Self { members: vec![(1, draw())], clients: vec![(1, draw())], archive: draw() }
+        Self {
+            members: vec![(1, draw())],
+            clients: vec![(1, draw())],
+            archive: draw(),
+        }
     }
 
     /// Creates the cluster's secrets from stored values. Returns `None` if `members` or `clients`
     /// is empty.
     pub fn new(members: Epochs, clients: Epochs, archive: Secret) -> Option<Self> {
-        (!members.is_empty() && !clients.is_empty()).then_some(Self { members, clients, archive })
+        (!members.is_empty() && !clients.is_empty()).then_some(Self {
+            members,
+            clients,
+            archive,
+        })
     }
 
     /// Returns the secrets for messages between nodes, and for traffic with gateways, routers and
@@ -90,7 +98,11 @@ impl ClusterSecrets {
     /// # Errors
     /// Returns the step that is due, if `step` is a different one. A repeated or omitted step would
     /// keep the old secrets, and the operator would not know.
-    pub fn rotate(&mut self, step: Rotation, mut draw: impl FnMut() -> Secret) -> Result<(), Rotation> {
+    pub fn rotate(
+        &mut self,
+        step: Rotation,
+        mut draw: impl FnMut() -> Secret,
+    ) -> Result<(), Rotation> {
         // 0 is no epoch, and a client's key names only four bits of it.
         let after = |epoch: u8| epoch % 15 + 1;
         let due = match self.members[..] {
@@ -123,12 +135,22 @@ impl ClusterSecrets {
     /// `expiry` says when its key expires, as in [`KeyName`].
     pub fn client(&self, serial: u32, rights: u8, expiry: u32) -> ClientKeys {
         let (epoch, secret) = &self.clients[0];
-        let (number, source) = (ClientKey::number(*epoch, serial), Source::new(secret));
+        let number = ClientKey::number(*epoch, serial);
+        let source = Source::new(secret);
         let client = Some(ClientKey { number, rights });
         ClientKeys {
-            request: source.key(KeyName { client, purpose: Purpose::Request, epoch: *epoch, expiry }),
+            request: source.key(KeyName {
+                client,
+                purpose: Purpose::Request,
+                epoch: *epoch,
+                expiry,
+            }),
             answer: source.key(KeyName::to_client(Purpose::Reply, *epoch, number)),
-            refusal: Source::new(&secret.derive(REFUSALS)).key(KeyName::to_client(Purpose::Refusal, *epoch, number)),
+            refusal: Source::new(&secret.derive(REFUSALS)).key(KeyName::to_client(
+                Purpose::Refusal,
+                *epoch,
+                number,
+            )),
         }
     }
 
@@ -143,13 +165,19 @@ impl ClusterSecrets {
             roles: derive(&self.members, ROLES),
             feedback: derive(&self.members, FEEDBACK),
             refusals: derive(&self.clients, REFUSALS),
-            gates: sources(&self.clients).into_iter().map(|(epoch, source)| (epoch, source.gates())).collect(),
+            gates: sources(&self.clients)
+                .into_iter()
+                .map(|(epoch, source)| (epoch, source.gates()))
+                .collect(),
         }
     }
 
     /// Derives the keys of aggregators.
     pub fn aggregator(&self) -> AggregatorKeys {
-        AggregatorKeys { roles: derive(&self.members, ROLES), aggregation: derive(&self.members, AGGREGATION) }
+        AggregatorKeys {
+            roles: derive(&self.members, ROLES),
+            aggregation: derive(&self.members, AGGREGATION),
+        }
     }
 
     /// Completes the configuration `blank` with the keys that one thread of a node needs to encrypt
@@ -162,18 +190,26 @@ impl ClusterSecrets {
         sockets: Vec<SocketRole>,
         messages: AggregatedMessages,
     ) -> ProtectorConfig {
-        let (feedback, aggregation) = (derive(&self.members, FEEDBACK), derive(&self.members, AGGREGATION));
+        let feedback = derive(&self.members, FEEDBACK);
+        let aggregation = derive(&self.members, AGGREGATION);
         let accepted = [
             accept(Purpose::Members, &self.members),
             accept(Purpose::Request, &self.clients),
             accept(Purpose::Aggregation, &aggregation),
             accept(Purpose::Announcement, &feedback),
         ];
-        let AggregatedMessages { reads: seals, writes: opens } = messages;
+        let AggregatedMessages {
+            reads: seals,
+            writes: opens,
+        } = messages;
         ProtectorConfig {
             sockets,
             accepted: accepted.concat(),
-            aggregation: in_use(Purpose::Aggregation, &aggregation).map(|key| Aggregation { key, seals, opens }),
+            aggregation: in_use(Purpose::Aggregation, &aggregation).map(|key| Aggregation {
+                key,
+                seals,
+                opens,
+            }),
             messages: in_use(Purpose::Members, &self.members),
             feedback: in_use(Purpose::Feedback, &feedback),
             announcements: in_use(Purpose::Announcement, &feedback),
@@ -200,8 +236,15 @@ impl ClientKeys {
     /// Returns `blank` with this client's keys added, as the configuration for encrypting and
     /// authenticating its packets. `frontend` is the gateway or router to which the client sends.
     pub fn protector(&self, blank: ProtectorConfig, frontend: Option<Address>) -> ProtectorConfig {
-        let accepted = [&self.answer, &self.refusal].map(|key| Accepted::Key(Box::new(key.clone()))).to_vec();
-        ProtectorConfig { accepted, requests: Some(self.request.clone()), frontend, ..blank }
+        let accepted = [&self.answer, &self.refusal]
+            .map(|key| Accepted::Key(Box::new(key.clone())))
+            .to_vec();
+        ProtectorConfig {
+            accepted,
+            requests: Some(self.request.clone()),
+            frontend,
+            ..blank
+        }
     }
 }
 
@@ -225,13 +268,23 @@ impl GatewayKeys {
     /// Adds to the configuration `blank` the keys that a gateway or router at `address` needs to
     /// authenticate and encrypt its packets, and returns the result.
     pub fn protector(&self, blank: ProtectorConfig, address: Address) -> ProtectorConfig {
-        let requests = self.gates.iter().map(|&(epoch, gates)| Accepted::Unopened(Purpose::Request, epoch, gates));
+        let requests = self
+            .gates
+            .iter()
+            .map(|&(epoch, gates)| Accepted::Unopened(Purpose::Request, epoch, gates));
         let mut config = role(blank, &self.roles);
         config.accepted.extend(requests);
-        config.accepted.extend(accept(Purpose::Feedback, &self.feedback));
-        config.accepted.extend(accept(Purpose::Announcement, &self.feedback));
+        config
+            .accepted
+            .extend(accept(Purpose::Feedback, &self.feedback));
+        config
+            .accepted
+            .extend(accept(Purpose::Announcement, &self.feedback));
         ProtectorConfig {
-            sockets: vec![SocketRole { address, answers: 0 }],
+            sockets: vec![SocketRole {
+                address,
+                answers: 0,
+            }],
             announcements: in_use(Purpose::Announcement, &self.feedback),
             clients: Some((Purpose::Refusal, sources(&self.refusals))),
             ..config
@@ -261,9 +314,19 @@ impl AggregatorKeys {
         messages: AggregatedMessages,
     ) -> ProtectorConfig {
         let mut config = role(blank, &self.roles);
-        config.accepted.extend(accept(Purpose::Aggregation, &self.aggregation));
-        let rules = |key| Aggregation { key, seals: |_| true, opens: messages.reads };
-        ProtectorConfig { sockets, aggregation: in_use(Purpose::Aggregation, &self.aggregation).map(rules), ..config }
+        config
+            .accepted
+            .extend(accept(Purpose::Aggregation, &self.aggregation));
+        let rules = |key| Aggregation {
+            key,
+            seals: |_| true,
+            opens: messages.reads,
+        };
+        ProtectorConfig {
+            sockets,
+            aggregation: in_use(Purpose::Aggregation, &self.aggregation).map(rules),
+            ..config
+        }
     }
 }
 
@@ -271,7 +334,11 @@ impl AggregatorKeys {
 /// aggregator for its status. The keys derive from the secrets in `roles`, the field of that name
 /// in `GatewayKeys` or `AggregatorKeys`. All other settings come from `blank`.
 pub fn status_protector(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
-    ProtectorConfig { accepted: accept(Purpose::Roles, roles), requests: in_use(Purpose::Roles, roles), ..blank }
+    ProtectorConfig {
+        accepted: accept(Purpose::Roles, roles),
+        requests: in_use(Purpose::Roles, roles),
+        ..blank
+    }
 }
 
 // Labels of derived secrets.
@@ -294,17 +361,28 @@ fn role(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
 }
 
 fn derive(secrets: &[(u8, Secret)], label: &str) -> Epochs {
-    secrets.iter().map(|(epoch, secret)| (*epoch, secret.derive(label))).collect()
+    secrets
+        .iter()
+        .map(|(epoch, secret)| (*epoch, secret.derive(label)))
+        .collect()
 }
 
 fn sources(secrets: &[(u8, Secret)]) -> Epochs<Source> {
-    secrets.iter().map(|(epoch, secret)| (*epoch, Source::new(secret))).collect()
+    secrets
+        .iter()
+        .map(|(epoch, secret)| (*epoch, Source::new(secret)))
+        .collect()
 }
 
 fn accept(purpose: Purpose, secrets: &[(u8, Secret)]) -> Vec<Accepted> {
-    sources(secrets).into_iter().map(|(epoch, source)| Accepted::Of(purpose, epoch, source)).collect()
+    sources(secrets)
+        .into_iter()
+        .map(|(epoch, source)| Accepted::Of(purpose, epoch, source))
+        .collect()
 }
 
 fn in_use(purpose: Purpose, secrets: &[(u8, Secret)]) -> Option<Key> {
-    secrets.first().map(|(epoch, secret)| Source::new(secret).key(KeyName::shared(purpose, *epoch)))
+    secrets
+        .first()
+        .map(|(epoch, secret)| Source::new(secret).key(KeyName::shared(purpose, *epoch)))
 }

@@ -46,8 +46,18 @@ struct Cached {
 
 impl Tokens {
     pub(crate) fn new(secret: &Secret) -> Self {
-        let empty = Cached { subject: Subject { client: 0, address: Address::NONE, period: 0 }, token: 0 };
-        Self { key: GateKey(secret.expand(&[b"addresses"])), cache: vec![empty; 1 << CACHE_BITS].into() }
+        let empty = Cached {
+            subject: Subject {
+                client: 0,
+                address: Address::NONE,
+                period: 0,
+            },
+            token: 0,
+        };
+        Self {
+            key: GateKey(secret.expand(&[b"addresses"])),
+            cache: vec![empty; 1 << CACHE_BITS].into(),
+        }
     }
 
     /// Returns the address token for the client with the key number `client` at `address`. By
@@ -56,17 +66,33 @@ impl Tokens {
     pub(crate) fn issue(&mut self, now: WallTime, client: u32, address: Address) -> u64 {
         // A NAT may choose another port for each node. But on loopback only the port tells users
         // apart.
-        let address = if address.ip().is_loopback() { address } else { Address::new(address.ip(), 0) };
+        let address = if address.ip().is_loopback() {
+            address
+        } else {
+            Address::new(address.ip(), 0)
+        };
         let period = now / PERIOD;
-        let subject = Subject { client, address, period };
+        let subject = Subject {
+            client,
+            address,
+            period,
+        };
         let cached = &self.cache[subject.slot()];
-        if cached.subject == subject && cached.token != 0 { cached.token } else { self.compute(subject) }
+        if cached.subject == subject && cached.token != 0 {
+            cached.token
+        } else {
+            self.compute(subject)
+        }
     }
 
     /// Computes a token, and caches it.
     #[cold]
     fn compute(&mut self, subject: Subject) -> u64 {
-        let Subject { client, address, period } = subject;
+        let Subject {
+            client,
+            address,
+            period,
+        } = subject;
         let mut bytes = [0; 6 + Address::LEN];
         bytes[..4].copy_from_slice(&client.to_be_bytes());
         bytes[4..6].copy_from_slice(&(period as u16).to_be_bytes());
@@ -76,9 +102,18 @@ impl Tokens {
         token
     }
 
-    pub(crate) fn is_valid(&mut self, now: WallTime, client: u32, address: Address, token: u64) -> bool {
+    pub(crate) fn is_valid(
+        &mut self,
+        now: WallTime,
+        client: u32,
+        address: Address,
+        token: u64,
+    ) -> bool {
         let mut is_issued_at = |time| self.issue(time, client, address) == token;
-        token != 0 && (is_issued_at(now) || is_issued_at(now.saturating_sub(PERIOD)) || is_issued_at(now + PERIOD))
+        token != 0
+            && (is_issued_at(now)
+                || is_issued_at(now.saturating_sub(PERIOD))
+                || is_issued_at(now + PERIOD))
     }
 }
 
@@ -98,7 +133,11 @@ mod tests {
             for n in 2..2 + (2u16 << CACHE_BITS) {
                 issued.push(tokens.issue(0, n.into(), Address::v4(Ipv4Addr::LOCALHOST, 1)));
                 issued.push(tokens.issue(0, 1, Address::v4(Ipv4Addr::LOCALHOST, n)));
-                issued.push(tokens.issue(u64::from(n) * PERIOD, 1, Address::v4(Ipv4Addr::LOCALHOST, 1)));
+                issued.push(tokens.issue(
+                    u64::from(n) * PERIOD,
+                    1,
+                    Address::v4(Ipv4Addr::LOCALHOST, 1),
+                ));
             }
             issued
         };

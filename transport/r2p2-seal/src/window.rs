@@ -17,8 +17,14 @@ impl Window {
     /// Creates a window of `len` packet numbers, none of which has been seen. `len` must be a power
     /// of two, and at least 64.
     pub(crate) fn new(len: u64) -> Self {
-        verify!(len.is_power_of_two() && len >= 64, "a window consists of whole words");
-        Self { bits: vec![0; (len / 64) as usize].into(), next: 0 }
+        verify!(
+            len.is_power_of_two() && len >= 64,
+            "a window consists of whole words"
+        );
+        Self {
+            bits: vec![0; (len / 64) as usize].into(),
+            next: 0,
+        }
     }
 
     /// Marks all packet numbers up to `number` as seen, so that they count as replays.
@@ -44,7 +50,8 @@ impl Window {
     /// Marks a new packet number as seen in the anti-replay window.
     #[inline]
     pub(crate) fn insert(&mut self, number: u64) {
-        let (len, skipped) = (self.len(), self.next..number);
+        let len = self.len();
+        let skipped = self.next..number;
         if number >= self.next {
             // The positions of the numbers in between had other numbers before.
             if number - self.next >= len {
@@ -63,7 +70,10 @@ impl Window {
         }
         let bit = number & (len - 1);
         self.bits[(bit / 64) as usize] |= 1 << (bit % 64);
-        verify!(skipped.rev().take(63).all(|late| self.is_new(late)), "an overtaken packet is no copy");
+        verify!(
+            skipped.rev().take(63).all(|late| self.is_new(late)),
+            "an overtaken packet is no copy"
+        );
     }
 }
 
@@ -83,7 +93,8 @@ mod tests {
         ) {
             const LEN: u64 = 128;
             let mut window = Window::new(LEN);
-            let (mut seen, mut next) = (BTreeSet::new(), 0);
+            let mut seen = BTreeSet::new();
+            let mut next = 0;
             if let Some(start) = start {
                 window.skip_to(start);
                 seen.extend(0..=start);

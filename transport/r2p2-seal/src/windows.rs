@@ -120,7 +120,9 @@ impl Windows {
     /// timestamp is plausible for that long afterwards.
     pub(crate) fn is_plausible(&self, now: WallTime, salt: Salt) -> bool {
         now.abs_diff(salt.time()) <= FORGET_AFTER
-            || self.wrong_clock_at.is_some_and(|at| now.abs_diff(at) <= FORGET_AFTER)
+            || self
+                .wrong_clock_at
+                .is_some_and(|at| now.abs_diff(at) <= FORGET_AFTER)
     }
 
     /// Starts an anti-replay window for the packet sequence to which the packet `sealed` belongs,
@@ -140,7 +142,10 @@ impl Windows {
         }
         let is_client = name.purpose == Purpose::Request;
         let (owner, limit) = if is_client {
-            (Some((name.purpose, name.number())), CLIENT_SALTS_MAX.saturating_sub(self.len()))
+            (
+                Some((name.purpose, name.number())),
+                CLIENT_SALTS_MAX.saturating_sub(self.len()),
+            )
         } else if all_before || seal.salt().is_young(now) {
             (Some((name.purpose, 0)), OTHER_SALTS_MAX)
         } else {
@@ -150,7 +155,11 @@ impl Windows {
             return false;
         }
         *self.counts.entry(owner).or_default() += 1;
-        let mut window = Window::new(self.window_max.min(if is_client { CLIENT_WINDOW } else { NODE_WINDOW }));
+        let mut window = Window::new(self.window_max.min(if is_client {
+            CLIENT_WINDOW
+        } else {
+            NODE_WINDOW
+        }));
         if all_before && !mutated!(NumbersBeforeProofAccepted) {
             window.skip_to(seal.number().into());
         } else {
@@ -158,13 +167,29 @@ impl Windows {
         }
         let (gate, traffic) = keys();
         let proved_at = if all_before { seal.number() } else { 0 };
-        self.known.insert(seal.salt_id(), Known { gate, traffic, window, proved_at, source: None });
-        self.by_age.push_back((now, seal.salt_id(), seal.salt(), owner));
-        verify!(self.is_consistent(), "each salt has one window, and is counted once");
+        self.known.insert(
+            seal.salt_id(),
+            Known {
+                gate,
+                traffic,
+                window,
+                proved_at,
+                source: None,
+            },
+        );
+        self.by_age
+            .push_back((now, seal.salt_id(), seal.salt(), owner));
+        verify!(
+            self.is_consistent(),
+            "each salt has one window, and is counted once"
+        );
         true
     }
 
-    #[expect(clippy::disallowed_methods, reason = "a sum does not depend on the order")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a sum does not depend on the order"
+    )]
     fn is_consistent(&self) -> bool {
         [self.by_age.len(), self.counts.values().sum()] == [self.known.len(); 2]
     }
@@ -173,14 +198,20 @@ impl Windows {
     /// old that its sender has replaced it by now.
     #[inline]
     pub(crate) fn forget(&mut self, now: WallTime) {
-        while self.by_age.front().is_some_and(|(since, ..)| now.abs_diff(*since) > FORGET_AFTER) {
+        while self
+            .by_age
+            .front()
+            .is_some_and(|(since, ..)| now.abs_diff(*since) > FORGET_AFTER)
+        {
             self.forget_oldest();
         }
     }
 
     #[cold]
     fn forget_oldest(&mut self) {
-        let Some((since, id, salt, owner)) = self.by_age.pop_front() else { return };
+        let Some((since, id, salt, owner)) = self.by_age.pop_front() else {
+            return;
+        };
         self.known.remove(&id);
         // Only packets that need no proof can have had a later time.
         self.horizon = self.horizon.max(salt.time().min(since + CLOCK_TOLERANCE));
@@ -188,7 +219,10 @@ impl Windows {
             Some(count) if *count > 1 => *count -= 1,
             _ => _ = self.counts.remove(&owner),
         }
-        verify!(self.is_consistent(), "a forgotten salt is no longer counted");
+        verify!(
+            self.is_consistent(),
+            "a forgotten salt is no longer counted"
+        );
         verify!(
             salt.is_from_the_future(since) || !self.is_fresh(since, salt),
             "a forgotten salt needs a proof, also if the clock is set back"

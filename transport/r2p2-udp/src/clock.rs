@@ -16,7 +16,9 @@ pub struct Clock {
 impl Clock {
     /// Creates a clock whose time is [`Instant::ZERO`] now.
     pub fn new() -> Self {
-        Self { zero: monotonic_nanos() }
+        Self {
+            zero: monotonic_nanos(),
+        }
     }
 
     /// Returns the current time.

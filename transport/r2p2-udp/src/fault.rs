@@ -26,8 +26,12 @@ pub struct Faults {
 
 impl Faults {
     /// No faults.
-    pub const NONE: Self =
-        Self { receive_loss: 0.0, receive_duplication: 0.0, transmit_loss: 0.0, transmit_duplication: 0.0 };
+    pub const NONE: Self = Self {
+        receive_loss: 0.0,
+        receive_duplication: 0.0,
+        transmit_loss: 0.0,
+        transmit_duplication: 0.0,
+    };
 
     fn assert_valid(&self) {
         for (name, probability) in [
@@ -36,7 +40,10 @@ impl Faults {
             ("transmit_loss", self.transmit_loss),
             ("transmit_duplication", self.transmit_duplication),
         ] {
-            assert!((0.0..=1.0).contains(&probability), "{name} must be a probability from 0 to 1, not {probability}");
+            assert!(
+                (0.0..=1.0).contains(&probability),
+                "{name} must be a probability from 0 to 1, not {probability}"
+            );
         }
     }
 }
@@ -104,7 +111,10 @@ impl<D> Faulty<D> {
 
     /// Returns the number of faults on `socket` so far.
     pub fn fault_counters(&self, socket: SocketId) -> FaultCounters {
-        self.sockets.get(socket.0).map(|socket| socket.counters).unwrap_or_default()
+        self.sockets
+            .get(socket.0)
+            .map(|socket| socket.counters)
+            .unwrap_or_default()
     }
 
     /// Returns the wrapped datapath.
@@ -119,7 +129,13 @@ impl<D> Faulty<D> {
 
     fn socket(&mut self, socket: SocketId) -> &mut PerSocket {
         if self.sockets.len() <= socket.0 {
-            self.sockets.resize(socket.0 + 1, PerSocket { faults: self.default, counters: FaultCounters::default() });
+            self.sockets.resize(
+                socket.0 + 1,
+                PerSocket {
+                    faults: self.default,
+                    counters: FaultCounters::default(),
+                },
+            );
         }
         &mut self.sockets[socket.0]
     }
@@ -138,8 +154,17 @@ impl<D> Faulty<D> {
 }
 
 impl<D: Queues> Queues for Faulty<D> {
-    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
-        let Faults { receive_loss, receive_duplication, .. } = self.socket(socket).faults;
+    fn receive(
+        &mut self,
+        socket: SocketId,
+        budget: usize,
+        batch: &mut ReceiveBatch,
+    ) -> io::Result<usize> {
+        let Faults {
+            receive_loss,
+            receive_duplication,
+            ..
+        } = self.socket(socket).faults;
         if receive_loss == 0.0 && receive_duplication == 0.0 {
             return self.inner.receive(socket, budget, batch);
         }
@@ -164,13 +189,19 @@ impl<D: Queues> Queues for Faulty<D> {
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
         let mut sent = std::mem::take(&mut self.sent);
         for Outgoing { socket, to, packet } in batch.datagrams() {
-            let Faults { transmit_loss, transmit_duplication, .. } = self.socket(*socket).faults;
+            let Faults {
+                transmit_loss,
+                transmit_duplication,
+                ..
+            } = self.socket(*socket).faults;
             match self.copies(transmit_loss, transmit_duplication) {
                 Copies::None => self.socket(*socket).counters.transmitted_datagrams_lost += 1,
                 Copies::One => sent.push(*socket, *to, packet.clone()),
                 Copies::Two => {
                     sent.push_many(*socket, &[*to, *to], packet.clone());
-                    self.socket(*socket).counters.transmitted_datagrams_duplicated += 1;
+                    self.socket(*socket)
+                        .counters
+                        .transmitted_datagrams_duplicated += 1;
                 }
             }
         }
@@ -220,20 +251,37 @@ mod tests {
 
     #[test]
     fn receive_faults_are_counted_and_keep_the_order() {
-        let faults = Faults { receive_loss: 0.3, receive_duplication: 0.2, ..Faults::NONE };
+        let faults = Faults {
+            receive_loss: 0.3,
+            receive_duplication: 0.2,
+            ..Faults::NONE
+        };
         let mut faulty = Faulty::new(Memory::with(&[(A, 200)]), 7, faults);
         let got = receive_all(&mut faulty, A);
         let counters = faulty.fault_counters(A);
         assert!(counters.received_datagrams_lost > 0);
         assert!(counters.received_datagrams_duplicated > 0);
-        assert_eq!(got.len() as u64, 200 - counters.received_datagrams_lost + counters.received_datagrams_duplicated);
+        assert_eq!(
+            got.len() as u64,
+            200 - counters.received_datagrams_lost + counters.received_datagrams_duplicated
+        );
         assert!(got.is_sorted());
-        assert_eq!((counters.transmitted_datagrams_lost, counters.transmitted_datagrams_duplicated), (0, 0));
+        assert_eq!(
+            (
+                counters.transmitted_datagrams_lost,
+                counters.transmitted_datagrams_duplicated
+            ),
+            (0, 0)
+        );
     }
 
     #[test]
     fn transmit_faults_are_counted_per_receiver() {
-        let faults = Faults { transmit_loss: 0.3, transmit_duplication: 0.2, ..Faults::NONE };
+        let faults = Faults {
+            transmit_loss: 0.3,
+            transmit_duplication: 0.2,
+            ..Faults::NONE
+        };
         let mut faulty = Faulty::new(Memory::with(&[]), 7, faults);
         transmit(&mut faulty, A, 100);
         let counters = faulty.fault_counters(A);
@@ -249,14 +297,33 @@ mod tests {
     #[test]
     fn each_socket_has_its_own_faults() {
         let mut faulty = Faulty::new(Memory::with(&[(A, 5), (B, 5)]), 3, Faults::NONE);
-        faulty.set(A, Faults { receive_loss: 1.0, ..Faults::NONE });
-        faulty.set(B, Faults { receive_duplication: 1.0, transmit_loss: 1.0, ..Faults::NONE });
+        faulty.set(
+            A,
+            Faults {
+                receive_loss: 1.0,
+                ..Faults::NONE
+            },
+        );
+        faulty.set(
+            B,
+            Faults {
+                receive_duplication: 1.0,
+                transmit_loss: 1.0,
+                ..Faults::NONE
+            },
+        );
         assert_eq!(receive_all(&mut faulty, A), Vec::<u8>::new());
         assert_eq!(receive_all(&mut faulty, B), [0, 0, 1, 1, 2, 2, 3, 3, 4, 4]);
         transmit(&mut faulty, A, 3);
         transmit(&mut faulty, B, 3);
         assert_eq!(faulty.inner().sent.len(), 6);
-        assert_eq!(faulty.fault_counters(A), FaultCounters { received_datagrams_lost: 5, ..FaultCounters::default() });
+        assert_eq!(
+            faulty.fault_counters(A),
+            FaultCounters {
+                received_datagrams_lost: 5,
+                ..FaultCounters::default()
+            }
+        );
         let b = FaultCounters {
             received_datagrams_duplicated: 5,
             transmitted_datagrams_lost: 6,
@@ -271,7 +338,10 @@ mod tests {
     #[test]
     fn the_same_seed_gives_the_same_faults() {
         let run = |seed| {
-            let faults = Faults { receive_loss: 0.5, ..Faults::NONE };
+            let faults = Faults {
+                receive_loss: 0.5,
+                ..Faults::NONE
+            };
             receive_all(&mut Faulty::new(Memory::with(&[(A, 100)]), seed, faults), A)
         };
         assert_eq!(run(1), run(1));
@@ -281,13 +351,24 @@ mod tests {
     #[test]
     #[should_panic(expected = "transmit_loss must be a probability from 0 to 1, not 5")]
     fn probabilities_above_one_are_refused() {
-        let _ = Faulty::new(Memory::with(&[]), 1, Faults { transmit_loss: 5.0, ..Faults::NONE });
+        let _ = Faulty::new(
+            Memory::with(&[]),
+            1,
+            Faults {
+                transmit_loss: 5.0,
+                ..Faults::NONE
+            },
+        );
     }
 
     /// Receives a few datagrams at a time, to test budgets and the ends of batches.
     fn receive_all(faulty: &mut Faulty<Memory>, socket: SocketId) -> Vec<u8> {
         let mut batch = ReceiveBatch::new();
-        while faulty.receive(socket, 3, &mut batch).expect("no I/O can fail") == 3 {}
+        while faulty
+            .receive(socket, 3, &mut batch)
+            .expect("no I/O can fail")
+            == 3
+        {}
         batch.iter().map(|received| received.bytes[0]).collect()
     }
 
@@ -310,12 +391,23 @@ mod tests {
     impl Memory {
         /// Creates a datapath with the given number of waiting datagrams on each socket.
         fn with(waiting: &[(SocketId, u8)]) -> Self {
-            Self { waiting: waiting.iter().map(|&(_, count)| (0..count).collect()).collect(), sent: Vec::new() }
+            Self {
+                waiting: waiting
+                    .iter()
+                    .map(|&(_, count)| (0..count).collect())
+                    .collect(),
+                sent: Vec::new(),
+            }
         }
     }
 
     impl Queues for Memory {
-        fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+        fn receive(
+            &mut self,
+            socket: SocketId,
+            budget: usize,
+            batch: &mut ReceiveBatch,
+        ) -> io::Result<usize> {
             let waiting = &mut self.waiting[socket.0];
             let count = budget.min(waiting.len());
             for byte in waiting.drain(..count) {
@@ -325,7 +417,12 @@ mod tests {
         }
 
         fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
-            self.sent.extend(batch.datagrams().iter().map(|sent| (sent.socket, sent.to, sent.packet[0])));
+            self.sent.extend(
+                batch
+                    .datagrams()
+                    .iter()
+                    .map(|sent| (sent.socket, sent.to, sent.packet[0])),
+            );
             batch.clear();
             Ok(())
         }

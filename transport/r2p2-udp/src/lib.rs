@@ -18,8 +18,8 @@ mod socket;
 
 pub use clock::Clock;
 pub use datapath::{
-    Buffer, DATAGRAM_MAX, Datapath, Outgoing, ReceiveBatch, Received, Sender, Setup, SetupError, SocketCounters,
-    SocketId, SocketOptions, TransmitBatch, Wake, Waker,
+    Buffer, DATAGRAM_MAX, Datapath, Outgoing, ReceiveBatch, Received, Sender, Setup, SetupError,
+    SocketCounters, SocketId, SocketOptions, TransmitBatch, Wake, Waker,
 };
 pub use protected::{Protected, wall_time};
 pub use provider::{Provider, UnknownDatapath};

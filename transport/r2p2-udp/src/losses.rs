@@ -41,31 +41,41 @@ impl Losses {
         self.sockets.resize(sockets.len(), OfSocket::default());
         for (losses, (socket, counters)) in self.sockets.iter_mut().zip(sockets) {
             let address = socket.local();
-            if losses.unread.observe(now, counters.datagrams_dropped_kernel) {
+            if losses
+                .unread
+                .observe(now, counters.datagrams_dropped_kernel)
+            {
                 tracing::warn!(
                     %address,
                     dropped = counters.datagrams_dropped_kernel,
-                    "the system drops datagrams for this address, because this process does not read them in time; it \
-                     needs more processor time, less load, or a larger buffer (`limits.receive_buffer` and the sysctl \
-                     {})",
+                    "the system drops datagrams for this address, because this process does not \
+                     read them in time; it needs more processor time, less load, or a larger \
+                     buffer (`limits.receive_buffer` and the sysctl {})",
                     BUFFER_LIMITS[0]
                 );
             }
-            if losses.unsent.observe(now, counters.datagrams_dropped_send_buffer_full) {
+            if losses
+                .unsent
+                .observe(now, counters.datagrams_dropped_send_buffer_full)
+            {
                 tracing::warn!(
                     %address,
                     dropped = counters.datagrams_dropped_send_buffer_full,
-                    "datagrams from this address are dropped, because the send buffer stays full; the network interface \
-                     is overloaded, or the buffer is too small (the sysctl {})",
+                    "datagrams from this address are dropped, because the send buffer stays full; \
+                     the network interface is overloaded, or the buffer is too small (the sysctl \
+                     {})",
                     BUFFER_LIMITS[1]
                 );
             }
-            if losses.too_long.observe(now, counters.datagrams_dropped_too_long) {
+            if losses
+                .too_long
+                .observe(now, counters.datagrams_dropped_too_long)
+            {
                 tracing::warn!(
                     %address,
                     dropped = counters.datagrams_dropped_too_long,
-                    "datagrams of more than {} bytes arrive at this address and are ignored; all processes need the \
-                     same `limits.packet_max`",
+                    "datagrams of more than {} bytes arrive at this address and are ignored; all \
+                     processes need the same `limits.packet_max`",
                     socket.datagram_max()
                 );
             }

@@ -18,8 +18,8 @@ use socket2::{MsgHdr, SockRef};
 
 use crate::Clock;
 use crate::datapath::{
-    Datapath, Outgoing, ReceiveBatch, Sender, Setup, SetupError, Signal, SocketCounters, SocketId, TransmitBatch, Wake,
-    WakeState, Waker,
+    Datapath, Outgoing, ReceiveBatch, Sender, Setup, SetupError, Signal, SocketCounters, SocketId,
+    TransmitBatch, Wake, WakeState, Waker,
 };
 use crate::losses::Losses;
 use crate::socket::{RECEIVE_ERRORS_MAX, Socket, TRANSMIT_WAIT, is_forbidden};
@@ -65,19 +65,30 @@ impl Signal for WakeUp {
 impl Portable {
     pub(crate) fn open(setup: Setup) -> Result<Self, SetupError> {
         let clock = setup.clock();
-        let all = setup.into_sockets().into_iter().map(|(socket, options)| Socket::new(socket, options));
+        let all = setup
+            .into_sockets()
+            .into_iter()
+            .map(|(socket, options)| Socket::new(socket, options));
         let all = all.collect::<Result<Vec<_>, _>>()?;
         let poll = Poll::new().map_err(SetupError::system("create a poller"))?;
         for (index, socket) in all.iter().enumerate() {
             poll.registry()
-                .register(&mut SourceFd(&socket.udp().as_raw_fd()), Token(index), Interest::READABLE)
+                .register(
+                    &mut SourceFd(&socket.udp().as_raw_fd()),
+                    Token(index),
+                    Interest::READABLE,
+                )
                 .map_err(SetupError::system("add a socket to a poller"))?;
         }
-        let event = mio::Waker::new(poll.registry(), WAKER).map_err(SetupError::system("create a waker"))?;
+        let event = mio::Waker::new(poll.registry(), WAKER)
+            .map_err(SetupError::system("create a waker"))?;
         Ok(Self {
             poll,
             events: Events::with_capacity(all.len() + 1),
-            wake_up: Arc::new(WakeUp { state: WakeState::new(), event }),
+            wake_up: Arc::new(WakeUp {
+                state: WakeState::new(),
+                event,
+            }),
             undrained: vec![true; all.len()],
             readable: vec![true; all.len()],
             losses: Losses::default(),
@@ -87,17 +98,33 @@ impl Portable {
 
     /// Waits for at most `timeout`. Returns `None` if nothing has happened.
     fn wait_once(&mut self, timeout: Option<Duration>) -> io::Result<Option<Wake>> {
-        for (undrained, socket) in self.undrained.iter_mut().zip(&self.sockets.all).filter(|(flag, _)| **flag) {
-            *undrained = !socket.udp().peek_from(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+        for (undrained, socket) in self
+            .undrained
+            .iter_mut()
+            .zip(&self.sockets.all)
+            .filter(|(flag, _)| **flag)
+        {
+            *undrained = !socket
+                .udp()
+                .peek_from(&mut [0])
+                .is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
         }
         let mut is_woken = !self.wake_up.state.fall_asleep();
-        let timeout = if is_woken || self.undrained.contains(&true) { Some(Duration::ZERO) } else { timeout };
+        let timeout = if is_woken || self.undrained.contains(&true) {
+            Some(Duration::ZERO)
+        } else {
+            timeout
+        };
         let polled = self.poll.poll(&mut self.events, timeout);
         is_woken |= self.wake_up.state.take();
         match polled {
             // The state tells of every wake-up, so the waker's event only ends the call.
             Ok(()) => {
-                let sockets = self.events.iter().map(|event| event.token()).filter(|token| *token != WAKER);
+                let sockets = self
+                    .events
+                    .iter()
+                    .map(|event| event.token())
+                    .filter(|token| *token != WAKER);
                 sockets.for_each(|Token(index)| self.undrained[index] = true);
                 self.readable.copy_from_slice(&self.undrained);
             }
@@ -108,15 +135,26 @@ impl Portable {
             }
             Err(error) => return Err(error),
         }
-        Ok(if is_woken { Some(Wake::Woken) } else { self.undrained.contains(&true).then_some(Wake::Readable) })
+        Ok(if is_woken {
+            Some(Wake::Woken)
+        } else {
+            self.undrained.contains(&true).then_some(Wake::Readable)
+        })
     }
 }
 
 impl Datapath for Portable {
-    fn receive(&mut self, id: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+    fn receive(
+        &mut self,
+        id: SocketId,
+        budget: usize,
+        batch: &mut ReceiveBatch,
+    ) -> io::Result<usize> {
         let socket = &self.sockets.all[id.0];
-        let (counters, max) = (socket.counters(), socket.datagram_max());
-        let (mut taken, mut errors) = (0, 0);
+        let counters = socket.counters();
+        let max = socket.datagram_max();
+        let mut taken = 0;
+        let mut errors = 0;
         while taken < budget && errors < RECEIVE_ERRORS_MAX {
             let start = batch.used();
             // The system cuts a longer datagram off silently, so one more byte has to show it.
@@ -154,7 +192,13 @@ impl Datapath for Portable {
 
     fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
         let mut now = self.sockets.clock.now();
-        self.losses.report(now, self.sockets.all.iter().map(|socket| (socket, socket.counters().read())));
+        self.losses.report(
+            now,
+            self.sockets
+                .all
+                .iter()
+                .map(|socket| (socket, socket.counters().read())),
+        );
         loop {
             if let Some(wake) = self.wait_once(deadline.map(|deadline| deadline.since(now)))? {
                 return Ok(wake);
@@ -195,7 +239,10 @@ impl Datapath for Portable {
     }
 
     fn advice(&self) -> Option<String> {
-        self.sockets.all.iter().find_map(|socket| socket.buffers().advice())
+        self.sockets
+            .all
+            .iter()
+            .find_map(|socket| socket.buffers().advice())
     }
 }
 
@@ -245,11 +292,23 @@ impl Sender for Sockets {
 
 fn send(socket: &Socket, to: Address, packet: &[u8]) -> io::Result<usize> {
     // Only Linux accepts an IPv4 address as such on a socket for both families.
-    let target = if socket.is_ipv6() { SocketAddr::new(to.ipv6().into(), to.port()) } else { to.into() };
-    let Some(source) = socket.source().filter(|source| source.is_ipv4() == to.ip().is_ipv4()) else {
+    let target = if socket.is_ipv6() {
+        SocketAddr::new(to.ipv6().into(), to.port())
+    } else {
+        to.into()
+    };
+    let Some(source) = socket
+        .source()
+        .filter(|source| source.is_ipv4() == to.ip().is_ipv4())
+    else {
         return socket.udp().send_to(packet, target);
     };
-    let (target, parts, control) = (target.into(), [IoSlice::new(packet)], SourceControl::new(source));
-    let message = MsgHdr::new().with_addr(&target).with_buffers(&parts).with_control(control.as_bytes());
+    let target = target.into();
+    let parts = [IoSlice::new(packet)];
+    let control = SourceControl::new(source);
+    let message = MsgHdr::new()
+        .with_addr(&target)
+        .with_buffers(&parts)
+        .with_control(control.as_bytes());
     SockRef::from(socket.udp()).sendmsg(&message, 0)
 }

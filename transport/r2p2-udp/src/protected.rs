@@ -26,7 +26,11 @@ impl<D> Protected<D> {
     /// Wraps `inner`, so that `protector` encrypts and authenticates its packets. With `None`,
     /// packets pass through unchanged.
     pub fn new(inner: D, protector: Option<PacketProtector>) -> Self {
-        Self { inner, protector: protector.map(Box::new), control: TransmitBatch::new() }
+        Self {
+            inner,
+            protector: protector.map(Box::new),
+            control: TransmitBatch::new(),
+        }
     }
 
     /// Returns the wrapped datapath.
@@ -53,15 +57,30 @@ impl<D> Protected<D> {
 }
 
 impl<D: Queues> Queues for Protected<D> {
-    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+    fn receive(
+        &mut self,
+        socket: SocketId,
+        budget: usize,
+        batch: &mut ReceiveBatch,
+    ) -> io::Result<usize> {
         let first = batch.len();
         // A datapath may fail after it has appended datagrams. They must not stay there unchecked.
-        let taken = self.inner.receive(socket, budget, batch).inspect_err(|_| batch.filter(first, |_, _, _| None))?;
-        let Some(protector) = self.protector.as_mut().filter(|_| batch.len() > first) else { return Ok(taken) };
+        let taken = self
+            .inner
+            .receive(socket, budget, batch)
+            .inspect_err(|_| batch.filter(first, |_, _, _| None))?;
+        let Some(protector) = self.protector.as_mut().filter(|_| batch.len() > first) else {
+            return Ok(taken);
+        };
         let now = batch.time_of_day().unwrap_or_else(wall_time);
-        batch.filter(first, |socket, from, bytes| protector.open(now, socket.0, from, bytes));
+        batch.filter(first, |socket, from, bytes| {
+            protector.open(now, socket.0, from, bytes)
+        });
         if protector.has_control() {
-            let together = Batch { now, random: random::draw() };
+            let together = Batch {
+                now,
+                random: random::draw(),
+            };
             while let Some((socket, to, packet)) = protector.poll_control(together) {
                 self.control.push(SocketId(socket), to, packet);
             }
@@ -72,7 +91,13 @@ impl<D: Queues> Queues for Protected<D> {
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
         if let Some(protector) = self.protector.as_mut().filter(|_| !batch.is_empty()) {
-            protector.seal_all(Batch { now: wall_time(), random: random::draw() }, batch.datagrams_mut());
+            protector.seal_all(
+                Batch {
+                    now: wall_time(),
+                    random: random::draw(),
+                },
+                batch.datagrams_mut(),
+            );
         }
         self.inner.transmit(batch)
     }
@@ -108,7 +133,12 @@ mod tests {
     fn a_failed_receive_leaves_no_unchecked_datagram() {
         struct Failing;
         impl Queues for Failing {
-            fn receive(&mut self, socket: SocketId, _: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+            fn receive(
+                &mut self,
+                socket: SocketId,
+                _: usize,
+                batch: &mut ReceiveBatch,
+            ) -> io::Result<usize> {
                 batch.push(socket, Address::NONE, b"forged");
                 Err(io::ErrorKind::PermissionDenied.into())
             }
@@ -118,7 +148,11 @@ mod tests {
         }
         let mut batch = ReceiveBatch::new();
         batch.push(SocketId(0), Address::NONE, b"checked");
-        assert!(Protected::new(Failing, None).receive(SocketId(0), 1, &mut batch).is_err());
+        assert!(
+            Protected::new(Failing, None)
+                .receive(SocketId(0), 1, &mut batch)
+                .is_err()
+        );
         assert!(batch.iter().map(|received| received.bytes).eq([b"checked"]));
     }
 }

@@ -49,7 +49,11 @@ impl Provider {
         name: &'static str,
         open: impl Fn(Setup) -> Result<D, SetupError> + Send + Sync + 'static,
     ) -> Self {
-        Self { name, open: Arc::new(move |setup| Ok(Box::new(open(setup)?))), attach: None }
+        Self {
+            name,
+            open: Arc::new(move |setup| Ok(Box::new(open(setup)?))),
+            attach: None,
+        }
     }
 
     /// Creates the provider of a datapath that bypasses the kernel on one network interface.
@@ -62,7 +66,11 @@ impl Provider {
         name: &'static str,
         attach: impl Fn(&str) -> Result<Self, SetupError> + Send + Sync + 'static,
     ) -> Self {
-        Self { name, open: Arc::new(move |_| Err(SetupError::NotAttached(name))), attach: Some(Arc::new(attach)) }
+        Self {
+            name,
+            open: Arc::new(move |_| Err(SetupError::NotAttached(name))),
+            attach: Some(Arc::new(attach)),
+        }
     }
 
     /// Returns whether this datapath [bypasses the kernel](Self::bypassing). Only one process can
@@ -74,7 +82,10 @@ impl Provider {
     /// Returns whether the datapath of this name [bypasses the kernel](Self::bypassing). That is
     /// true for [`XDP`](Self::XDP) even if it is not registered.
     pub fn is_bypassing(name: &str) -> bool {
-        name == Self::XDP || registered().iter().any(|provider| provider.name == name && provider.bypasses_kernel())
+        name == Self::XDP
+            || registered()
+                .iter()
+                .any(|provider| provider.name == name && provider.bypasses_kernel())
     }
 
     /// Returns a provider that opens datapaths on the network interface with this name. A provider
@@ -85,7 +96,10 @@ impl Provider {
     /// If the process lacks a privilege, or the interface is unsuitable or in use.
     pub fn attach(&self, interface: &str) -> Result<Self, SetupError> {
         match &self.attach {
-            Some(attach) => Ok(Self { open: attach(interface)?.open, ..self.clone() }),
+            Some(attach) => Ok(Self {
+                open: attach(interface)?.open,
+                ..self.clone()
+            }),
             None => Ok(self.clone()),
         }
     }
@@ -96,7 +110,11 @@ impl Provider {
     /// # Panics
     /// If the name is [built in](Self::BUILT_IN).
     pub fn register(self) {
-        assert!(!Self::BUILT_IN.contains(&self.name), "the datapath `{}` is built in; choose another name", self.name);
+        assert!(
+            !Self::BUILT_IN.contains(&self.name),
+            "the datapath `{}` is built in; choose another name",
+            self.name
+        );
         let mut all = registered();
         all.retain(|other| other.name != self.name);
         all.push(self);
@@ -110,12 +128,21 @@ impl Provider {
         if name == Self::AUTO {
             return Ok(Self::default());
         }
-        let mut all: Vec<Self> = Self::linux().into_iter().chain([Self::portable()]).collect();
+        let mut all: Vec<Self> = Self::linux()
+            .into_iter()
+            .chain([Self::portable()])
+            .collect();
         all.extend(registered().iter().cloned());
-        all.iter().find(|provider| provider.name == name).cloned().ok_or_else(|| UnknownDatapath {
-            name: name.to_owned(),
-            known: [Self::AUTO].into_iter().chain(all.iter().map(Self::name)).collect(),
-        })
+        all.iter()
+            .find(|provider| provider.name == name)
+            .cloned()
+            .ok_or_else(|| UnknownDatapath {
+                name: name.to_owned(),
+                known: [Self::AUTO]
+                    .into_iter()
+                    .chain(all.iter().map(Self::name))
+                    .collect(),
+            })
     }
 
     /// Returns the name of this datapath (implementation of UDP I/O). It is never `auto`.
@@ -155,7 +182,12 @@ impl Default for Provider {
         {
             static WARNING: std::sync::Once = std::sync::Once::new();
             return Self::new(Self::PORTABLE, move |setup| {
-                WARNING.call_once(|| tracing::warn!("using the datapath `portable`: {}", SetupError::Forbidden(call)));
+                WARNING.call_once(|| {
+                    tracing::warn!(
+                        "using the datapath `portable`: {}",
+                        SetupError::Forbidden(call)
+                    )
+                });
                 portable::Portable::open(setup)
             });
         }
@@ -183,14 +215,23 @@ pub struct UnknownDatapath {
 
 impl fmt::Display for UnknownDatapath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "datapath = \"{}\" does not exist in this program on this system; ", self.name)?;
+        write!(
+            f,
+            "datapath = \"{}\" does not exist in this program on this system; ",
+            self.name
+        )?;
         if self.name == Provider::XDP {
             f.write_str(
-                "it needs Linux and the `xdp` feature of `hovercraft` or `hovercraft-cli`, and an application that \
-                 starts no node first must call `hovercraft::datapath::register_xdp`. Otherwise ",
+                "it needs Linux and the `xdp` feature of `hovercraft` or `hovercraft-cli`, and an \
+                 application that starts no node first must call \
+                 `hovercraft::datapath::register_xdp`. Otherwise ",
             )?;
         }
-        write!(f, "choose one of {}. Each process may have its own value", self.known.join(", "))
+        write!(
+            f,
+            "choose one of {}. Each process may have its own value",
+            self.known.join(", ")
+        )
     }
 }
 
@@ -205,21 +246,52 @@ mod tests {
 
     #[test]
     fn a_name_is_known_once_it_is_registered() {
-        let error = Provider::named("own").expect_err("it is not registered").to_string();
-        assert!(error.contains("\"own\" does not exist") && error.contains("auto, ") && error.contains("portable"));
+        let error = Provider::named("own")
+            .expect_err("it is not registered")
+            .to_string();
+        assert!(
+            error.contains("\"own\" does not exist")
+                && error.contains("auto, ")
+                && error.contains("portable")
+        );
         Provider::new("own", portable::Portable::open).register();
-        assert_eq!(Provider::named("own").map(|provider| provider.name()), Ok("own"));
-        let best = if hovercraft_platform::has_linux() { "linux" } else { "portable" };
-        assert_eq!(Provider::named("auto").map(|provider| provider.name()), Ok(best));
+        assert_eq!(
+            Provider::named("own").map(|provider| provider.name()),
+            Ok("own")
+        );
+        let best = if hovercraft_platform::has_linux() {
+            "linux"
+        } else {
+            "portable"
+        };
+        assert_eq!(
+            Provider::named("auto").map(|provider| provider.name()),
+            Ok(best)
+        );
     }
 
     #[test]
     fn invalid_lengths_are_refused() {
-        for (datagram_max, is_valid) in [(0, false), (1, true), (DATAGRAM_MAX, true), (DATAGRAM_MAX + 1, false)] {
+        for (datagram_max, is_valid) in [
+            (0, false),
+            (1, true),
+            (DATAGRAM_MAX, true),
+            (DATAGRAM_MAX + 1, false),
+        ] {
             let mut setup = Setup::new(Clock::new());
             let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound");
-            setup.add_socket(socket, SocketOptions { datagram_max, ..SocketOptions::default() });
-            assert_eq!(Provider::default().open(setup).is_ok(), is_valid, "{datagram_max}");
+            setup.add_socket(
+                socket,
+                SocketOptions {
+                    datagram_max,
+                    ..SocketOptions::default()
+                },
+            );
+            assert_eq!(
+                Provider::default().open(setup).is_ok(),
+                is_valid,
+                "{datagram_max}"
+            );
         }
     }
 }

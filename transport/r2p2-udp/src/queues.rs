@@ -14,7 +14,12 @@ pub trait Queues {
     ///
     /// # Errors
     /// If the socket is no longer usable.
-    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize>;
+    fn receive(
+        &mut self,
+        socket: SocketId,
+        budget: usize,
+        batch: &mut ReceiveBatch,
+    ) -> io::Result<usize>;
 
     /// See [`Datapath::transmit`].
     ///
@@ -26,7 +31,12 @@ pub trait Queues {
 #[doc(hidden)]
 impl Queues for Box<dyn Datapath> {
     #[inline]
-    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+    fn receive(
+        &mut self,
+        socket: SocketId,
+        budget: usize,
+        batch: &mut ReceiveBatch,
+    ) -> io::Result<usize> {
         (**self).receive(socket, budget, batch)
     }
 

@@ -50,7 +50,10 @@ pub fn write_datagram(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> B
 /// cannot overflow.
 fn sum(bytes: &[u8]) -> u32 {
     let (words, rest) = bytes.as_chunks::<2>();
-    let words: u32 = words.iter().map(|word| u32::from(u16::from_be_bytes(*word))).sum();
+    let words: u32 = words
+        .iter()
+        .map(|word| u32::from(u16::from_be_bytes(*word)))
+        .sum();
     words + rest.first().map_or(0, |last| u32::from(*last) << 8)
 }
 
@@ -80,20 +83,29 @@ mod tests {
             let packet = write_datagram(from, to, payload);
             assert_eq!(
                 (packet.len(), packet[2..4].to_vec()),
-                (28 + payload.len(), (packet.len() as u16).to_be_bytes().into())
+                (
+                    28 + payload.len(),
+                    (packet.len() as u16).to_be_bytes().into()
+                )
             );
             assert_eq!(fold(sum(&packet[..20])), 0xffff);
-            assert_eq!(fold(sum(&packet[12..20]) + 17 + (packet.len() - 20) as u32 + sum(&packet[20..])), 0xffff);
+            assert_eq!(
+                fold(sum(&packet[12..20]) + 17 + (packet.len() - 20) as u32 + sum(&packet[20..])),
+                0xffff
+            );
             assert_eq!(&packet[28..], payload);
         }
         // The expected bytes were checked with tcpdump, which reports both checksums as correct.
-        let known =
-            write_datagram(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1), SocketAddrV4::new(Ipv4Addr::LOCALHOST, 2), b"");
+        let known = write_datagram(
+            SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1),
+            SocketAddrV4::new(Ipv4Addr::LOCALHOST, 2),
+            b"",
+        );
         assert_eq!(
             known[..],
             [
-                0x45, 0, 0, 28, 0, 0, 0x40, 0, 64, 17, 0x3c, 0xcf, 127, 0, 0, 1, 127, 0, 0, 1, 0, 1, 0, 2, 0, 8, 0x01,
-                0xd9,
+                0x45, 0, 0, 28, 0, 0, 0x40, 0, 64, 17, 0x3c, 0xcf, 127, 0, 0, 1, 127, 0, 0, 1, 0,
+                1, 0, 2, 0, 8, 0x01, 0xd9,
             ]
         );
     }
@@ -102,15 +114,22 @@ mod tests {
     fn a_raw_socket_receives_nothing() {
         let raw = prerequisites::require!("raw-sockets", raw_socket());
         let sender = raw_socket().expect("the first raw socket was permitted");
-        let mut stray =
-            write_datagram(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1), SocketAddrV4::new(Ipv4Addr::LOCALHOST, 2), b"")
-                .to_vec();
+        let mut stray = write_datagram(
+            SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1),
+            SocketAddrV4::new(Ipv4Addr::LOCALHOST, 2),
+            b"",
+        )
+        .to_vec();
         // The kernel computes the checksum again.
         stray[9] = libc::IPPROTO_RAW as u8;
-        sender.send_to(&stray, (Ipv4Addr::LOCALHOST, 0)).expect("the packet is sent");
+        sender
+            .send_to(&stray, (Ipv4Addr::LOCALHOST, 0))
+            .expect("the packet is sent");
         raw.set_nonblocking(true).expect("the socket is open");
         // On loopback the packet arrives before `send_to` returns.
-        let error = raw.recv(&mut [0; 100]).expect_err("the filter drops every packet");
+        let error = raw
+            .recv(&mut [0; 100])
+            .expect_err("the filter drops every packet");
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
     }
 
@@ -119,22 +138,38 @@ mod tests {
         let raw = prerequisites::require!("raw-sockets", raw_socket());
         let receiver = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound");
         // The timeout only prevents a hanging test.
-        receiver.set_read_timeout(Some(Duration::from_secs(60))).expect("the timeout is valid");
+        receiver
+            .set_read_timeout(Some(Duration::from_secs(60)))
+            .expect("the timeout is valid");
         let SocketAddr::V4(to) = receiver.local_addr().expect("the socket is bound") else {
             unreachable!("the socket is bound to an IPv4 address")
         };
         let named = SocketAddrV4::new(Ipv4Addr::new(127, 9, 8, 7), 6543);
         let mut setup = Setup::new(Clock::new());
-        let id = setup.add_socket(raw, SocketOptions { runs: false, ..SocketOptions::default() });
-        let mut datapath = Provider::default().open(setup).expect("the sockets are valid");
+        let id = setup.add_socket(
+            raw,
+            SocketOptions {
+                runs: false,
+                ..SocketOptions::default()
+            },
+        );
+        let mut datapath = Provider::default()
+            .open(setup)
+            .expect("the sockets are valid");
         let mut batch = TransmitBatch::new();
         for payload in [&b"one"[..], b"", b"two"] {
-            batch.push(id, SocketAddr::V4(to).into(), write_datagram(named, to, payload));
+            batch.push(
+                id,
+                SocketAddr::V4(to).into(),
+                write_datagram(named, to, payload),
+            );
         }
         datapath.transmit(&mut batch).expect("the socket is usable");
         let mut buffer = [0; 100];
         for payload in [&b"one"[..], b"", b"two"] {
-            let (len, from) = receiver.recv_from(&mut buffer).expect("the datagram arrives");
+            let (len, from) = receiver
+                .recv_from(&mut buffer)
+                .expect("the datagram arrives");
             assert_eq!((&buffer[..len], from), (payload, named.into()));
         }
     }

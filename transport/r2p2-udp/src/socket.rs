@@ -45,8 +45,8 @@ impl BufferSizes {
         }
         (!limits.is_empty()).then(|| {
             format!(
-                "socket buffers are smaller than requested (receive {} of {} bytes, send {} of {} bytes), so bursts lose \
-                 datagrams earlier; to allow more: sudo sysctl -w {}",
+                "socket buffers are smaller than requested (receive {} of {} bytes, send {} of {} \
+                 bytes), so bursts lose datagrams earlier; to allow more: sudo sysctl -w {}",
                 self.receive,
                 self.receive_wanted,
                 self.send,
@@ -75,13 +75,21 @@ pub(crate) struct Socket {
 impl Socket {
     /// Makes a socket non-blocking, and gives it the largest buffers up to the wanted sizes.
     pub(crate) fn new(udp: UdpSocket, options: SocketOptions) -> Result<Self, SetupError> {
-        let local = udp.local_addr().map_err(SetupError::system("read a socket's address"))?;
-        udp.set_nonblocking(true).map_err(SetupError::system("make a socket non-blocking"))?;
+        let local = udp
+            .local_addr()
+            .map_err(SetupError::system("read a socket's address"))?;
+        udp.set_nonblocking(true)
+            .map_err(SetupError::system("make a socket non-blocking"))?;
         // Linux reduces a size beyond its limit, and macOS refuses it.
-        let halves = |wanted: usize| std::iter::successors(Some(wanted), |size| (*size > 1).then_some(size / 2));
-        halves(options.receive_buffer).any(|size| SockRef::from(&udp).set_recv_buffer_size(size).is_ok());
-        halves(options.send_buffer).any(|size| SockRef::from(&udp).set_send_buffer_size(size).is_ok());
-        let (counters, refusals) = (Counters::default(), Mutex::default());
+        let halves = |wanted: usize| {
+            std::iter::successors(Some(wanted), |size| (*size > 1).then_some(size / 2))
+        };
+        halves(options.receive_buffer)
+            .any(|size| SockRef::from(&udp).set_recv_buffer_size(size).is_ok());
+        halves(options.send_buffer)
+            .any(|size| SockRef::from(&udp).set_send_buffer_size(size).is_ok());
+        let counters = Counters::default();
+        let refusals = Mutex::default();
         Ok(Self {
             udp,
             local: local.into(),
@@ -132,7 +140,8 @@ impl Socket {
     }
 
     pub(crate) fn set_dscp(&self, dscp: u8) -> io::Result<()> {
-        let (socket, class) = (SockRef::from(&self.udp), u32::from(dscp) << 2);
+        let socket = SockRef::from(&self.udp);
+        let class = u32::from(dscp) << 2;
         if self.is_ipv6 {
             socket.set_tclass_v6(class)?;
         }
@@ -142,7 +151,11 @@ impl Socket {
 
     /// Notes that a datagram could not be sent to its destination, and logs that if it recurs.
     pub(crate) fn refused(&self, now: Instant, to: Address, error: &io::Error) {
-        if self.refusals.lock().is_ok_and(|mut refusals| refusals.occurs(now)) {
+        if self
+            .refusals
+            .lock()
+            .is_ok_and(|mut refusals| refusals.occurs(now))
+        {
             let from = self.local;
             tracing::warn!(%from, %to, %error, "datagrams to this address cannot be sent; {}", remedy(error));
         }
@@ -152,17 +165,28 @@ impl Socket {
 /// Returns whether an error of receiving will recur for ever, because the system refuses the call.
 /// Other errors concern a datagram that was sent earlier, or a momentary lack of memory.
 pub(crate) fn is_forbidden(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported)
+    matches!(
+        error.kind(),
+        ErrorKind::PermissionDenied | ErrorKind::Unsupported
+    )
 }
 
 /// Returns what to do if datagrams are refused with this error.
 fn remedy(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
-        Some(libc::EPERM | libc::EACCES) => "a firewall of this machine forbids them (`nft list ruleset`)",
-        Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::ENETDOWN | libc::ENODEV | libc::EADDRNOTAVAIL) => {
-            "check the interfaces and routes of this machine (`ip addr`, `ip route get ADDRESS`)"
+        Some(libc::EPERM | libc::EACCES) => {
+            "a firewall of this machine forbids them (`nft list ruleset`)"
         }
-        Some(libc::EMSGSIZE) => "they are longer than the interface permits; set a lower `limits.packet_max`",
+        Some(
+            libc::ENETUNREACH
+            | libc::EHOSTUNREACH
+            | libc::ENETDOWN
+            | libc::ENODEV
+            | libc::EADDRNOTAVAIL,
+        ) => "check the interfaces and routes of this machine (`ip addr`, `ip route get ADDRESS`)",
+        Some(libc::EMSGSIZE) => {
+            "they are longer than the interface permits; set a lower `limits.packet_max`"
+        }
         Some(libc::ENOBUFS | libc::ENOMEM) => "the system is out of memory for the network",
         _ => "check the address in the configuration",
     }
@@ -190,12 +214,16 @@ impl Counters {
     /// kernel's own running count, which wraps at 2^32.
     #[cfg(any(target_os = "linux", test))]
     pub(crate) fn kernel_drops_are(&self, drops: u32) {
-        let _ = self.datagrams_dropped_kernel.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |before| {
-            let more = drops.wrapping_sub(before as u32);
-            // Two threads may process their values in another order than they read them. Then this
-            // value is the older one.
-            (more < 1 << 31).then(|| before + u64::from(more))
-        });
+        let _ = self.datagrams_dropped_kernel.0.fetch_update(
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+            |before| {
+                let more = drops.wrapping_sub(before as u32);
+                // Two threads may process their values in another order than they read them. Then
+                // this value is the older one.
+                (more < 1 << 31).then(|| before + u64::from(more))
+            },
+        );
     }
 
     pub(crate) fn read(&self) -> SocketCounters {
@@ -242,11 +270,21 @@ mod tests {
     #[test]
     fn kernel_drops_continue_beyond_32_bits() {
         let counters = Counters::default();
-        for (drops, total) in
-            [(0, 0), (5, 5), (5, 5), (3, 5), (1 << 31, 1 << 31), (u32::MAX, (1 << 32) - 1), (1, (1 << 32) + 1)]
-        {
+        for (drops, total) in [
+            (0, 0),
+            (5, 5),
+            (5, 5),
+            (3, 5),
+            (1 << 31, 1 << 31),
+            (u32::MAX, (1 << 32) - 1),
+            (1, (1 << 32) + 1),
+        ] {
             counters.kernel_drops_are(drops);
-            assert_eq!(counters.read().datagrams_dropped_kernel, total, "after {drops}");
+            assert_eq!(
+                counters.read().datagrams_dropped_kernel,
+                total,
+                "after {drops}"
+            );
         }
     }
 
@@ -255,7 +293,9 @@ mod tests {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback has a free port");
         let socket = Socket::new(socket, SocketOptions::default()).expect("the options are valid");
         for (dscp, class) in [(36, 0x90), (0, 0)] {
-            socket.set_dscp(dscp).expect("the option needs no privilege");
+            socket
+                .set_dscp(dscp)
+                .expect("the option needs no privilege");
             assert_eq!(SockRef::from(socket.udp()).tos_v4().ok(), Some(class));
         }
     }
@@ -263,12 +303,29 @@ mod tests {
     #[test]
     fn granted_buffer_sizes_are_reported() {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound");
-        let options = SocketOptions { receive_buffer: 100_000, send_buffer: 90_000, ..SocketOptions::default() };
+        let options = SocketOptions {
+            receive_buffer: 100_000,
+            send_buffer: 90_000,
+            ..SocketOptions::default()
+        };
         let socket = Socket::new(socket, options).expect("the options are valid");
-        let wanted = BufferSizes { receive_wanted: 100_000, receive: 100_000, send_wanted: 90_000, send: 90_000 };
+        let wanted = BufferSizes {
+            receive_wanted: 100_000,
+            receive: 100_000,
+            send_wanted: 90_000,
+            send: 90_000,
+        };
         assert_eq!(socket.buffers(), wanted);
         assert_eq!(wanted.advice(), None);
-        let advice = BufferSizes { receive: 50_000, ..wanted }.advice().expect("the receive buffer is too small");
-        assert!(advice.ends_with(&format!("sysctl -w {}=100000", BUFFER_LIMITS[0])), "{advice}");
+        let advice = BufferSizes {
+            receive: 50_000,
+            ..wanted
+        }
+        .advice()
+        .expect("the receive buffer is too small");
+        assert!(
+            advice.ends_with(&format!("sysctl -w {}=100000", BUFFER_LIMITS[0])),
+            "{advice}"
+        );
     }
 }

@@ -27,7 +27,10 @@ mod linux {
 
     use bytes::Bytes;
     use r2p2::{Address, Instant};
-    use r2p2_udp::{Clock, Datapath, Provider, ReceiveBatch, Setup, SocketId, SocketOptions, TransmitBatch, Wake};
+    use r2p2_udp::{
+        Clock, Datapath, Provider, ReceiveBatch, Setup, SocketId, SocketOptions, TransmitBatch,
+        Wake,
+    };
 
     use crate::testbed::{Host, Switch, address};
 
@@ -42,14 +45,27 @@ mod linux {
 
     pub(super) fn main() {
         let clock = Clock::new();
-        let networks = [Provider::default(), r2p2_xdp::provider()].map(|provider| Network::new(provider, clock));
+        let networks = [Provider::default(), r2p2_xdp::provider()]
+            .map(|provider| Network::new(provider, clock));
 
         println!("Median time in µs, with {} bytes of payload", PAYLOAD.len());
         println!("{:32}{:>8}{:>8}{:>8}", "", "linux", "xdp", "ratio");
-        compare("send and receive", networks.each_ref().map(|network| network.unicast(9000, 1)));
-        compare("multicast to three hosts", networks.each_ref().map(Network::multicast));
-        compare("32 to one receiver (GSO)", networks.each_ref().map(|network| network.unicast(9001, 32)));
-        compare("round trip, both sides polling", networks.each_ref().map(Network::round_trip));
+        compare(
+            "send and receive",
+            networks.each_ref().map(|network| network.unicast(9000, 1)),
+        );
+        compare(
+            "multicast to three hosts",
+            networks.each_ref().map(Network::multicast),
+        );
+        compare(
+            "32 to one receiver (GSO)",
+            networks.each_ref().map(|network| network.unicast(9001, 32)),
+        );
+        compare(
+            "round trip, both sides polling",
+            networks.each_ref().map(Network::round_trip),
+        );
     }
 
     fn compare(title: &str, mut workloads: [Workload; 2]) {
@@ -62,7 +78,9 @@ mod linux {
 
         let [linux, xdp] = samples.map(|mut samples| {
             samples.sort_unstable();
-            samples.get(samples.len() / 2).map_or(f64::NAN, |median| median.as_secs_f64() * 1e6)
+            samples
+                .get(samples.len() / 2)
+                .map_or(f64::NAN, |median| median.as_secs_f64() * 1e6)
         });
         println!("{title:32}{linux:8.2}{xdp:8.2}{:8.2}", xdp / linux);
     }
@@ -78,7 +96,12 @@ mod linux {
         fn new(provider: Provider, clock: Clock) -> Self {
             let switch = Switch::new(1).expect("this benchmark needs root and the `ip` command");
             let hosts = [1, 2, 3, 4].map(|number| switch.add_host(number));
-            Self { _switch: switch, hosts, provider, clock }
+            Self {
+                _switch: switch,
+                hosts,
+                provider,
+                clock,
+            }
         }
 
         fn open(&self, host: u8, ip: Ipv4Addr, port: u16, spin: Duration) -> Endpoint {
@@ -92,9 +115,16 @@ mod linux {
                 let mut setup = Setup::new(self.clock);
                 setup.set_spin(spin);
                 setup.add_socket(socket, SocketOptions::default());
-                self.provider.attach("eth0").and_then(|provider| provider.open(setup)).unwrap()
+                self.provider
+                    .attach("eth0")
+                    .and_then(|provider| provider.open(setup))
+                    .unwrap()
             });
-            Endpoint { datapath, outgoing: TransmitBatch::new(), received: ReceiveBatch::new() }
+            Endpoint {
+                datapath,
+                outgoing: TransmitBatch::new(),
+                received: ReceiveBatch::new(),
+            }
         }
 
         fn unicast(&self, port: u16, count: usize) -> Workload {
@@ -113,14 +143,17 @@ mod linux {
             Box::new(move || {
                 sample(clock, clock.now() + TURN, |timeout| {
                     sender.send(to, count);
-                    receivers.iter_mut().all(|receiver| receiver.receive(count, timeout))
+                    receivers
+                        .iter_mut()
+                        .all(|receiver| receiver.receive(count, timeout))
                 })
             })
         }
 
         fn round_trip(&self) -> Workload {
             let clock = self.clock;
-            let [mut client, mut server] = [1, 2].map(|host| self.open(host, address(host), 9003, Duration::MAX));
+            let [mut client, mut server] =
+                [1, 2].map(|host| self.open(host, address(host), 9003, Duration::MAX));
             Box::new(move || {
                 let end = clock.now() + TURN;
                 std::thread::scope(|scope| {
@@ -141,7 +174,11 @@ mod linux {
     }
 
     /// Times `operation` repeatedly until `end`, or until it reports a loss. It gets its deadline.
-    fn sample(clock: Clock, end: Instant, mut operation: impl FnMut(Instant) -> bool) -> Vec<Duration> {
+    fn sample(
+        clock: Clock,
+        end: Instant,
+        mut operation: impl FnMut(Instant) -> bool,
+    ) -> Vec<Duration> {
         let mut samples = Vec::new();
         loop {
             let start = clock.now();
@@ -173,7 +210,9 @@ mod linux {
                 if self.datapath.wait(Some(deadline)).unwrap() == Wake::Deadline {
                     return false;
                 }
-                self.datapath.receive(SOCKET, 256, &mut self.received).unwrap();
+                self.datapath
+                    .receive(SOCKET, 256, &mut self.received)
+                    .unwrap();
             }
             true
         }

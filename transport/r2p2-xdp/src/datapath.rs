@@ -8,8 +8,8 @@ use std::time::Duration;
 use r2p2::{Address, Instant, Recurring};
 use r2p2_udp::linux::{Linux, Peek, Watched};
 use r2p2_udp::{
-    Clock, Datapath, ReceiveBatch, Received, Sender, Setup, SetupError, SocketCounters, SocketId, TransmitBatch, Wake,
-    Waker,
+    Clock, Datapath, ReceiveBatch, Received, Sender, Setup, SetupError, SocketCounters, SocketId,
+    TransmitBatch, Wake, Waker,
 };
 use rustix::event::epoll;
 
@@ -43,7 +43,9 @@ pub(crate) struct Xdp {
 
 impl Xdp {
     pub(crate) fn open(device: &Arc<Device>, setup: Setup) -> Result<Self, SetupError> {
-        device.start_thread().map_err(SetupError::system("start a thread"))?;
+        device
+            .start_thread()
+            .map_err(SetupError::system("start a thread"))?;
 
         let clock = setup.clock();
         let mut linux_setup = Setup::new(clock);
@@ -51,7 +53,9 @@ impl Xdp {
         let mut ports = Vec::new();
         let mut receivers = Vec::new();
         for (socket, options) in setup.into_sockets() {
-            ports.push(Port::new(&socket, options).map_err(SetupError::system("duplicate a socket"))?);
+            ports.push(
+                Port::new(&socket, options).map_err(SetupError::system("duplicate a socket"))?,
+            );
             receivers.push((bound_address(&socket), options.datagram_max));
             linux_setup.add_socket(socket, options);
         }
@@ -67,8 +71,9 @@ impl Xdp {
                 ),
                 Some((address, Err(error))) => {
                     advice = Some(format!(
-                        "the socket {address} receives through the kernel, because it got no AF_XDP ring: {error}; a \
-                         process that has dropped its capabilities has rings for four sockets"
+                        "the socket {address} receives through the kernel, because it got no \
+                         AF_XDP ring: {error}; a process that has dropped its capabilities has \
+                         rings for four sockets"
                     ));
                     None
                 }
@@ -78,7 +83,15 @@ impl Xdp {
         }
 
         let sender = Arc::new(XdpSender::new(device, linux.sender(), ports));
-        Ok(Self { inputs, linux, sender, clock, polled_at: Instant::ZERO, report_at: Instant::ZERO, advice })
+        Ok(Self {
+            inputs,
+            linux,
+            sender,
+            clock,
+            polled_at: Instant::ZERO,
+            report_at: Instant::ZERO,
+            advice,
+        })
     }
 
     fn report_overflows(&mut self, now: Instant) {
@@ -89,8 +102,8 @@ impl Xdp {
                 tracing::warn!(
                     port = input.port,
                     dropped,
-                    "datagrams for this port are dropped, because its AF_XDP ring of {RECEIVE_RING} frames is full. This \
-                     process needs more CPU time or less load"
+                    "datagrams for this port are dropped, because its AF_XDP ring of \
+                     {RECEIVE_RING} frames is full. This process needs more CPU time or less load"
                 );
             }
         }
@@ -98,8 +111,15 @@ impl Xdp {
 }
 
 impl Datapath for Xdp {
-    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
-        let Some(input) = &mut self.inputs[socket.0] else { return self.linux.receive(socket, budget, batch) };
+    fn receive(
+        &mut self,
+        socket: SocketId,
+        budget: usize,
+        batch: &mut ReceiveBatch,
+    ) -> io::Result<usize> {
+        let Some(input) = &mut self.inputs[socket.0] else {
+            return self.linux.receive(socket, budget, batch);
+        };
 
         if !input.has_frames() {
             let taken = self.linux.receive(socket, budget, batch)?;
@@ -126,8 +146,16 @@ impl Datapath for Xdp {
         let mut peeked = Peek::Poll;
         let mut peeked_at = Instant::ZERO;
         let wake = self.linux.wait_with(deadline, |now| {
-            let has_frames = self.inputs.iter().flatten().any(|input| !input.is_deferred && input.has_frames());
-            let interval = if has_frames { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
+            let has_frames = self
+                .inputs
+                .iter()
+                .flatten()
+                .any(|input| !input.is_deferred && input.has_frames());
+            let interval = if has_frames {
+                BUSY_POLL_INTERVAL
+            } else {
+                IDLE_POLL_INTERVAL
+            };
             peeked_at = now;
             peeked = if now >= self.polled_at + interval {
                 self.polled_at = now;
@@ -146,7 +174,11 @@ impl Datapath for Xdp {
                 Peek::Ready => input.socket == SocketState::Readable,
                 Peek::Idle | Peek::Poll => self.linux.readable(SocketId(index)),
             };
-            input.socket = if is_readable { SocketState::Readable } else { SocketState::Empty };
+            input.socket = if is_readable {
+                SocketState::Readable
+            } else {
+                SocketState::Empty
+            };
         }
 
         if peeked_at >= self.report_at {
@@ -186,7 +218,9 @@ impl Datapath for Xdp {
 
     /// Defers only the rings. A deferred socket would cost a system call in every `receive`.
     fn defer(&mut self, socket: SocketId, deferred: bool) {
-        let Some(input) = &mut self.inputs[socket.0] else { return self.linux.defer(socket, deferred) };
+        let Some(input) = &mut self.inputs[socket.0] else {
+            return self.linux.defer(socket, deferred);
+        };
         input.is_deferred = deferred;
         for (ring, watched) in input.rings.all().iter().zip(&input.watched) {
             self.linux.defer_watched(*watched, ring.as_fd(), deferred);
@@ -195,8 +229,12 @@ impl Datapath for Xdp {
 
     fn descriptor(&self, socket: SocketId) -> Option<BorrowedFd<'_>> {
         let socket_fd = self.linux.descriptor(socket)?;
-        let Some(input) = &self.inputs[socket.0] else { return Some(socket_fd) };
-        let descriptor = input.descriptor.get_or_init(|| input.combine_descriptors(socket_fd).ok());
+        let Some(input) = &self.inputs[socket.0] else {
+            return Some(socket_fd);
+        };
+        let descriptor = input
+            .descriptor
+            .get_or_init(|| input.combine_descriptors(socket_fd).ok());
         descriptor.as_ref().map(AsFd::as_fd)
     }
 
@@ -237,14 +275,22 @@ enum SocketState {
 
 impl SocketState {
     fn after_read(taken: usize, budget: usize) -> Self {
-        if taken < budget { Self::Unknown } else { Self::Readable }
+        if taken < budget {
+            Self::Unknown
+        } else {
+            Self::Readable
+        }
     }
 }
 
 impl Input {
     fn new(rings: Rings, port: u16, datagram_max: usize, linux: &mut Linux) -> io::Result<Self> {
         Ok(Self {
-            watched: rings.all().iter().map(|ring| linux.watch(ring.as_fd())).collect::<io::Result<_>>()?,
+            watched: rings
+                .all()
+                .iter()
+                .map(|ring| linux.watch(ring.as_fd()))
+                .collect::<io::Result<_>>()?,
             rings,
             port,
             datagram_max,
@@ -262,7 +308,13 @@ impl Input {
         self.rings.all().iter().any(Receiver::has_frames)
     }
 
-    fn receive(&mut self, clock: Clock, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> usize {
+    fn receive(
+        &mut self,
+        clock: Clock,
+        socket: SocketId,
+        budget: usize,
+        batch: &mut ReceiveBatch,
+    ) -> usize {
         if !self.has_frames() {
             return 0;
         }
@@ -271,7 +323,8 @@ impl Input {
         let plausible = self.emptied_at - TIMESTAMP_SLACK..=now + TIMESTAMP_SLACK;
         let mut handle = |frame: &[u8]| {
             // The port differs if the frame was on its way while the ring changed hands.
-            let Some(datagram) = Datagram::parse(frame).filter(|datagram| datagram.destination_port == self.port)
+            let Some(datagram) =
+                Datagram::parse(frame).filter(|datagram| datagram.destination_port == self.port)
             else {
                 self.counters.receive_errors += 1;
                 return;
@@ -281,9 +334,16 @@ impl Input {
                 return;
             }
 
-            let arrived = Some(clock.at(datagram.timestamp)).filter(|at| plausible.contains(at)).map(|at| at.min(now));
+            let arrived = Some(clock.at(datagram.timestamp))
+                .filter(|at| plausible.contains(at))
+                .map(|at| at.min(now));
             let from = Address::v4(*datagram.source.ip(), datagram.source.port());
-            batch.push_received(Received { socket, from, arrived, bytes: datagram.payload });
+            batch.push_received(Received {
+                socket,
+                from,
+                arrived,
+                bytes: datagram.payload,
+            });
             self.counters.ring_received_datagrams += 1;
             self.counters.received_datagrams += 1;
             self.counters.received_buffers += 1;
@@ -308,7 +368,12 @@ impl Input {
     fn combine_descriptors(&self, socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
         let combined = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         for fd in self.rings.all().iter().map(AsFd::as_fd).chain([socket]) {
-            epoll::add(&combined, fd, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
+            epoll::add(
+                &combined,
+                fd,
+                epoll::EventData::new_u64(0),
+                epoll::EventFlags::IN,
+            )?;
         }
         Ok(combined)
     }

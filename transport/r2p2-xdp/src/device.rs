@@ -107,7 +107,8 @@ impl Device {
     /// Returns the device for an interface in the namespace of this thread, and attaches at the
     /// first call.
     pub(crate) fn shared(name: &str) -> Result<Arc<Self>, AttachError> {
-        let namespace = fs::metadata("/proc/thread-self/ns/net").map_or(0, |namespace| namespace.ino());
+        let namespace =
+            fs::metadata("/proc/thread-self/ns/net").map_or(0, |namespace| namespace.ino());
         let key = (namespace, name.to_owned());
 
         let mut devices = lock(&DEVICES);
@@ -135,15 +136,17 @@ impl Device {
             transmitters.push(transmitter);
         }
 
-        let program = Program::load(queue_count, SLOTS_MAX).map_err(AttachError::system("load an XDP program"))?;
-        let link = retry(clock, libc::EBUSY, || bpf::attach_xdp_program(program.as_fd(), monitor.index())).map_err(
-            |error| match error.raw_os_error() {
-                Some(libc::EBUSY | libc::EEXIST) => AttachError::Busy,
-                Some(libc::EOPNOTSUPP) => AttachError::NoNativeXdp,
-                Some(libc::EPERM | libc::EACCES) => AttachError::system("attach an XDP program")(error),
-                _ => AttachError::Driver(error),
-            },
-        )?;
+        let program = Program::load(queue_count, SLOTS_MAX)
+            .map_err(AttachError::system("load an XDP program"))?;
+        let link = retry(clock, libc::EBUSY, || {
+            bpf::attach_xdp_program(program.as_fd(), monitor.index())
+        })
+        .map_err(|error| match error.raw_os_error() {
+            Some(libc::EBUSY | libc::EEXIST) => AttachError::Busy,
+            Some(libc::EOPNOTSUPP) => AttachError::NoNativeXdp,
+            Some(libc::EPERM | libc::EACCES) => AttachError::system("attach an XDP program")(error),
+            _ => AttachError::Driver(error),
+        })?;
 
         let device = Self {
             name: name.to_owned(),
@@ -153,7 +156,10 @@ impl Device {
             queues,
             unused_queues: all_queues - queue_count,
             // One queue transmits all frames, which keeps their order.
-            output: Mutex::new(Output { transmitter: transmitters.swap_remove(0), next_hops: NextHops::new() }),
+            output: Mutex::new(Output {
+                transmitter: transmitters.swap_remove(0),
+                next_hops: NextHops::new(),
+            }),
             control: Mutex::new(Control {
                 monitor,
                 slots: 0,
@@ -163,8 +169,14 @@ impl Device {
             }),
             pending_routes: OnceLock::new(),
         };
-        device.reserve_slots().map_err(AttachError::system("open an AF_XDP socket"))?;
-        tracing::info!(interface = name, queues = queue_count, "attached the XDP program");
+        device
+            .reserve_slots()
+            .map_err(AttachError::system("open an AF_XDP socket"))?;
+        tracing::info!(
+            interface = name,
+            queues = queue_count,
+            "attached the XDP program"
+        );
         Ok(device)
     }
 
@@ -181,10 +193,16 @@ impl Device {
     fn create_slot(&self, control: &mut Control) -> io::Result<Slot> {
         let number = control.slots;
         if number == SLOTS_MAX {
-            return Err(io::Error::other(format!("{SLOTS_MAX} sockets have rings already")));
+            return Err(io::Error::other(format!(
+                "{SLOTS_MAX} sockets have rings already"
+            )));
         }
 
-        let rings = self.queues.iter().map(Receiver::new).collect::<io::Result<Vec<_>>>()?;
+        let rings = self
+            .queues
+            .iter()
+            .map(Receiver::new)
+            .collect::<io::Result<Vec<_>>>()?;
         for (queue, ring) in (0..).zip(&rings) {
             self.program.set_ring(number, queue, ring.as_fd())?;
         }
@@ -197,8 +215,8 @@ impl Device {
             return None;
         }
         Some(format!(
-            "only {QUEUES_MAX} receive queues of {name} bypass the kernel, and {unused} do not; use fewer queues: sudo \
-             ethtool -L {name} combined {QUEUES_MAX}",
+            "only {QUEUES_MAX} receive queues of {name} bypass the kernel, and {unused} do not; \
+             use fewer queues: sudo ethtool -L {name} combined {QUEUES_MAX}",
             name = self.name,
             unused = self.unused_queues
         ))
@@ -210,14 +228,19 @@ impl Device {
     }
 }
 
-fn open_queue(clock: Clock, interface: u32, number: u32, count: u32) -> Result<(Arc<Queue>, Transmitter), AttachError> {
+fn open_queue(
+    clock: Clock,
+    interface: u32,
+    number: u32,
+    count: u32,
+) -> Result<(Arc<Queue>, Transmitter), AttachError> {
     // The memory of a killed process counts against the limit until the kernel has freed its
     // queues.
-    let (queue, transmitter) =
-        retry(clock, libc::ENOBUFS, || Queue::new(interface, number)).map_err(|error| match error.raw_os_error() {
-            Some(libc::ENOBUFS) => {
-                AttachError::LockedMemory { mebibytes: (count as usize * UMEM_SIZE).div_ceil(1 << 20) }
-            }
+    let (queue, transmitter) = retry(clock, libc::ENOBUFS, || Queue::new(interface, number))
+        .map_err(|error| match error.raw_os_error() {
+            Some(libc::ENOBUFS) => AttachError::LockedMemory {
+                mebibytes: (count as usize * UMEM_SIZE).div_ceil(1 << 20),
+            },
             _ => AttachError::system("open an AF_XDP socket")(error),
         })?;
 
@@ -229,11 +252,17 @@ fn open_queue(clock: Clock, interface: u32, number: u32, count: u32) -> Result<(
 }
 
 /// Repeats `attempt` while it fails with the error `code`, until `clock` reaches [`BUSY_TIMEOUT`].
-#[expect(clippy::disallowed_methods, reason = "the kernel does not announce that it has freed a queue")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the kernel does not announce that it has freed a queue"
+)]
 fn retry<T>(clock: Clock, code: i32, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match attempt() {
-            Err(error) if error.raw_os_error() == Some(code) && clock.now() < Instant::ZERO + BUSY_TIMEOUT => {
+            Err(error)
+                if error.raw_os_error() == Some(code)
+                    && clock.now() < Instant::ZERO + BUSY_TIMEOUT =>
+            {
                 thread::sleep(BUSY_RETRY_INTERVAL);
             }
             result => return result,
@@ -255,7 +284,11 @@ impl Device {
 
         control.sockets.insert(slot.number, address);
         self.refresh(&mut control);
-        Ok(Rings { device: Arc::clone(self), slot, dropped_before })
+        Ok(Rings {
+            device: Arc::clone(self),
+            slot,
+            dropped_before,
+        })
     }
 
     fn release(&self, mut slot: Slot) {
@@ -277,10 +310,14 @@ impl Device {
     /// Updates the program's map. What fails is tried again at the next refresh.
     fn steer(&self, control: &mut Control) {
         let wanted = redirects(&control.sockets, control.monitor.addresses());
-        control.redirects.retain(|address, _| wanted.contains_key(address) || self.program.pass(*address).is_err());
+        control.redirects.retain(|address, _| {
+            wanted.contains_key(address) || self.program.pass(*address).is_err()
+        });
 
         for (address, slot) in wanted {
-            if control.redirects.get(&address) != Some(&slot) && self.program.redirect(address, slot).is_ok() {
+            if control.redirects.get(&address) != Some(&slot)
+                && self.program.redirect(address, slot).is_ok()
+            {
                 control.redirects.insert(address, slot);
             }
         }
@@ -300,7 +337,12 @@ impl Device {
 
     /// Returns `None` if the next datagrams on `route` have to use the socket.
     #[inline]
-    pub(crate) fn next_hop(&self, output: &mut Output, now: Instant, route: Route) -> Option<NextHop> {
+    pub(crate) fn next_hop(
+        &self,
+        output: &mut Output,
+        now: Instant,
+        route: Route,
+    ) -> Option<NextHop> {
         match output.next_hops.lookup(now, route) {
             Lookup::Ring(next_hop) => Some(next_hop),
             Lookup::Socket => None,
@@ -323,12 +365,17 @@ impl Device {
 
         let (sender, receiver) = mpsc::sync_channel(PENDING_ROUTES_MAX);
         let device = Arc::clone(self);
-        thread::Builder::new().name("xdp-monitor".to_owned()).spawn(move || device.run(&receiver))?;
+        thread::Builder::new()
+            .name("xdp-monitor".to_owned())
+            .spawn(move || device.run(&receiver))?;
         self.pending_routes.get_or_init(|| sender);
         Ok(())
     }
 
-    #[expect(clippy::disallowed_methods, reason = "the pause limits the rate of queries")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the pause limits the rate of queries"
+    )]
     fn run(&self, pending_routes: &mpsc::Receiver<Route>) -> ! {
         let mut refresh_at = self.clock.now() + REFRESH_INTERVAL;
         let mut queue_check_at = refresh_at + QUEUE_CHECK_INTERVAL;
@@ -345,8 +392,11 @@ impl Device {
             refresh_at = now + REFRESH_INTERVAL;
             self.refresh(&mut lock(&self.control));
             if now >= queue_check_at {
-                queue_check_at =
-                    if self.report_new_queues() { Instant::FAR_FUTURE } else { now + QUEUE_CHECK_INTERVAL };
+                queue_check_at = if self.report_new_queues() {
+                    Instant::FAR_FUTURE
+                } else {
+                    now + QUEUE_CHECK_INTERVAL
+                };
             }
 
             let mut output = self.output();
@@ -367,8 +417,8 @@ impl Device {
                 interface = self.name,
                 queues,
                 with_rings = self.queues.len(),
-                "the interface has new receive queues, whose datagrams use the sockets. Restart the process to give \
-                 them rings"
+                "the interface has new receive queues, whose datagrams use the sockets. Restart \
+                 the process to give them rings"
             );
         }
         has_new_queues
@@ -378,7 +428,9 @@ impl Device {
         // The lock is held until the answer is stored, so that no refresh can come between.
         let mut control = lock(&self.control);
         let resolution = control.monitor.resolve(route);
-        self.output().next_hops.resolved(self.clock.now(), route, resolution);
+        self.output()
+            .next_hops
+            .resolved(self.clock.now(), route, resolution);
     }
 }
 

@@ -2,7 +2,9 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use etherparse::{EtherType, Ethernet2Header, IpDscp, IpNumber, Ipv4Header, Ipv4Slice, UdpHeader, UdpSlice};
+use etherparse::{
+    EtherType, Ethernet2Header, IpDscp, IpNumber, Ipv4Header, Ipv4Slice, UdpHeader, UdpSlice,
+};
 
 pub(crate) type Mac = [u8; 6];
 
@@ -34,8 +36,11 @@ impl Headers {
     pub(crate) fn write(&self, payload: &[u8], buffer: &mut [u8]) -> usize {
         let frame = &mut buffer[..HEADERS_LEN + payload.len()];
 
-        let ethernet =
-            Ethernet2Header { source: self.source_mac, destination: self.destination_mac, ether_type: EtherType::IPV4 };
+        let ethernet = Ethernet2Header {
+            source: self.source_mac,
+            destination: self.destination_mac,
+            ether_type: EtherType::IPV4,
+        };
         let mut ip = Ipv4Header {
             dscp: self.dscp,
             total_len: (IP_HEADERS_LEN + payload.len()) as u16,
@@ -48,8 +53,13 @@ impl Headers {
             ..Ipv4Header::default()
         };
         ip.header_checksum = ip.calc_header_checksum();
-        let udp = UdpHeader::with_ipv4_checksum(self.source.port(), self.destination.port(), &ip, payload)
-            .expect("a frame is smaller than the largest UDP datagram");
+        let udp = UdpHeader::with_ipv4_checksum(
+            self.source.port(),
+            self.destination.port(),
+            &ip,
+            payload,
+        )
+        .expect("a frame is smaller than the largest UDP datagram");
 
         let (ethernet_bytes, rest) = frame.split_at_mut(Ethernet2Header::LEN);
         let (ip_bytes, rest) = rest.split_at_mut(Ipv4Header::MIN_LEN);
@@ -99,7 +109,10 @@ impl<'a> Datagram<'a> {
 
 /// Whether no host on a network can have this address. Callers may trust loopback addresses.
 fn is_martian(source: Ipv4Addr) -> bool {
-    source.is_loopback() || source.is_multicast() || source.is_broadcast() || source.is_unspecified()
+    source.is_loopback()
+        || source.is_multicast()
+        || source.is_broadcast()
+        || source.is_unspecified()
 }
 
 /// Returns the MAC address of a multicast group (RFC 1112, section 6.4).
@@ -132,14 +145,27 @@ pub(crate) mod tests {
 
     /// The one's complement sum of RFC 1071. It is all ones for bytes that include their checksum.
     fn sum(bytes: &[u8]) -> u32 {
-        let words = bytes.chunks(2).map(|word| u32::from(word[0]) << 8 | u32::from(*word.get(1).unwrap_or(&0)));
-        words.fold(0, |sum, word| (sum + word) % 0x1_0000 + (sum + word) / 0x1_0000)
+        let words = bytes
+            .chunks(2)
+            .map(|word| u32::from(word[0]) << 8 | u32::from(*word.get(1).unwrap_or(&0)));
+        words.fold(0, |sum, word| {
+            (sum + word) % 0x1_0000 + (sum + word) / 0x1_0000
+        })
     }
 
     #[test]
     fn forged_sources_and_damaged_headers_are_dropped() {
-        for source in [[127, 0, 0, 1], [224, 0, 0, 1], [255; 4], [0; 4], [10, 9, 0, 1]] {
-            let headers = Headers { source: SocketAddrV4::new(source.into(), 5000), ..HEADERS };
+        for source in [
+            [127, 0, 0, 1],
+            [224, 0, 0, 1],
+            [255; 4],
+            [0; 4],
+            [10, 9, 0, 1],
+        ] {
+            let headers = Headers {
+                source: SocketAddrV4::new(source.into(), 5000),
+                ..HEADERS
+            };
             assert_eq!(Datagram::parse(&frame(headers, b"x")), None, "{source:?}");
         }
 
@@ -158,7 +184,10 @@ pub(crate) mod tests {
 
     #[test]
     fn a_group_maps_to_its_lower_23_bits() {
-        assert_eq!(multicast_mac(Ipv4Addr::new(239, 137, 2, 3)), [1, 0, 0x5e, 9, 2, 3]);
+        assert_eq!(
+            multicast_mac(Ipv4Addr::new(239, 137, 2, 3)),
+            [1, 0, 0x5e, 9, 2, 3]
+        );
     }
 
     proptest! {

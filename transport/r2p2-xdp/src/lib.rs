@@ -72,6 +72,8 @@ pub fn provider() -> Provider {
             interface: interface.to_owned(),
             reason: error.into(),
         })?;
-        Ok(Provider::new(Provider::XDP, move |setup| Xdp::open(&device, setup)))
+        Ok(Provider::new(Provider::XDP, move |setup| {
+            Xdp::open(&device, setup)
+        }))
     })
 }

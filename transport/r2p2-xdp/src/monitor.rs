@@ -34,10 +34,13 @@ impl Monitor {
         let mut netlink = Netlink::open().map_err(AttachError::system("open a netlink socket"))?;
         let link = match netlink.link_by_name(name) {
             Ok(link) => link.ok_or(AttachError::NotEthernet)?,
-            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => return Err(AttachError::NoInterface),
+            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {
+                return Err(AttachError::NoInterface);
+            }
             Err(error) => return Err(AttachError::system("describe the interface")(error)),
         };
-        let igmp = File::open("/proc/thread-self/net/igmp").map_err(AttachError::system("open /proc/net/igmp"))?;
+        let igmp = File::open("/proc/thread-self/net/igmp")
+            .map_err(AttachError::system("open /proc/net/igmp"))?;
 
         Ok(Self {
             name: name.to_owned(),
@@ -67,7 +70,9 @@ impl Monitor {
         }
 
         let mut is_removed = false;
-        self.is_stale |= self.watch.has_changed(&mut |index| is_removed |= index == self.index);
+        self.is_stale |= self
+            .watch
+            .has_changed(&mut |index| is_removed |= index == self.index);
         let was_stale = self.is_stale;
         if was_stale && let Err(error) = self.read_link() {
             tracing::debug!(interface = self.name, %error, "cannot read the configuration of the interface");
@@ -76,8 +81,8 @@ impl Monitor {
         if is_removed {
             tracing::warn!(
                 interface = self.name,
-                "the interface of the xdp datapath was removed, so all datagrams now use the sockets. Restart the \
-                 process to bypass the kernel again"
+                "the interface of the xdp datapath was removed, so all datagrams now use the \
+                 sockets. Restart the process to bypass the kernel again"
             );
             self.link = None;
             self.addresses = LocalAddresses::default();
@@ -86,7 +91,10 @@ impl Monitor {
 
         // The kernel announces no change in the number of members. If it is unknown, no group is
         // redirected.
-        let groups = self.read_igmp().map(|igmp| parse_groups(&igmp, self.index)).unwrap_or_default();
+        let groups = self
+            .read_igmp()
+            .map(|igmp| parse_groups(&igmp, self.index))
+            .unwrap_or_default();
         let has_other_groups = !groups.keys().eq(self.addresses.groups.keys());
         self.addresses.groups = groups;
         was_stale || has_other_groups
@@ -106,20 +114,27 @@ impl Monitor {
 
     /// Asks the kernel how it would send a datagram.
     pub(crate) fn resolve(&mut self, route: Route) -> Resolution {
-        let Some(link) = self.link else { return Resolution::Socket };
+        let Some(link) = self.link else {
+            return Resolution::Socket;
+        };
         let egress = match self.netlink.route(route) {
             Ok(Some(egress)) if egress.interface == link.index => egress,
             // The socket reports and counts any error.
             _ => return Resolution::Socket,
         };
-        let Some(source) = route.source.or(egress.source) else { return Resolution::Socket };
+        let Some(source) = route.source.or(egress.source) else {
+            return Resolution::Socket;
+        };
 
         let mac = if route.destination.is_multicast() {
             Some(multicast_mac(route.destination))
         } else {
-            self.netlink.neighbour(link.index, egress.gateway.unwrap_or(route.destination))
+            self.netlink
+                .neighbour(link.index, egress.gateway.unwrap_or(route.destination))
         };
-        let Some(mac) = mac else { return Resolution::UnknownNeighbour };
+        let Some(mac) = mac else {
+            return Resolution::UnknownNeighbour;
+        };
 
         Resolution::Ring(NextHop {
             source,

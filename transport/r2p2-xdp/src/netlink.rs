@@ -6,11 +6,17 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
-use netlink_packet_core::{NLM_F_DUMP, NLM_F_MULTIPART, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use netlink_packet_core::{
+    NLM_F_DUMP, NLM_F_MULTIPART, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+};
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{LinkAttribute, LinkLayerType, LinkMessage};
-use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType};
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+};
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType,
+};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
@@ -44,13 +50,18 @@ pub(crate) struct Netlink {
 
 impl Netlink {
     pub(crate) fn open() -> io::Result<Self> {
-        Ok(Self { socket: Socket::new(NETLINK_ROUTE)?, sequence: 0 })
+        Ok(Self {
+            socket: Socket::new(NETLINK_ROUTE)?,
+            sequence: 0,
+        })
     }
 
     /// Returns `None` if the interface is not Ethernet, and `ENODEV` if it does not exist.
     pub(crate) fn link_by_name(&mut self, name: &str) -> io::Result<Option<Link>> {
         let mut request = LinkMessage::default();
-        request.attributes.push(LinkAttribute::IfName(name.to_owned()));
+        request
+            .attributes
+            .push(LinkAttribute::IfName(name.to_owned()));
         self.link(request)
     }
 
@@ -62,7 +73,8 @@ impl Netlink {
     }
 
     fn link(&mut self, request: LinkMessage) -> io::Result<Option<Link>> {
-        let Some(RouteNetlinkMessage::NewLink(reply)) = self.call(RouteNetlinkMessage::GetLink(request), 0)?.pop()
+        let Some(RouteNetlinkMessage::NewLink(reply)) =
+            self.call(RouteNetlinkMessage::GetLink(request), 0)?.pop()
         else {
             return Ok(None);
         };
@@ -77,7 +89,11 @@ impl Netlink {
             }
         }
         match (reply.header.link_layer_type, mac) {
-            (LinkLayerType::Ether, Some(mac)) => Ok(Some(Link { index: reply.header.index, mac, mtu })),
+            (LinkLayerType::Ether, Some(mac)) => Ok(Some(Link {
+                index: reply.header.index,
+                mac,
+                mtu,
+            })),
             _ => Ok(None),
         }
     }
@@ -89,7 +105,9 @@ impl Netlink {
 
         let mut addresses = Vec::new();
         for reply in self.call(RouteNetlinkMessage::GetAddress(request), NLM_F_DUMP)? {
-            let RouteNetlinkMessage::NewAddress(reply) = reply else { continue };
+            let RouteNetlinkMessage::NewAddress(reply) = reply else {
+                continue;
+            };
             for attribute in reply.attributes {
                 if let AddressAttribute::Local(IpAddr::V4(ip)) = attribute
                     && reply.header.index == interface
@@ -108,13 +126,20 @@ impl Netlink {
         let mut request = RouteMessage::default();
         request.header.address_family = AddressFamily::Inet;
         request.header.destination_prefix_length = 32;
-        request.attributes.push(RouteAttribute::Destination(RouteAddress::Inet(route.destination)));
+        request
+            .attributes
+            .push(RouteAttribute::Destination(RouteAddress::Inet(
+                route.destination,
+            )));
         if let Some(source) = route.source {
             request.header.source_prefix_length = 32;
-            request.attributes.push(RouteAttribute::Source(RouteAddress::Inet(source)));
+            request
+                .attributes
+                .push(RouteAttribute::Source(RouteAddress::Inet(source)));
         }
 
-        let Some(RouteNetlinkMessage::NewRoute(reply)) = self.call(RouteNetlinkMessage::GetRoute(request), 0)?.pop()
+        let Some(RouteNetlinkMessage::NewRoute(reply)) =
+            self.call(RouteNetlinkMessage::GetRoute(request), 0)?.pop()
         else {
             return Ok(None);
         };
@@ -148,21 +173,38 @@ impl Netlink {
         let mut request = NeighbourMessage::default();
         request.header.family = AddressFamily::Inet;
         request.header.ifindex = interface;
-        request.attributes.push(NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)));
+        request
+            .attributes
+            .push(NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)));
 
-        let reply = self.call(RouteNetlinkMessage::GetNeighbour(request), 0).ok()?.pop()?;
-        let RouteNetlinkMessage::NewNeighbour(reply) = reply else { return None };
-        if !matches!(reply.header.state, Reachable | Stale | Delay | Probe | Permanent | Noarp) {
+        let reply = self
+            .call(RouteNetlinkMessage::GetNeighbour(request), 0)
+            .ok()?
+            .pop()?;
+        let RouteNetlinkMessage::NewNeighbour(reply) = reply else {
+            return None;
+        };
+        if !matches!(
+            reply.header.state,
+            Reachable | Stale | Delay | Probe | Permanent | Noarp
+        ) {
             return None;
         }
-        reply.attributes.into_iter().find_map(|attribute| match attribute {
-            NeighbourAttribute::LinkLayerAddress(bytes) => bytes.try_into().ok(),
-            _ => None,
-        })
+        reply
+            .attributes
+            .into_iter()
+            .find_map(|attribute| match attribute {
+                NeighbourAttribute::LinkLayerAddress(bytes) => bytes.try_into().ok(),
+                _ => None,
+            })
     }
 
     /// Sends a request, and returns its replies.
-    fn call(&mut self, request: RouteNetlinkMessage, flags: u16) -> io::Result<Vec<RouteNetlinkMessage>> {
+    fn call(
+        &mut self,
+        request: RouteNetlinkMessage,
+        flags: u16,
+    ) -> io::Result<Vec<RouteNetlinkMessage>> {
         self.sequence = self.sequence.wrapping_add(1);
         let mut request = NetlinkMessage::from(request);
         request.header.flags = NLM_F_REQUEST | flags;
@@ -177,8 +219,11 @@ impl Netlink {
             let (bytes, sender) = self.socket.recv_from_full()?;
             let mut rest = &bytes[..];
             while !rest.is_empty() && sender.port_number() == 0 {
-                let reply = NetlinkMessage::<RouteNetlinkMessage>::deserialize(rest).map_err(io::Error::other)?;
-                rest = rest.get((reply.header.length as usize).next_multiple_of(4)..).unwrap_or_default();
+                let reply = NetlinkMessage::<RouteNetlinkMessage>::deserialize(rest)
+                    .map_err(io::Error::other)?;
+                rest = rest
+                    .get((reply.header.length as usize).next_multiple_of(4)..)
+                    .unwrap_or_default();
                 // An earlier call may have failed before it had read all its replies.
                 if reply.header.sequence_number != self.sequence {
                     continue;

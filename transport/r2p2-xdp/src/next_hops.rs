@@ -76,12 +76,16 @@ struct Cached {
 
 impl NextHops {
     pub(crate) fn new() -> Self {
-        Self { routes: AHashMap::new() }
+        Self {
+            routes: AHashMap::new(),
+        }
     }
 
     #[inline]
     pub(crate) fn lookup(&mut self, now: Instant, route: Route) -> Lookup {
-        let Some(cached) = self.routes.get_mut(&route) else { return self.insert(now, route) };
+        let Some(cached) = self.routes.get_mut(&route) else {
+            return self.insert(now, route);
+        };
         if now >= cached.refresh_at {
             cached.refresh_at = now + REFRESH_AFTER;
             return Lookup::Resolve;
@@ -97,19 +101,31 @@ impl NextHops {
         if self.routes.len() >= ROUTES_MAX {
             return Lookup::Socket;
         }
-        self.routes
-            .insert(route, Cached { next_hop: None, refresh_at: now + REFRESH_AFTER, expires_at: now + LIFETIME });
+        self.routes.insert(
+            route,
+            Cached {
+                next_hop: None,
+                refresh_at: now + REFRESH_AFTER,
+                expires_at: now + LIFETIME,
+            },
+        );
         Lookup::Resolve
     }
 
     pub(crate) fn resolved(&mut self, now: Instant, route: Route, resolution: Resolution) {
-        let Some(cached) = self.routes.get_mut(&route) else { return };
+        let Some(cached) = self.routes.get_mut(&route) else {
+            return;
+        };
         let (next_hop, refresh_after) = match resolution {
             Resolution::Ring(next_hop) => (Some(next_hop), REFRESH_AFTER),
             Resolution::UnknownNeighbour => (None, RETRY_AFTER),
             Resolution::Socket => (None, REFRESH_AFTER),
         };
-        *cached = Cached { next_hop, refresh_at: now + refresh_after, expires_at: now + LIFETIME };
+        *cached = Cached {
+            next_hop,
+            refresh_at: now + refresh_after,
+            expires_at: now + LIFETIME,
+        };
     }
 
     /// Removes the routes that are no longer in use.
@@ -137,7 +153,10 @@ mod tests {
     const ROUTE: Route = route(0);
 
     const fn route(number: u32) -> Route {
-        Route { source: None, destination: Ipv4Addr::from_bits(0x0a01_0000 + number) }
+        Route {
+            source: None,
+            destination: Ipv4Addr::from_bits(0x0a01_0000 + number),
+        }
     }
 
     fn at(millis: u64) -> Instant {
@@ -179,7 +198,10 @@ mod tests {
 
     #[test]
     fn only_an_unknown_neighbour_is_retried_soon() {
-        assert_eq!(count(&run(|_| Resolution::UnknownNeighbour), &Lookup::Resolve), 500);
+        assert_eq!(
+            count(&run(|_| Resolution::UnknownNeighbour), &Lookup::Resolve),
+            500
+        );
         assert_eq!(count(&run(|_| Resolution::Socket), &Lookup::Resolve), 10);
     }
 
@@ -201,7 +223,9 @@ mod tests {
         cache.lookup(at(0), ROUTE);
         cache.resolved(at(0), ROUTE, Resolution::Ring(HOP));
 
-        let lookups: Vec<_> = (1..10_000).map(|number| cache.lookup(at(1), route(number))).collect();
+        let lookups: Vec<_> = (1..10_000)
+            .map(|number| cache.lookup(at(1), route(number)))
+            .collect();
         assert_eq!(count(&lookups, &Lookup::Resolve), ROUTES_MAX - 1);
         assert_eq!(cache.lookup(at(2), ROUTE), Lookup::Ring(HOP));
 

@@ -37,11 +37,19 @@ impl Program {
         let addresses = Map::create(MapKind::Hash, ADDRESSES_MAX)?;
         let rings = Map::create(MapKind::XdpSockets, queues * slots)?;
         let fd = bpf::load_xdp_program(&assemble(addresses.as_fd(), rings.as_fd(), queues))?;
-        Ok(Self { fd, addresses, rings, queues })
+        Ok(Self {
+            fd,
+            addresses,
+            rings,
+            queues,
+        })
     }
 
     pub(crate) fn set_ring(&self, slot: u32, queue: u32, socket: BorrowedFd<'_>) -> io::Result<()> {
-        self.rings.insert((slot * self.queues + queue).to_ne_bytes(), socket.as_raw_fd().cast_unsigned())
+        self.rings.insert(
+            (slot * self.queues + queue).to_ne_bytes(),
+            socket.as_raw_fd().cast_unsigned(),
+        )
     }
 
     /// Redirects the datagrams for `address` to the rings in `slot`.
@@ -216,23 +224,42 @@ impl Assembler {
     }
 
     fn load(&mut self, size: Size, target: Register, base: Register, offset: i16) {
-        self.code.push(Instruction::new(0x61 | size as u8, target as u8, base as u8, offset, 0));
+        self.code.push(Instruction::new(
+            0x61 | size as u8,
+            target as u8,
+            base as u8,
+            offset,
+            0,
+        ));
     }
 
     fn store(&mut self, size: Size, base: Register, offset: i16, value: Register) {
-        self.code.push(Instruction::new(0x63 | size as u8, base as u8, value as u8, offset, 0));
+        self.code.push(Instruction::new(
+            0x63 | size as u8,
+            base as u8,
+            value as u8,
+            offset,
+            0,
+        ));
     }
 
     fn set_map(&mut self, target: Register, map: BorrowedFd<'_>) {
         const PSEUDO_MAP_FD: u8 = 1;
 
         // A 64-bit immediate takes two instructions.
-        self.code.push(Instruction::new(0x18, target as u8, PSEUDO_MAP_FD, 0, map.as_raw_fd()));
+        self.code.push(Instruction::new(
+            0x18,
+            target as u8,
+            PSEUDO_MAP_FD,
+            0,
+            map.as_raw_fd(),
+        ));
         self.code.push(Instruction::new(0, 0, 0, 0, 0));
     }
 
     fn call(&mut self, helper: Helper) {
-        self.code.push(Instruction::new(0x85, 0, 0, 0, helper as i32));
+        self.code
+            .push(Instruction::new(0x85, 0, 0, 0, helper as i32));
     }
 
     fn exit(&mut self, action: i32) {
@@ -242,7 +269,9 @@ impl Assembler {
 
     fn operate(&mut self, opcode: u8, target: Register, operand: Operand) {
         self.code.push(match operand {
-            Operand::Register(source) => Instruction::new(opcode | 0x08, target as u8, source as u8, 0, 0),
+            Operand::Register(source) => {
+                Instruction::new(opcode | 0x08, target as u8, source as u8, 0, 0)
+            }
             Operand::Immediate(value) => Instruction::new(opcode, target as u8, 0, 0, value),
         });
     }

@@ -39,14 +39,20 @@ pub(crate) fn bound_address(socket: &UdpSocket) -> Option<SocketAddrV4> {
 
     let address = match socket.local_addr().ok()? {
         SocketAddr::V4(address) => address,
-        SocketAddr::V6(address) if address.ip().is_unspecified() && !SockRef::from(socket).only_v6().ok()? => {
+        SocketAddr::V6(address)
+            if address.ip().is_unspecified() && !SockRef::from(socket).only_v6().ok()? =>
+        {
             SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, address.port())
         }
         SocketAddr::V6(_) => return None,
     };
 
     let is_connected = socket.peer_addr().is_ok();
-    if is_connected || address.port() == 0 || address.ip().is_loopback() { None } else { Some(address) }
+    if is_connected || address.port() == 0 || address.ip().is_loopback() {
+        None
+    } else {
+        Some(address)
+    }
 }
 
 #[derive(Debug)]
@@ -65,7 +71,14 @@ struct State {
 
 impl XdpSender {
     pub(crate) fn new(device: &Arc<Device>, sockets: Arc<dyn Sender>, ports: Vec<Port>) -> Self {
-        Self { device: Arc::clone(device), sockets, state: Mutex::new(State { ports, flows: AHashMap::new() }) }
+        Self {
+            device: Arc::clone(device),
+            sockets,
+            state: Mutex::new(State {
+                ports,
+                flows: AHashMap::new(),
+            }),
+        }
     }
 
     /// Returns the counters of what a socket has sent through the ring.
@@ -87,13 +100,23 @@ impl XdpSender {
         let mut last_socket = None;
         batch.retain(|Outgoing { socket, to, packet }| {
             let port = &mut ports[socket.0];
-            let flow = flows.get_mut(&(*socket, *to)).expect("each datagram was added to its flow");
+            let flow = flows
+                .get_mut(&(*socket, *to))
+                .expect("each datagram was added to its flow");
             if matches!(flow.path, Path::Undecided) {
-                flow.path = port.headers(&self.device, &mut output, now, *to, flow).map_or(Path::Socket, Path::Ring);
+                flow.path = port
+                    .headers(&self.device, &mut output, now, *to, flow)
+                    .map_or(Path::Socket, Path::Ring);
             }
-            let Path::Ring(headers) = &flow.path else { return true };
+            let Path::Ring(headers) = &flow.path else {
+                return true;
+            };
 
-            let push = |output: &mut Output| output.transmitter().push(|buffer| headers.write(packet, buffer));
+            let push = |output: &mut Output| {
+                output
+                    .transmitter()
+                    .push(|buffer| headers.write(packet, buffer))
+            };
             let mut is_queued = push(&mut output);
             while !is_queued {
                 self.flush(&mut output, give_up_at, &mut port.counters);
@@ -154,7 +177,8 @@ impl Sender for XdpSender {
     }
 
     fn set_dscp(&self, socket: SocketId, dscp: u8) -> io::Result<()> {
-        let value = IpDscp::try_new(dscp).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
+        let value =
+            IpDscp::try_new(dscp).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
         self.sockets.set_dscp(socket, dscp)?;
         lock(&self.state).ports[socket.0].dscp = value;
         Ok(())
@@ -199,7 +223,9 @@ impl Port {
         to: Address,
         flow: &Flow,
     ) -> Option<Headers> {
-        let bound = self.address.filter(|address| !address.ip().is_multicast())?;
+        let bound = self
+            .address
+            .filter(|address| !address.ip().is_multicast())?;
         let destination = SocketAddrV4::new(to.ipv4()?, to.port());
         if to.port() == 0 || self.sends_runs && flow.longest_run >= RUN_MIN {
             return None;
@@ -209,8 +235,19 @@ impl Port {
         let is_multicast = destination.ip().is_multicast();
         let source = self.source.or(specified(*bound.ip()));
         // The kernel routes a group through the interface that has the source address.
-        let route_source = if is_multicast { options.multicast_source.or(source) } else { source };
-        let next_hop = device.next_hop(output, now, Route { source: route_source, destination: *destination.ip() })?;
+        let route_source = if is_multicast {
+            options.multicast_source.or(source)
+        } else {
+            source
+        };
+        let next_hop = device.next_hop(
+            output,
+            now,
+            Route {
+                source: route_source,
+                destination: *destination.ip(),
+            },
+        )?;
 
         let needs_local_copy = next_hop.has_local_members && options.multicast_loop;
         if needs_local_copy || IP_HEADERS_LEN + flow.largest > next_hop.mtu {
@@ -221,7 +258,11 @@ impl Port {
             destination_mac: next_hop.mac,
             source: SocketAddrV4::new(source.unwrap_or(next_hop.source), bound.port()),
             destination,
-            ttl: if is_multicast { options.multicast_ttl } else { options.ttl }?,
+            ttl: if is_multicast {
+                options.multicast_ttl
+            } else {
+                options.ttl
+            }?,
             dscp: self.dscp,
         })
     }

@@ -42,13 +42,21 @@ impl Address {
     /// Creates an IPv4 address.
     #[inline]
     pub const fn v4(ip: Ipv4Addr, port: u16) -> Self {
-        Self { high: 0, low: MAPPED << 32 | ip.to_bits() as u64, port }
+        Self {
+            high: 0,
+            low: MAPPED << 32 | ip.to_bits() as u64,
+            port,
+        }
     }
 
     /// Creates an IPv6 address, or an IPv4 address from its mapped form.
     #[inline]
     pub const fn v6(ip: Ipv6Addr, port: u16) -> Self {
-        Self { high: (ip.to_bits() >> 64) as u64, low: ip.to_bits() as u64, port }
+        Self {
+            high: (ip.to_bits() >> 64) as u64,
+            low: ip.to_bits() as u64,
+            port,
+        }
     }
 
     /// Returns the IP address.
@@ -63,7 +71,11 @@ impl Address {
     /// Returns the IP address if it is of IPv4.
     #[inline]
     pub const fn ipv4(&self) -> Option<Ipv4Addr> {
-        if self.high == 0 && self.low >> 32 == MAPPED { Some(Ipv4Addr::from_bits(self.low as u32)) } else { None }
+        if self.high == 0 && self.low >> 32 == MAPPED {
+            Some(Ipv4Addr::from_bits(self.low as u32))
+        } else {
+            None
+        }
     }
 
     /// Returns the IP address in the form of IPv6. An IPv4 address is mapped.
@@ -102,7 +114,9 @@ impl Address {
     /// port are the lower 48 bits. Different IPv6 addresses can have the same word.
     #[inline]
     pub const fn word(&self) -> u64 {
-        self.high.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (self.low ^ MAPPED << 32).rotate_left(16) ^ self.port as u64
+        self.high.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            ^ (self.low ^ MAPPED << 32).rotate_left(16)
+            ^ self.port as u64
     }
 
     /// Encodes the address: [`ipv6`](Self::ipv6) and the port, in network order.
@@ -197,14 +211,24 @@ mod tests {
     fn a_mapped_address_is_the_ipv4_address() {
         assert_eq!(at("[::ffff:10.0.0.1]:7"), at("10.0.0.1:7"));
         assert_ne!(at("[::10.0.0.1]:7"), at("10.0.0.1:7"));
-        assert_eq!(at("10.0.0.1:7").to_bytes(), [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 1, 0, 7]);
+        assert_eq!(
+            at("10.0.0.1:7").to_bytes(),
+            [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 1, 0, 7]
+        );
         assert_eq!(at("10.0.0.1:7").word(), 0x0a00_0001_0007);
     }
 
     #[test]
     fn groups_and_wildcards_are_no_hosts() {
         assert!(at("10.0.0.1:1").is_host() && at("[::1]:1").is_host());
-        for text in ["10.0.0.1:0", "0.0.0.0:1", "239.0.0.1:1", "255.255.255.255:1", "[::]:1", "[ff05::1]:1"] {
+        for text in [
+            "10.0.0.1:0",
+            "0.0.0.0:1",
+            "239.0.0.1:1",
+            "255.255.255.255:1",
+            "[::]:1",
+            "[ff05::1]:1",
+        ] {
             assert!(!at(text).is_host(), "{text}");
         }
     }

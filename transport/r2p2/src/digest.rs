@@ -29,7 +29,11 @@ pub struct DigestKey([u8; 16]);
 /// The session's first unacknowledged sequence number is not hashed, because it differs between
 /// retransmissions of one operation.
 pub fn digest(key: &DigestKey, session: Option<(u64, u64)>, body: &[u8]) -> Digest {
-    digest_of(key, session.map_or([0, 0, 0], |(client, seq)| [1, client, seq]), body)
+    digest_of(
+        key,
+        session.map_or([0, 0, 0], |(client, seq)| [1, client, seq]),
+        body,
+    )
 }
 
 /// Computes the keyed hash (SipHash-1-3-128) of `words` followed by `body`. It is the hash of
@@ -116,6 +120,9 @@ mod tests {
     #[test]
     fn keys_are_not_printed() {
         assert_eq!(format!("{:?}", DigestKey::default()), "DigestKey(..)");
-        assert_eq!(format!("{}", Digest(0xab)), "000000000000000000000000000000ab");
+        assert_eq!(
+            format!("{}", Digest(0xab)),
+            "000000000000000000000000000000ab"
+        );
     }
 }

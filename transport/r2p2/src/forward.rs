@@ -4,7 +4,9 @@
 use bytes::{Bytes, BytesMut};
 
 use crate::Address;
-use crate::wire::{Extensions, Forwarded, HEADER_LEN, HEADER_LEN_MAX, Header, MessageType, Packet, Policy};
+use crate::wire::{
+    Extensions, Forwarded, HEADER_LEN, HEADER_LEN_MAX, Header, MessageType, Packet, Policy,
+};
 
 /// Size in bytes of one allocation. Packets are slices of it, so that most packets need no
 /// allocation.
@@ -30,13 +32,24 @@ impl Forwarder {
     /// Returns `client`'s packet with the extension *forwarded*, so that the server answers
     /// `client`. Returns `None` if the packet was forwarded before, or if its header has no room
     /// for the extension.
-    pub fn forward(&mut self, packet: &Packet<&[u8]>, header: &Header, client: Address) -> Option<Bytes> {
+    pub fn forward(
+        &mut self,
+        packet: &Packet<&[u8]>,
+        header: &Header,
+        client: Address,
+    ) -> Option<Bytes> {
         let header_len = packet.header_len() + FORWARDED_LEN;
         if header.extensions.forwarded.is_some() || header_len > HEADER_LEN_MAX {
             return None;
         }
         let forwarded = Some(Forwarded { client, hop: 1 });
-        let fixed = Header { extensions: Extensions { forwarded, ..Extensions::default() }, ..*header };
+        let fixed = Header {
+            extensions: Extensions {
+                forwarded,
+                ..Extensions::default()
+            },
+            ..*header
+        };
         let bytes = packet.bytes();
         let buffer = self.room(bytes.len() + FORWARDED_LEN);
         buffer.resize(HEADER_LEN + FORWARDED_LEN, 0);
@@ -109,29 +122,64 @@ mod tests {
 
     #[test]
     fn forwarding_only_adds_the_extension() {
-        let session = Some(Session { client: 1, seq: 2, first_unacked: 1 });
-        for extensions in [Extensions::default(), Extensions { session, no_handshake: true, ..Extensions::default() }] {
+        let session = Some(Session {
+            client: 1,
+            seq: 2,
+            first_unacked: 1,
+        });
+        for extensions in [
+            Extensions::default(),
+            Extensions {
+                session,
+                no_handshake: true,
+                ..Extensions::default()
+            },
+        ] {
             for body in [&b""[..], b"body"] {
                 let forwarded = forward(&packet(extensions, body)).unwrap();
-                let expected = Extensions { forwarded: Some(Forwarded { client: CLIENT, hop: 1 }), ..extensions };
+                let expected = Extensions {
+                    forwarded: Some(Forwarded {
+                        client: CLIENT,
+                        hop: 1,
+                    }),
+                    ..extensions
+                };
                 let view = Packet::new_checked(&forwarded[..]).unwrap();
                 let header = Header::parse(&view).unwrap();
                 assert_eq!((header.extensions, view.payload()), (expected, body));
                 assert_eq!(
-                    (header.kind, header.first, header.last, header.rid, header.order),
+                    (
+                        header.kind,
+                        header.first,
+                        header.last,
+                        header.rid,
+                        header.order
+                    ),
                     (MessageType::Request, true, false, 7, 9)
                 );
-                assert_eq!(forwarded.len(), packet(extensions, body).len() + FORWARDED_LEN);
+                assert_eq!(
+                    forwarded.len(),
+                    packet(extensions, body).len() + FORWARDED_LEN
+                );
             }
         }
     }
 
     #[test]
     fn refuses_a_second_forwarding_and_too_long_headers() {
-        let already = Extensions { forwarded: Some(Forwarded { client: CLIENT, hop: 1 }), ..Extensions::default() };
+        let already = Extensions {
+            forwarded: Some(Forwarded {
+                client: CLIENT,
+                hop: 1,
+            }),
+            ..Extensions::default()
+        };
         assert_eq!(forward(&packet(already, b"")), None);
         // Padding can extend a header to any length.
-        for (padding, fits) in [(HEADER_LEN_MAX - HEADER_LEN - FORWARDED_LEN, true), (247 - FORWARDED_LEN + 1, false)] {
+        for (padding, fits) in [
+            (HEADER_LEN_MAX - HEADER_LEN - FORWARDED_LEN, true),
+            (247 - FORWARDED_LEN + 1, false),
+        ] {
             let mut bytes = packet(Extensions::default(), b"");
             bytes.resize(HEADER_LEN + padding, 0);
             bytes[1] = bytes.len() as u8;
@@ -142,9 +190,19 @@ mod tests {
     #[test]
     fn packets_share_one_allocation() {
         let mut forwarder = Forwarder::new();
-        assert_eq!(forwarder.write_drop(0x1234, &Extensions::default()), write_drop(0x1234));
-        let request = Extensions { key: ClientKey::of_reply(7), entry_index: Some(9), ..Extensions::default() };
-        assert_eq!(forwarder.write_drop(0x1234, &request), write_drop_for(0x1234, &request));
+        assert_eq!(
+            forwarder.write_drop(0x1234, &Extensions::default()),
+            write_drop(0x1234)
+        );
+        let request = Extensions {
+            key: ClientKey::of_reply(7),
+            entry_index: Some(9),
+            ..Extensions::default()
+        };
+        assert_eq!(
+            forwarder.write_drop(0x1234, &request),
+            write_drop_for(0x1234, &request)
+        );
         let first = forwarder.write_drop(1, &Extensions::default());
         let second = forwarder.write_drop(2, &Extensions::default());
         assert_eq!(first.as_ptr().wrapping_add(first.len()), second.as_ptr());

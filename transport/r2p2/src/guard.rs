@@ -34,8 +34,12 @@ thread_local! {
 
 /// With this environment variable, each thread prints the guards that decide in it. Tests run in
 /// threads that are named after them, so this shows which test reaches which guard.
-#[expect(clippy::disallowed_methods, reason = "only test builds have this module, and no decision depends on it")]
-static IS_TRACED: LazyLock<bool> = LazyLock::new(|| std::env::var_os("HOVERCRAFT_TRACE_GUARDS").is_some());
+#[expect(
+    clippy::disallowed_methods,
+    reason = "only test builds have this module, and no decision depends on it"
+)]
+static IS_TRACED: LazyLock<bool> =
+    LazyLock::new(|| std::env::var_os("HOVERCRAFT_TRACE_GUARDS").is_some());
 
 impl Guard {
     #[doc(hidden)]
@@ -63,8 +67,11 @@ impl Guard {
             decided.push(self);
             if *IS_TRACED {
                 // A single write, which the output of other threads cannot split.
-                let line =
-                    format!("guard {} decides in {}\n", self.name, std::thread::current().name().unwrap_or("a thread"));
+                let line = format!(
+                    "guard {} decides in {}\n",
+                    self.name,
+                    std::thread::current().name().unwrap_or("a thread")
+                );
                 eprint!("{line}");
             }
         });
@@ -73,7 +80,9 @@ impl Guard {
 
 /// Returns every guard that is linked into this binary, in no particular order.
 pub fn all() -> impl Iterator<Item = &'static Guard> {
-    inventory::iter::<Registration>.into_iter().map(|registration| registration.0)
+    inventory::iter::<Registration>
+        .into_iter()
+        .map(|registration| registration.0)
 }
 
 /// Returns the guards that have decided in this thread since the previous call.
@@ -97,7 +106,13 @@ mod tests {
         assert!(take_decided().is_empty());
 
         assert!(!admits(10) && !admits(11));
-        assert_eq!(take_decided().iter().map(|guard| guard.name()).collect::<Vec<_>>(), ["example-too-large"]);
+        assert_eq!(
+            take_decided()
+                .iter()
+                .map(|guard| guard.name())
+                .collect::<Vec<_>>(),
+            ["example-too-large"]
+        );
         assert!(take_decided().is_empty());
     }
 }

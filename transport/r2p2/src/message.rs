@@ -77,8 +77,15 @@ impl MessageHead {
     /// most packets need no allocation, not even when they are cloned. Such a packet cannot be
     /// modified in place, which rules it out for a response (see [`stamp`](crate::wire::stamp)).
     #[inline(always)]
-    pub(crate) fn single_packet_in(&self, chunk: &mut BytesMut, body: &[u8], packet_max: usize) -> Option<Bytes> {
-        let cut = Cut::new(self, body, packet_max).ok().filter(|cut| cut.packets == 1)?;
+    pub(crate) fn single_packet_in(
+        &self,
+        chunk: &mut BytesMut,
+        body: &[u8],
+        packet_max: usize,
+    ) -> Option<Bytes> {
+        let cut = Cut::new(self, body, packet_max)
+            .ok()
+            .filter(|cut| cut.packets == 1)?;
         let mut header = [0; Extensions::HEADER_LEN_MAX];
         cut.first_header().emit(&mut header);
 
@@ -107,8 +114,12 @@ impl MessageHead {
             && Cut::new(&self, body, packet_max).is_ok_and(|cut| cut.packets > 1)
             && !mutated!(RepliesMixed)
         {
-            let session = self.extensions.session.map(|session| (session.client, session.seq));
-            self.extensions.digest = Some(crate::digest(&crate::DigestKey::default(), session, body));
+            let session = self
+                .extensions
+                .session
+                .map(|session| (session.client, session.seq));
+            self.extensions.digest =
+                Some(crate::digest(&crate::DigestKey::default(), session, body));
         }
         self
     }
@@ -118,12 +129,23 @@ impl Message {
     /// Returns the message whose first packet has `header`.
     #[inline]
     pub(crate) const fn of(header: &Header, body: Bytes) -> Self {
-        Self { kind: header.kind, policy: header.policy, rid: header.rid, extensions: header.extensions, body }
+        Self {
+            kind: header.kind,
+            policy: header.policy,
+            rid: header.rid,
+            extensions: header.extensions,
+            body,
+        }
     }
 
     /// Returns all fields except the body.
     pub const fn head(&self) -> MessageHead {
-        MessageHead { kind: self.kind, policy: self.policy, rid: self.rid, extensions: self.extensions }
+        MessageHead {
+            kind: self.kind,
+            policy: self.policy,
+            rid: self.rid,
+            extensions: self.extensions,
+        }
     }
 }
 
@@ -165,7 +187,12 @@ pub(crate) fn write_chosen_packets(
         emit(cut.first_packet());
     }
     if cut.packets > 1 {
-        cut.write_later(chosen.skip_while(|order| *order == 0).take_while(|order| *order < cut.packets), emit);
+        cut.write_later(
+            chosen
+                .skip_while(|order| *order == 0)
+                .take_while(|order| *order < cut.packets),
+            emit,
+        );
     }
     Ok(cut.packets)
 }
@@ -209,26 +236,53 @@ impl<'a> Cut<'a> {
     fn new(head: &'a MessageHead, body: &'a [u8], packet_max: usize) -> Result<Self, TooLong> {
         let len = body.len();
         // The packets of a client with a key are sealed later, which must not make them too long.
-        let packet_max = packet_max.saturating_sub(if head.extensions.key.is_some() { SEAL_GROWTH } else { 0 });
+        let packet_max = packet_max.saturating_sub(if head.extensions.key.is_some() {
+            SEAL_GROWTH
+        } else {
+            0
+        });
         // Packets of two copies of a response may complete one message, so all copies are cut
         // alike. Failure that this prevents: the copy from the cache has no timing, and its packets
         // put other bytes at the same places.
-        let (extensions, header_len) = (&head.extensions, head.extensions.header_len());
-        let lacks_timing =
-            head.kind == MessageType::Response && extensions.session.is_some() && extensions.timing.is_none();
-        let Some(first_max) =
-            packet_max.checked_sub(header_len + if lacks_timing { Extensions::TIMING_LEN } else { 0 })
-        else {
+        let extensions = &head.extensions;
+        let header_len = head.extensions.header_len();
+        let lacks_timing = head.kind == MessageType::Response
+            && extensions.session.is_some()
+            && extensions.timing.is_none();
+        let Some(first_max) = packet_max.checked_sub(
+            header_len
+                + if lacks_timing {
+                    Extensions::TIMING_LEN
+                } else {
+                    0
+                },
+        ) else {
             return Err(TooLong { len, limit: 0 });
         };
         if len <= first_max {
-            return Ok(Self { head, header_len, first: body, later: &[], later_len: 0, packets: 1 });
+            return Ok(Self {
+                head,
+                header_len,
+                first: body,
+                later: &[],
+                later_len: 0,
+                packets: 1,
+            });
         }
         let later_len = packet_max - extensions.of_later_packets().header_len();
         let waits = head.kind == MessageType::Request && !head.extensions.no_handshake;
-        let first_len = if waits { first_max.min(FIRST_BODY_LEN) } else { first_max };
-        let later_packets_max = if head.kind.is_control() { 0 } else { usize::from(u16::MAX) - 1 };
-        let limit = first_max.max(first_len.saturating_add(later_len.saturating_mul(later_packets_max)));
+        let first_len = if waits {
+            first_max.min(FIRST_BODY_LEN)
+        } else {
+            first_max
+        };
+        let later_packets_max = if head.kind.is_control() {
+            0
+        } else {
+            usize::from(u16::MAX) - 1
+        };
+        let limit =
+            first_max.max(first_len.saturating_add(later_len.saturating_mul(later_packets_max)));
         if len > limit {
             return Err(TooLong { len, limit });
         }
@@ -236,7 +290,14 @@ impl<'a> Cut<'a> {
         // The body is within the limit, so `later_len` is not 0 and the quotient is at most
         // `later_packets_max`.
         let packets = 1 + later.len().div_ceil(later_len) as u16;
-        Ok(Self { head, header_len, first, later, later_len, packets })
+        Ok(Self {
+            head,
+            header_len,
+            first,
+            later,
+            later_len,
+            packets,
+        })
     }
 
     #[inline(always)]
@@ -277,7 +338,9 @@ impl<'a> Cut<'a> {
         let header_len = header.header_len();
         // All packets share one allocation.
         let count = orders.clone().count();
-        let mut buffer = BytesMut::with_capacity(self.later.len().min(count * self.later_len) + count * header_len);
+        let mut buffer = BytesMut::with_capacity(
+            self.later.len().min(count * self.later_len) + count * header_len,
+        );
         for order in orders {
             let rest = &self.later[usize::from(order - 1) * self.later_len..];
             let body = &rest[..rest.len().min(self.later_len)];
@@ -302,30 +365,66 @@ mod tests {
     #[test]
     fn a_response_has_the_same_later_packets_with_and_without_a_timing() {
         let later = |timing| {
-            let session = Some(Session { client: 1, seq: 2, first_unacked: 2 });
-            let extensions = Extensions { session, timing, ..Extensions::default() };
-            let head = MessageHead { kind: MessageType::Response, policy: Policy::Fixed, rid: 7, extensions };
-            let (body, mut packets) = (Vec::from_iter(0..=255), Vec::new());
+            let session = Some(Session {
+                client: 1,
+                seq: 2,
+                first_unacked: 2,
+            });
+            let extensions = Extensions {
+                session,
+                timing,
+                ..Extensions::default()
+            };
+            let head = MessageHead {
+                kind: MessageType::Response,
+                policy: Policy::Fixed,
+                rid: 7,
+                extensions,
+            };
+            let body = Vec::from_iter(0..=255);
+            let mut packets = Vec::new();
             write_later_packets(&head, &body, 128, &mut |packet| packets.push(packet)).unwrap();
             packets
         };
-        assert_eq!(later(None), later(Some(Timing { micros: 5, mark: Mark::NONE })));
+        assert_eq!(
+            later(None),
+            later(Some(Timing {
+                micros: 5,
+                mark: Mark::NONE
+            }))
+        );
     }
 
     #[test]
     fn single_packet_messages_match_the_c_implementation() {
-        let packets = cut(&head(MessageType::Request, Policy::Replicated), b"set k v", C_PACKET_MAX);
+        let packets = cut(
+            &head(MessageType::Request, Policy::Replicated),
+            b"set k v",
+            C_PACKET_MAX,
+        );
         assert_eq!(packets, [&b"\xcc\x08\x02\xc0\x12\x34\x00\x01set k v"[..]]);
-        let packets = cut(&head(MessageType::Response, Policy::Fixed), b"ok", C_PACKET_MAX);
+        let packets = cut(
+            &head(MessageType::Response, Policy::Fixed),
+            b"ok",
+            C_PACKET_MAX,
+        );
         assert_eq!(packets, [&b"\xcc\x08\x11\xc0\x12\x34\x00\x01ok"[..]]);
-        let packets = cut(&head(MessageType::RaftMessage, Policy::Fixed), b"", C_PACKET_MAX);
+        let packets = cut(
+            &head(MessageType::RaftMessage, Policy::Fixed),
+            b"",
+            C_PACKET_MAX,
+        );
         assert_eq!(packets, [&b"\xcc\x08\x71\xc0\x12\x34\x00\x01"[..]]);
     }
 
     #[test]
     fn multi_packet_requests_match_the_c_implementation() {
         let body = numbered(14 + 1464 + 1);
-        let packets = cut(&head(MessageType::Request, Policy::LoadBalanced), &body, C_PACKET_MAX);
+        let packets = cut(
+            &head(MessageType::Request, Policy::LoadBalanced),
+            &body,
+            C_PACKET_MAX,
+        );
         assert_eq!(packets.len(), 3);
         assert_eq!(packets[0][..8], *b"\xcc\x08\x00\x80\x12\x34\x00\x03");
         assert_eq!(packets[0][8..], body[..14]);
@@ -339,7 +438,11 @@ mod tests {
     #[test]
     fn multi_packet_responses_match_the_c_implementation() {
         let body = numbered(2 * 1464);
-        let packets = cut(&head(MessageType::Response, Policy::Fixed), &body, C_PACKET_MAX);
+        let packets = cut(
+            &head(MessageType::Response, Policy::Fixed),
+            &body,
+            C_PACKET_MAX,
+        );
         assert_eq!(packets.len(), 2);
         assert_eq!(packets[0][..8], *b"\xcc\x08\x11\x80\x12\x34\x00\x02");
         assert_eq!(packets[0][8..], body[..1464]);
@@ -352,14 +455,21 @@ mod tests {
         for kind in [MessageType::Request, MessageType::Response] {
             let head = head(kind, Policy::Fixed);
             assert_eq!(cut(&head, &numbered(PAYLOAD_MAX), C_PACKET_MAX).len(), 1);
-            assert_eq!(cut(&head, &numbered(PAYLOAD_MAX + 1), C_PACKET_MAX).len(), 2);
+            assert_eq!(
+                cut(&head, &numbered(PAYLOAD_MAX + 1), C_PACKET_MAX).len(),
+                2
+            );
         }
     }
 
     #[test]
     fn packets_that_share_a_chunk_equal_those_with_their_own_memory() {
         let mut head = head(MessageType::Request, Policy::Replicated);
-        head.extensions.session = Some(Session { client: 7, seq: 8, first_unacked: 6 });
+        head.extensions.session = Some(Session {
+            client: 7,
+            seq: 8,
+            first_unacked: 6,
+        });
         let packet_max = 2 * CHUNK_LEN;
         let mut chunk = BytesMut::new();
 
@@ -375,7 +485,11 @@ mod tests {
             }
         }
         assert!(retained.iter().all(|(packet, expected)| packet == expected));
-        assert_eq!(retained.last(), Some(&(None, None)), "the largest body needs two packets");
+        assert_eq!(
+            retained.last(),
+            Some(&(None, None)),
+            "the largest body needs two packets"
+        );
     }
 
     #[test]
@@ -384,9 +498,11 @@ mod tests {
         for len in [0, 14, 1464, 1465, 14 + 1464, 14 + 1464 + 1, 5000] {
             let body = numbered(len);
             let mut parts = Vec::new();
-            write_first_packet(&head, &body, C_PACKET_MAX, &mut |packet| parts.push(packet)).unwrap();
+            write_first_packet(&head, &body, C_PACKET_MAX, &mut |packet| parts.push(packet))
+                .unwrap();
             assert_eq!(parts.len(), 1);
-            write_later_packets(&head, &body, C_PACKET_MAX, &mut |packet| parts.push(packet)).unwrap();
+            write_later_packets(&head, &body, C_PACKET_MAX, &mut |packet| parts.push(packet))
+                .unwrap();
             assert_eq!(parts, cut(&head, &body, C_PACKET_MAX));
         }
     }
@@ -394,17 +510,36 @@ mod tests {
     #[test]
     fn later_packets_repeat_only_distinguishing_extensions() {
         let mut head = head(MessageType::Request, Policy::Replicated);
-        let session = Some(Session { client: 7, seq: 8, first_unacked: 6 });
+        let session = Some(Session {
+            client: 7,
+            seq: 8,
+            first_unacked: 6,
+        });
         let digest = Some(Digest(9));
-        head.extensions = Extensions { session, digest, no_handshake: true, ..Extensions::default() };
+        head.extensions = Extensions {
+            session,
+            digest,
+            no_handshake: true,
+            ..Extensions::default()
+        };
         let packets = cut(&head, &numbered(4000), C_PACKET_MAX);
         let headers: Vec<_> = packets.iter().map(|packet| parse(packet)).collect();
         assert_eq!(headers[0].extensions, head.extensions);
         for (packet, header) in packets.iter().zip(&headers).skip(1) {
-            assert_eq!(header.extensions, Extensions { session, ..Extensions::default() });
+            assert_eq!(
+                header.extensions,
+                Extensions {
+                    session,
+                    ..Extensions::default()
+                }
+            );
             assert!(packet.len() <= C_PACKET_MAX);
         }
-        assert_eq!(packets[0].len(), C_PACKET_MAX, "without a handshake the first packet is full");
+        assert_eq!(
+            packets[0].len(),
+            C_PACKET_MAX,
+            "without a handshake the first packet is full"
+        );
         assert_eq!(packets[1].len(), C_PACKET_MAX);
     }
 
@@ -416,19 +551,38 @@ mod tests {
         let packets = cut(&head, &vec![0; limit], packet_max);
         assert_eq!(packets.len(), usize::from(u16::MAX));
         assert_eq!(parse(&packets[0]).order, u16::MAX);
-        assert_eq!((parse(packets.last().unwrap()).order, parse(packets.last().unwrap()).last), (u16::MAX - 1, true));
-        let refused =
-            write_packets(&head, &vec![0; limit + 1], packet_max, &mut |_| panic!("an error must emit no packet"));
-        assert_eq!(refused, Err(TooLong { len: limit + 1, limit }));
+        assert_eq!(
+            (
+                parse(packets.last().unwrap()).order,
+                parse(packets.last().unwrap()).last
+            ),
+            (u16::MAX - 1, true)
+        );
+        let refused = write_packets(&head, &vec![0; limit + 1], packet_max, &mut |_| {
+            panic!("an error must emit no packet")
+        });
+        assert_eq!(
+            refused,
+            Err(TooLong {
+                len: limit + 1,
+                limit
+            })
+        );
     }
 
     #[test]
     fn packets_too_small_for_a_body() {
         let mut none = |_: Bytes| panic!("an error must emit no packet");
         let mut head = head(MessageType::Response, Policy::Fixed);
-        assert_eq!(write_packets(&head, b"", HEADER_LEN - 1, &mut none), Err(TooLong { len: 0, limit: 0 }));
+        assert_eq!(
+            write_packets(&head, b"", HEADER_LEN - 1, &mut none),
+            Err(TooLong { len: 0, limit: 0 })
+        );
         assert_eq!(cut(&head, b"", HEADER_LEN).len(), 1);
-        assert_eq!(write_packets(&head, b"x", HEADER_LEN, &mut none), Err(TooLong { len: 1, limit: 0 }));
+        assert_eq!(
+            write_packets(&head, b"x", HEADER_LEN, &mut none),
+            Err(TooLong { len: 1, limit: 0 })
+        );
         // Extensions fill the first packet but not the later ones.
         head.extensions.digest = Some(Digest(0));
         let packets = cut(&head, b"xyz", head.extensions.header_len());
@@ -439,13 +593,20 @@ mod tests {
     #[test]
     fn control_messages_never_exceed_one_packet() {
         let head = head(MessageType::Drop, Policy::Fixed);
-        let refused = write_packets(&head, b"DROP", HEADER_LEN + 3, &mut |_| panic!("an error must emit no packet"));
+        let refused = write_packets(&head, b"DROP", HEADER_LEN + 3, &mut |_| {
+            panic!("an error must emit no packet")
+        });
         assert_eq!(refused, Err(TooLong { len: 4, limit: 3 }));
         assert_eq!(cut(&head, b"DROP", HEADER_LEN + 4).len(), 1);
     }
 
     fn head(kind: MessageType, policy: Policy) -> MessageHead {
-        MessageHead { kind, policy, rid: 0x1234, extensions: Extensions::default() }
+        MessageHead {
+            kind,
+            policy,
+            rid: 0x1234,
+            extensions: Extensions::default(),
+        }
     }
 
     fn cut(head: &MessageHead, body: &[u8], packet_max: usize) -> Vec<Bytes> {

@@ -30,7 +30,13 @@ const NONE: u32 = u32::MAX;
 
 impl<T> Default for OrderedSlab<T> {
     fn default() -> Self {
-        Self { slots: Vec::new(), free: NONE, front: NONE, back: NONE, len: 0 }
+        Self {
+            slots: Vec::new(),
+            free: NONE,
+            front: NONE,
+            back: NONE,
+            len: 0,
+        }
     }
 }
 
@@ -56,8 +62,13 @@ impl<T> OrderedSlab<T> {
 
     /// Adds a value at the beginning.
     pub fn push_front(&mut self, value: T) -> Handle {
-        let (at, after) = (self.take_slot(), self.front);
-        self.slots[at as usize] = Slot { value: Some(value), before: NONE, after };
+        let at = self.take_slot();
+        let after = self.front;
+        self.slots[at as usize] = Slot {
+            value: Some(value),
+            before: NONE,
+            after,
+        };
         match self.slots.get_mut(after as usize) {
             Some(slot) => slot.before = at,
             None => self.back = at,
@@ -74,7 +85,11 @@ impl<T> OrderedSlab<T> {
                 .ok()
                 .filter(|&at| at != NONE)
                 .expect("the owner of the list limits its length to less than 2^32");
-            self.slots.push(Slot { value: None, before: NONE, after: NONE });
+            self.slots.push(Slot {
+                value: None,
+                before: NONE,
+                after: NONE,
+            });
         }
         let at = self.free;
         self.free = self.slots[at as usize].after;
@@ -114,13 +129,19 @@ impl<T> OrderedSlab<T> {
 
     /// Returns a value. Panics if it was removed, unless another value has reused its handle.
     pub fn get(&self, handle: Handle) -> &T {
-        self.slots[handle.0 as usize].value.as_ref().expect(DANGLING)
+        self.slots[handle.0 as usize]
+            .value
+            .as_ref()
+            .expect(DANGLING)
     }
 
     /// Returns a value for modification. Panics if it was removed, unless another value has reused
     /// its handle.
     pub fn get_mut(&mut self, handle: Handle) -> &mut T {
-        self.slots[handle.0 as usize].value.as_mut().expect(DANGLING)
+        self.slots[handle.0 as usize]
+            .value
+            .as_mut()
+            .expect(DANGLING)
     }
 
     /// Iterates from the first value to the last.
@@ -130,7 +151,11 @@ impl<T> OrderedSlab<T> {
 
     /// The handles of all values, from the first to the last.
     pub fn handles(&self) -> impl Iterator<Item = Handle> {
-        let after = |handle: &Handle| Some(self.slots[handle.0 as usize].after).filter(|at| *at != NONE).map(Handle);
+        let after = |handle: &Handle| {
+            Some(self.slots[handle.0 as usize].after)
+                .filter(|at| *at != NONE)
+                .map(Handle)
+        };
         std::iter::successors(self.front(), after)
     }
 

@@ -72,16 +72,27 @@ mod tests {
     #[test]
     fn a_short_failure_is_not_reported() {
         let mut failure = Recurring::default();
-        assert!(!(0..1499).any(|millis| failure.occurs(at(millis))), "three separate occurrences");
+        assert!(
+            !(0..1499).any(|millis| failure.occurs(at(millis))),
+            "three separate occurrences"
+        );
         assert!(failure.occurs(at(1500)), "the fourth");
     }
 
     #[test]
     fn a_failure_is_reported_again_after_it_has_stopped() {
         let mut failure = Recurring::default();
-        let mut reported = |from: u64, to: u64| (from..to).filter(|second| failure.occurs(at(second * 1000))).count();
+        let mut reported = |from: u64, to: u64| {
+            (from..to)
+                .filter(|second| failure.occurs(at(second * 1000)))
+                .count()
+        };
         assert_eq!(reported(0, 500), 1);
-        assert_eq!(reported(528, 600), 0, "it has paused for less than the limit");
+        assert_eq!(
+            reported(528, 600),
+            0,
+            "it has paused for less than the limit"
+        );
         assert_eq!(reported(629, 700), 1);
     }
 
@@ -89,7 +100,9 @@ mod tests {
     fn a_counter_that_does_not_rise_is_no_occurrence() {
         let mut failure = Recurring::default();
         assert!(!(0..100).any(|second| failure.observe(at(second * 1000), 7)));
-        let reported: Vec<u64> = (100..110).filter(|second| failure.observe(at(second * 1000), *second)).collect();
+        let reported: Vec<u64> = (100..110)
+            .filter(|second| failure.observe(at(second * 1000), *second))
+            .collect();
         assert_eq!(reported, [103]);
     }
 }

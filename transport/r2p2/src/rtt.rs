@@ -37,7 +37,13 @@ impl RttEstimator {
     /// Creates an estimator that returns `initial` until the first sample, and never less than
     /// `min` or more than `max`.
     pub const fn new(initial: Duration, min: Duration, max: Duration) -> Self {
-        Self { min, max, measured: None, estimate: initial, floor: Duration::ZERO }
+        Self {
+            min,
+            max,
+            measured: None,
+            estimate: initial,
+            floor: Duration::ZERO,
+        }
     }
 
     /// Records the round trip of a request that was sent once.
@@ -46,19 +52,29 @@ impl RttEstimator {
         // Divisions of a `Duration` would cost several times as much.
         let rtt = rtt.as_nanos().min(NANOS_MAX) as u64;
         let measured = match self.measured {
-            None => Measured { smoothed: rtt, variation: rtt / 2 },
-            Some(Measured { smoothed, variation }) => Measured {
+            None => Measured {
+                smoothed: rtt,
+                variation: rtt / 2,
+            },
+            Some(Measured {
+                smoothed,
+                variation,
+            }) => Measured {
                 variation: variation * 3 / 4 + smoothed.abs_diff(rtt) / 4,
                 smoothed: smoothed * 7 / 8 + rtt / 8,
             },
         };
         let margin = (measured.variation * 4).max(measured.smoothed / 4);
-        (self.measured, self.estimate) = (Some(measured), Duration::from_nanos(measured.smoothed + margin));
+        (self.measured, self.estimate) = (
+            Some(measured),
+            Duration::from_nanos(measured.smoothed + margin),
+        );
     }
 
     /// Returns the smoothed round trip, or `None` before the first sample.
     pub fn smoothed(&self) -> Option<Duration> {
-        self.measured.map(|measured| Duration::from_nanos(measured.smoothed))
+        self.measured
+            .map(|measured| Duration::from_nanos(measured.smoothed))
     }
 
     /// Records that no reply arrived within `waited`.
@@ -107,7 +123,11 @@ mod tests {
         for _ in 0..200 {
             rtt.sample(ms(30));
         }
-        assert!(rtt.timeout() >= ms(37) && rtt.timeout() < ms(38), "{:?}", rtt.timeout());
+        assert!(
+            rtt.timeout() >= ms(37) && rtt.timeout() < ms(38),
+            "{:?}",
+            rtt.timeout()
+        );
         for _ in 0..200 {
             rtt.sample(Duration::from_micros(10));
         }

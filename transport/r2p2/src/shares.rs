@@ -63,11 +63,16 @@ impl Shares {
     pub fn are(&self, amounts: impl Iterator<Item = (u32, usize)>) -> bool {
         let mut sums = BTreeMap::<u32, usize>::new();
         amounts.for_each(|(key, amount)| *sums.entry(key).or_default() += amount);
-        sums.values().sum::<usize>() == self.total() && sums.iter().all(|(key, sum)| self.held(*key) == *sum)
+        sums.values().sum::<usize>() == self.total()
+            && sums.iter().all(|(key, sum)| self.held(*key) == *sum)
     }
 
     fn set_other(&mut self, key: u32, held: usize) {
-        let before = if held == 0 { self.others.remove(&key) } else { self.others.insert(key, held) };
+        let before = if held == 0 {
+            self.others.remove(&key)
+        } else {
+            self.others.insert(key, held)
+        };
         self.of_others = self.of_others + held - before.unwrap_or(0);
     }
 
@@ -94,7 +99,9 @@ impl Shares {
     #[inline]
     pub fn admits(&mut self, key: u32, amount: usize, limit: usize) -> bool {
         self.is_contended |= self.first.is_some_and(|(first, _)| first != key);
-        let Some(free) = limit.checked_sub(self.total() + amount) else { return false };
+        let Some(free) = limit.checked_sub(self.total() + amount) else {
+            return false;
+        };
         !self.is_contended || self.held(key) <= free.saturating_mul(HELD_PER_FREE)
     }
 
@@ -124,7 +131,10 @@ mod tests {
         assert_eq!((fill(&mut shares, 1), fill(&mut shares, 2)), (800, 0));
         shares.remove(1, 800);
         assert_eq!([1, 2, 3].map(|key| fill(&mut shares, key)), [700, 87, 11]);
-        assert_eq!([1, 2, 3].map(|key| shares.is_heavy(key)), [true, false, false]);
+        assert_eq!(
+            [1, 2, 3].map(|key| shares.is_heavy(key)),
+            [true, false, false]
+        );
         shares.remove(3, 11);
         for key in [1, 2].repeat(1000) {
             shares.remove(key, 1);

@@ -27,7 +27,10 @@ impl<const MAX: usize> Inline<MAX> {
     fn new(from: &[u8]) -> Self {
         let mut bytes = [0; MAX];
         bytes[..from.len()].copy_from_slice(from);
-        Self { len: from.len() as u8, bytes }
+        Self {
+            len: from.len() as u8,
+            bytes,
+        }
     }
 }
 

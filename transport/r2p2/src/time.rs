@@ -65,7 +65,12 @@ impl Sub<Duration> for Instant {
 
 impl fmt::Debug for Instant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:09}s", self.0 / 1_000_000_000, self.0 % 1_000_000_000)
+        write!(
+            f,
+            "{}.{:09}s",
+            self.0 / 1_000_000_000,
+            self.0 % 1_000_000_000
+        )
     }
 }
 
@@ -75,14 +80,23 @@ mod tests {
 
     #[test]
     fn arithmetic_saturates() {
-        assert_eq!(Instant::FAR_FUTURE + Duration::from_secs(1), Instant::FAR_FUTURE);
+        assert_eq!(
+            Instant::FAR_FUTURE + Duration::from_secs(1),
+            Instant::FAR_FUTURE
+        );
         assert_eq!(Instant::ZERO - Duration::from_secs(1), Instant::ZERO);
         assert_eq!(Instant::ZERO.since(Instant::from_nanos(5)), Duration::ZERO);
-        assert_eq!(Instant::from_nanos(7).since(Instant::from_nanos(5)), Duration::from_nanos(2));
+        assert_eq!(
+            Instant::from_nanos(7).since(Instant::from_nanos(5)),
+            Duration::from_nanos(2)
+        );
     }
 
     #[test]
     fn prints_seconds() {
-        assert_eq!(format!("{:?}", Instant::from_nanos(1_000_000_042)), "1.000000042s");
+        assert_eq!(
+            format!("{:?}", Instant::from_nanos(1_000_000_042)),
+            "1.000000042s"
+        );
     }
 }

@@ -12,7 +12,13 @@ pub(crate) fn simulation() -> Simulation {
     };
     check(Counter::default)
         // The amounts differ, so that a sum shows which additions it contains.
-        .requests(|rng, _| if rng.random() { Request::Get } else { Request::Add(rng.random_range(1..1 << 32)) })
+        .requests(|rng, _| {
+            if rng.random() {
+                Request::Get
+            } else {
+                Request::Add(rng.random_range(1..1 << 32))
+            }
+        })
         .model_by_part::<Sum, ()>(move |request| Some(((), amount(request))), Some)
         .into()
 }

@@ -34,17 +34,41 @@ pub(crate) fn simulation() -> Simulation {
 fn request(rng: &mut SmallRng, client: &SimulatedClient) -> Request {
     let any_kind = [COUNTERS, EXPIRING, VALUES][rng.random_range(0..3)];
     match rng.random_range(0..100) {
-        0..30 => Request::Get { key: key(any_kind, rng) },
-        30..45 => Request::Set { key: key(VALUES, rng), value: value(rng) },
-        45..55 => Request::Cas { key: key(VALUES, rng), expect: last_seen(client), new: value(rng) },
-        55..70 => Request::Incr { key: key(COUNTERS, rng), delta: rng.random_range(1..1 << 32) },
+        0..30 => Request::Get {
+            key: key(any_kind, rng),
+        },
+        30..45 => Request::Set {
+            key: key(VALUES, rng),
+            value: value(rng),
+        },
+        45..55 => Request::Cas {
+            key: key(VALUES, rng),
+            expect: last_seen(client),
+            new: value(rng),
+        },
+        55..70 => Request::Incr {
+            key: key(COUNTERS, rng),
+            delta: rng.random_range(1..1 << 32),
+        },
         70..80 => {
             let ttl = Duration::from_millis(rng.random_range(1..=TTL_MAX_MS));
-            Request::SetFor { key: key(EXPIRING, rng), value: value(rng), ttl }
+            Request::SetFor {
+                key: key(EXPIRING, rng),
+                value: value(rng),
+                ttl,
+            }
         }
-        80..85 => Request::Del { key: key(any_kind, rng) },
-        85..95 => Request::Scan { start: key(any_kind, rng), end: None, limit: rng.random_range(1..=5) },
-        95..98 => Request::Watch { prefix: any_kind.into() },
+        80..85 => Request::Del {
+            key: key(any_kind, rng),
+        },
+        85..95 => Request::Scan {
+            start: key(any_kind, rng),
+            end: None,
+            limit: rng.random_range(1..=5),
+        },
+        95..98 => Request::Watch {
+            prefix: any_kind.into(),
+        },
         _ => Request::Quota { bytes: None },
     }
 }
@@ -81,5 +105,8 @@ fn describe_request(bytes: &[u8]) -> String {
 
 fn describe_response(bytes: &[u8]) -> String {
     let response = Response::decode(&Bytes::copy_from_slice(bytes));
-    response.map_or_else(|error| error.to_string(), |response| format!("{response:?}"))
+    response.map_or_else(
+        |error| error.to_string(),
+        |response| format!("{response:?}"),
+    )
 }

@@ -15,7 +15,10 @@ pub(crate) fn simulation() -> Simulation {
     check(Locks::default)
         .requests(request)
         .invariant(Locks::is_consistent)
-        .model_by_part::<Fencing, String>(|request| Some((lock_of(request)?, ())), |reply| Some(token_in(&reply)))
+        .model_by_part::<Fencing, String>(
+            |request| Some((lock_of(request)?, ())),
+            |reply| Some(token_in(&reply)),
+        )
         .into()
 }
 
@@ -38,13 +41,19 @@ fn request(rng: &mut SmallRng, client: &SimulatedClient) -> Request {
 
 fn lock_of(request: Request) -> Option<String> {
     match request {
-        Request::Claim { name, .. } | Request::Renew { name } | Request::Release { name } => Some(name),
+        Request::Claim { name, .. } | Request::Renew { name } | Request::Release { name } => {
+            Some(name)
+        }
         Request::List { .. } => None,
     }
 }
 
 fn token_in(reply: &Reply) -> Option<u64> {
-    if let Reply::Held { token } = reply { Some(*token) } else { None }
+    if let Reply::Held { token } = reply {
+        Some(*token)
+    } else {
+        None
+    }
 }
 
 /// A resource that one lock protects. It remembers the greatest fencing token, and no reply may
@@ -81,6 +90,9 @@ mod tests {
     #[test]
     fn the_model_rejects_only_a_former_holder() {
         let step = |token| Fencing::step(&5, &(), Some(&token));
-        assert_eq!([Some(4), Some(5), Some(6), None].map(step), [None, Some(5), Some(6), Some(5)]);
+        assert_eq!(
+            [Some(4), Some(5), Some(6), None].map(step),
+            [None, Some(5), Some(6), Some(5)]
+        );
     }
 }

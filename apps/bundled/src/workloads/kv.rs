@@ -41,8 +41,14 @@ enum KvMix {
 impl KvLoad {
     /// All workloads of the store.
     pub(crate) fn all() -> Vec<Self> {
-        let zipf = Popularity::Zipf { theta: THETA_DEFAULT };
-        let ycsb = |name, about, ycsb| Self { name, about, mix: KvMix::Ycsb(ycsb) };
+        let zipf = Popularity::Zipf {
+            theta: THETA_DEFAULT,
+        };
+        let ycsb = |name, about, ycsb| Self {
+            name,
+            about,
+            mix: KvMix::Ycsb(ycsb),
+        };
         vec![
             Self {
                 name: "kv",
@@ -62,11 +68,20 @@ impl KvLoad {
             ycsb("ycsb-a", "YCSB A: 50 % reads, 50 % updates", Ycsb::A),
             ycsb("ycsb-b", "YCSB B: 95 % reads, 5 % updates", Ycsb::B),
             ycsb("ycsb-c", "YCSB C: reads only", Ycsb::C),
-            ycsb("ycsb-d", "YCSB D: 95 % reads of the latest records, 5 % inserts", Ycsb::D),
-            ycsb("ycsb-e", "YCSB E: 95 % scans of up to 100 records, 5 % inserts", Ycsb::E),
+            ycsb(
+                "ycsb-d",
+                "YCSB D: 95 % reads of the latest records, 5 % inserts",
+                Ycsb::D,
+            ),
+            ycsb(
+                "ycsb-e",
+                "YCSB E: 95 % scans of up to 100 records, 5 % inserts",
+                Ycsb::E,
+            ),
             ycsb(
                 "ycsb-f",
-                "YCSB F: 50 % reads, 50 % read-modify-writes, each of which counts as one operation",
+                "YCSB F: 50 % reads, 50 % read-modify-writes, each of which counts as one \
+                 operation",
                 Ycsb::F,
             ),
         ]
@@ -95,29 +110,52 @@ impl Workload for KvLoad {
 
     fn prepare(&self, options: &WorkloadOptions) -> Result<(), BoxError> {
         if self.value_len(options) > kv::VALUE_MAX {
-            return Err(format!("--value-size is too large: a value has at most {} bytes", kv::VALUE_MAX).into());
+            return Err(format!(
+                "--value-size is too large: a value has at most {} bytes",
+                kv::VALUE_MAX
+            )
+            .into());
         }
         Ok(())
     }
 
     fn requests(&self, options: &WorkloadOptions, part: Part) -> Box<dyn Requests> {
-        let own = Mix { read: options.reads, update: 1.0 - options.reads, ..Mix::default() };
+        let own = Mix {
+            read: options.reads,
+            update: 1.0 - options.reads,
+            ..Mix::default()
+        };
         let (mix, popularity) = match self.mix {
             KvMix::Ycsb(ycsb) => (ycsb.mix(), ycsb.popularity()),
             KvMix::Own(popularity) => (own, popularity),
             KvMix::Expiring => (own, Popularity::Uniform),
         };
-        let operations = Operations::new(mix, popularity, options.records, part.seed, part.number, part.parts);
+        let operations = Operations::new(
+            mix,
+            popularity,
+            options.records,
+            part.seed,
+            part.number,
+            part.parts,
+        );
         let expires = matches!(self.mix, KvMix::Expiring);
         let first = if expires { FIRST_EXPIRING } else { 0 };
-        Box::new(Kv { operations, first, sets: Sets::new(self.value_len(options), expires) })
+        Box::new(Kv {
+            operations,
+            first,
+            sets: Sets::new(self.value_len(options), expires),
+        })
     }
 
     fn fill(&self, options: &WorkloadOptions, part: Part) -> Option<Box<dyn Requests>> {
         if matches!(self.mix, KvMix::Expiring) {
             return None;
         }
-        Some(Box::new(Fill { next: part.number, step: part.parts, sets: Sets::new(self.value_len(options), false) }))
+        Some(Box::new(Fill {
+            next: part.number,
+            step: part.parts,
+            sets: Sets::new(self.value_len(options), false),
+        }))
     }
 
     fn describe(&self, options: &WorkloadOptions) -> String {
@@ -125,7 +163,12 @@ impl Workload for KvLoad {
             KvMix::Ycsb(_) => String::new(),
             KvMix::Own(_) | KvMix::Expiring => format!(", {:.0} % reads", options.reads * 100.0),
         };
-        format!("{}, {} records of {} B{reads}", self.name, options.records, self.value_len(options))
+        format!(
+            "{}, {} records of {} B{reads}",
+            self.name,
+            options.records,
+            self.value_len(options)
+        )
     }
 }
 
@@ -141,25 +184,52 @@ struct Kv {
 impl Requests for Kv {
     fn draw(&mut self) -> Request {
         let first = self.first;
-        let get = |record| (Class::Read, kv::Request::Get { key: key(first + record) }.encode());
+        let get = |record| {
+            (
+                Class::Read,
+                kv::Request::Get {
+                    key: key(first + record),
+                }
+                .encode(),
+            )
+        };
         let (class, body) = match self.operations.draw() {
             Operation::Read(record) => get(record),
             Operation::Write(record) => self.set(record),
-            Operation::Scan(record, limit) => {
-                (Class::Read, kv::Request::Scan { start: key(record), end: None, limit }.encode())
-            }
+            Operation::Scan(record, limit) => (
+                Class::Read,
+                kv::Request::Scan {
+                    start: key(record),
+                    end: None,
+                    limit,
+                }
+                .encode(),
+            ),
             Operation::ReadModifyWrite(record) => {
                 let (class, body) = get(record);
-                return Request { class, body, then: Some(self.set(record)) };
+                return Request {
+                    class,
+                    body,
+                    then: Some(self.set(record)),
+                };
             }
         };
-        Request { class, body, then: None }
+        Request {
+            class,
+            body,
+            then: None,
+        }
     }
 }
 
 impl Kv {
     fn set(&mut self, record: u64) -> (Class, Bytes) {
-        (Class::Write, self.sets.encode(self.first + record, |value| self.operations.rng().fill_bytes(value)))
+        (
+            Class::Write,
+            self.sets.encode(self.first + record, |value| {
+                self.operations.rng().fill_bytes(value)
+            }),
+        )
     }
 }
 
@@ -176,14 +246,33 @@ impl Sets {
     fn new(value_len: usize, expires: bool) -> Self {
         let encode = |key: Bytes, byte| {
             let value = vec![byte; value_len].into();
-            if expires { kv::Request::SetFor { key, value, ttl: TTL } } else { kv::Request::Set { key, value } }
-                .encode()
+            if expires {
+                kv::Request::SetFor {
+                    key,
+                    value,
+                    ttl: TTL,
+                }
+            } else {
+                kv::Request::Set { key, value }
+            }
+            .encode()
         };
         let template = encode(key(0), 0);
-        let difference = |other: Bytes| template.iter().zip(other).take_while(|(own, other)| *own == other).count();
+        let difference = |other: Bytes| {
+            template
+                .iter()
+                .zip(other)
+                .take_while(|(own, other)| *own == other)
+                .count()
+        };
         let key_at = difference(encode(vec![0; KEY.len()].into(), 0));
         let value_at = difference(encode(key(0), 1));
-        Self { template, memory: BytesMut::with_capacity(16 << 10), key_at, value: value_at..value_at + value_len }
+        Self {
+            template,
+            memory: BytesMut::with_capacity(16 << 10),
+            key_at,
+            value: value_at..value_at + value_len,
+        }
     }
 
     fn encode(&mut self, record: u64, fill: impl FnOnce(&mut [u8])) -> Bytes {
@@ -207,7 +296,11 @@ impl Requests for Fill {
     fn draw(&mut self) -> Request {
         let body = self.sets.encode(self.next, |value| value.fill(0x5a));
         self.next += self.step;
-        Request { class: Class::Write, body, then: None }
+        Request {
+            class: Class::Write,
+            body,
+            then: None,
+        }
     }
 }
 
@@ -240,8 +333,23 @@ mod tests {
             let key = Bytes::from("user000000010203");
             let value = Bytes::from(vec![7; len]);
             let encode = |expires| Sets::new(len, expires).encode(10_203, |value| value.fill(7));
-            assert_eq!(encode(false), kv::Request::Set { key: key.clone(), value: value.clone() }.encode());
-            assert_eq!(encode(true), kv::Request::SetFor { key, value, ttl: TTL }.encode());
+            assert_eq!(
+                encode(false),
+                kv::Request::Set {
+                    key: key.clone(),
+                    value: value.clone()
+                }
+                .encode()
+            );
+            assert_eq!(
+                encode(true),
+                kv::Request::SetFor {
+                    key,
+                    value,
+                    ttl: TTL
+                }
+                .encode()
+            );
         }
     }
 }

@@ -23,14 +23,17 @@ pub const LIBRARY: &str = "#!lua name=ycsb
             redis.call('hset', 'user' .. n, 'field', record)
             redis.call('zadd', 'records', n, record)
             local fields = {}
-            for field = 1, args[3] do fields[2 * field - 1], fields[2 * field] = 'field' .. field, value end
+            for field = 1, args[3] do fields[2 * field - 1], fields[2 * field] = 'field' .. field, \
+                           value end
             redis.call('hset', 'post' .. n, unpack(fields))
         end
         return 'filled'
     end)
-    redis.register_function{function_name = 'scan', flags = {'no-writes'}, callback = function(_, args)
+    redis.register_function{function_name = 'scan', flags = {'no-writes'}, callback = function(_, \
+                           args)
         local records = {}
-        for n = args[1], args[2] do records[#records + 1] = table.concat(redis.call('hvals', 'post' .. n)) end
+        for n = args[1], args[2] do records[#records + 1] = table.concat(redis.call('hvals', \
+                           'post' .. n)) end
         return records
     end}";
 
@@ -41,7 +44,10 @@ pub fn fill() -> String {
 
 /// A workload that `--workloads` can name.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-#[expect(missing_docs, reason = "the letters are those of YCSB, and a comment would appear in the help")]
+#[expect(
+    missing_docs,
+    reason = "the letters are those of YCSB, and a comment would appear in the help"
+)]
 pub enum Workload {
     A,
     B,
@@ -92,9 +98,19 @@ impl Load {
     /// Creates the load. With `waits`, `WAIT 1` follows each write.
     pub fn new(workload: Workload, waits: bool) -> Self {
         let ycsb = workload.ycsb();
-        let mix = ycsb.map_or(Mix { update: 1.0, ..Mix::default() }, Ycsb::mix);
+        let mix = ycsb.map_or(
+            Mix {
+                update: 1.0,
+                ..Mix::default()
+            },
+            Ycsb::mix,
+        );
         let popularity = ycsb.map_or(Popularity::Uniform, Ycsb::popularity);
-        Self { workload, operations: Operations::new(mix, popularity, RECORDS, 1, 0, 1), waits }
+        Self {
+            workload,
+            operations: Operations::new(mix, popularity, RECORDS, 1, 0, 1),
+            waits,
+        }
     }
 }
 
@@ -102,12 +118,18 @@ impl RequestProtocol for Load {
     fn request(&mut self, to: &mut Vec<u8>) {
         let mut send = |command: String| {
             _ = write!(to, "*{}\r\n", command.split(' ').count());
-            command.split(' ').for_each(|word| _ = write!(to, "${}\r\n{word}\r\n", word.len()));
+            command
+                .split(' ')
+                .for_each(|word| _ = write!(to, "${}\r\n{word}\r\n", word.len()));
         };
         let number = match self.operations.draw() {
             Operation::Read(number) => return send(format!("HGET user{number} field")),
             Operation::Scan(first, count) => {
-                let scan = if self.workload == Workload::E { "FCALL_RO scan 0" } else { "ZRANGE records" };
+                let scan = if self.workload == Workload::E {
+                    "FCALL_RO scan 0"
+                } else {
+                    "ZRANGE records"
+                };
                 return send(format!("{scan} {first} {}", first + count % SCAN_MAX));
             }
             Operation::Write(number) => number,
@@ -120,8 +142,9 @@ impl RequestProtocol for Load {
             Workload::Set => format!("SET key{number} {number:024}"),
             Workload::E => {
                 let value = "y".repeat(RECORD_LEN / FIELDS);
-                (1..=FIELDS)
-                    .fold(format!("HSET post{number}"), |command, field| format!("{command} field{field} {value}"))
+                (1..=FIELDS).fold(format!("HSET post{number}"), |command, field| {
+                    format!("{command} field{field} {value}")
+                })
             }
             Workload::Range => format!("ZADD records {number} {number}{}", "y".repeat(RECORD_LEN)),
             _ => format!("HSET user{number} field {}", "y".repeat(RECORD_LEN)),
@@ -135,7 +158,9 @@ impl RequestProtocol for Load {
     /// record contains a line break.
     fn answered(&self, bytes: &[u8]) -> Result<bool, String> {
         let text = str::from_utf8(bytes).map_err(|error| error.to_string())?;
-        let Some((first, _)) = text.split_once('\r') else { return Ok(false) };
+        let Some((first, _)) = text.split_once('\r') else {
+            return Ok(false);
+        };
         let write = 1 + usize::from(self.waits);
         let lines = match first.split_at_checked(1) {
             Some(("+" | ":", _)) => write,

@@ -28,14 +28,21 @@ impl Workload for SyntheticLoad {
     fn prepare(&self, options: &WorkloadOptions) -> Result<(), BoxError> {
         let least = synthetic::REQUEST_LEN;
         if options.request_size < least {
-            return Err(format!("--request-size is too small: a synthetic request has at least {least} bytes").into());
+            return Err(format!(
+                "--request-size is too small: a synthetic request has at least {least} bytes"
+            )
+            .into());
         }
         Ok(())
     }
 
     fn requests(&self, options: &WorkloadOptions, part: Part) -> Box<dyn Requests> {
         let rng = SmallRng::seed_from_u64(part.own_seed());
-        Box::new(Synthetic { rng, options: options.clone(), label: None })
+        Box::new(Synthetic {
+            rng,
+            options: options.clone(),
+            label: None,
+        })
     }
 
     fn describe(&self, options: &WorkloadOptions) -> String {
@@ -67,9 +74,18 @@ impl Requests for Synthetic {
         self.label = self.options.service_time.class_of(us);
         let cpu_ns = (us * 1e3).round() as u32;
         let partition = self.rng.random_range(0..64);
-        let request = synthetic::Request { write, partition, cpu_ns, reply_len: self.options.reply_size };
+        let request = synthetic::Request {
+            write,
+            partition,
+            cpu_ns,
+            reply_len: self.options.reply_size,
+        };
         let class = if write { Class::Write } else { Class::Read };
-        Request { class, body: request.encode(self.options.request_size), then: None }
+        Request {
+            class,
+            body: request.encode(self.options.request_size),
+            then: None,
+        }
     }
 
     fn label(&self) -> Option<&'static str> {

@@ -26,8 +26,16 @@ impl RunningCommand {
     /// Must be called from the main thread: the kernel kills the program when that thread ends, so
     /// the program does not outlive `kill -9` of this process.
     pub(super) fn start(words: &[OsString], token: u64) -> io::Result<Self> {
-        let (child, _tether) = child::spawn(Command::new(&words[0]).args(&words[1..]).env(TOKEN, token.to_string()))?;
-        Ok(Self { pid: child.id() as pid_t, ended: None, _tether })
+        let (child, _tether) = child::spawn(
+            Command::new(&words[0])
+                .args(&words[1..])
+                .env(TOKEN, token.to_string()),
+        )?;
+        Ok(Self {
+            pid: child.id() as pid_t,
+            ended: None,
+            _tether,
+        })
     }
 
     /// Exit status of the command, once it has ended. Processes that it has left behind may still

@@ -10,7 +10,9 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use hovercraft::Instant;
-use hovercraft::client::{CallError, CallErrorKind, Client, ClientOptions, Event, LastError, PipelinedClient};
+use hovercraft::client::{
+    CallError, CallErrorKind, Client, ClientOptions, Event, LastError, PipelinedClient,
+};
 use hovercraft::command::{ClusterArgs, Failure, say, tell};
 use hovercraft_commands::command::{Table, is_ignored};
 use hovercraft_locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Reply, Request, State};
@@ -48,13 +50,14 @@ use self::command::RunningCommand;
 /// SIGQUIT, which a terminal sends to them anyway. After a signal the lock is held until all these
 /// processes have ended. Otherwise those that COMMAND leaves in the background continue without it.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit codes: that of COMMAND, or 128 and the number of the signal that ended it.\n\
-    2 invalid arguments, 124 the lock was not free in time, 125 the lock was lost or the cluster does not answer, \
-    127 COMMAND cannot be started.\n\n\
-    Examples:\n  \
-        hovercraft lock backup -- tar cf /nfs/backup.tar /home\n  \
-        hovercraft lock --wait 0 nightly -- ./report.sh      do nothing if it runs elsewhere\n  \
-        hovercraft lock --list")]
+#[command(
+    after_help = "Exit codes: that of COMMAND, or 128 and the number of the signal that ended \
+                  it.\n2 invalid arguments, 124 the lock was not free in time, 125 the lock was \
+                  lost or the cluster does not answer, 127 COMMAND cannot be \
+                  started.\n\nExamples:\n  hovercraft lock backup -- tar cf /nfs/backup.tar \
+                  /home\n  hovercraft lock --wait 0 nightly -- ./report.sh      do nothing if it \
+                  runs elsewhere\n  hovercraft lock --list"
+)]
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -85,8 +88,8 @@ const EXIT_LOCK_FAILED: u8 = 125;
 const EXIT_NOT_STARTED: u8 = 127;
 
 /// Message that explains why the lock service does not grant a free lock yet.
-const WHY_DELAYED: &str =
-    "the cluster has just been started empty, restored or recovered, and a holder from before may still run";
+const WHY_DELAYED: &str = "the cluster has just been started empty, restored or recovered, and a \
+                           holder from before may still run";
 
 /// The command gets SIGTERM when only `1 / TERMINATE_AT` of the lease is left.
 const TERMINATE_AT: u32 = 4;
@@ -99,7 +102,10 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_millis(250);
 
 fn parse_seconds(text: &str) -> Result<Duration, String> {
-    let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    let seconds = text
+        .parse()
+        .ok()
+        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     seconds.ok_or_else(|| "expected seconds, such as 3 or 0.5".to_owned())
 }
 
@@ -117,18 +123,26 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
         hovercraft_platform::child::adopt_orphans().map_err(|error| {
             Failure::usage(format!("cannot run a command under a lock: {error}"))
                 .means("A process of the command could go on after the lock is lost.")
-                .todo("Run it on Linux. `lock --list` and the clients of the lock service work here too.")
+                .todo(
+                    "Run it on Linux. `lock --list` and the clients of the lock service work here \
+                     too.",
+                )
         })?;
     }
     let clock = Clock::new();
     let limit = args.wait.filter(|wait| !wait.is_zero());
-    let config = limit.map_or_else(|| args.cluster.load(), |limit| args.cluster.load_within(limit))?;
+    let config = limit.map_or_else(
+        || args.cluster.load(),
+        |limit| args.cluster.load_within(limit),
+    )?;
     let looked_up = clock.now().since(Instant::ZERO);
     let options = ClientOptions {
         service: Some(hovercraft_bundled::LOCKS.to_owned()),
         ..config.client_options().without_bypass()
     };
-    let (Some(name), false) = (args.name, args.list) else { return list(&options) };
+    let (Some(name), false) = (args.name, args.list) else {
+        return list(&options);
+    };
     let options = ClientOptions {
         session_expiry: Some(args.lease),
         // A repeated request begins a later lease than an old one that is answered at last.
@@ -141,7 +155,9 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let started = holder.client.now();
     let limits = Limits {
         silence: config.client_options().timeout,
-        free: limit.map_or(Instant::FAR_FUTURE, |wait| started + wait.saturating_sub(looked_up)),
+        free: limit.map_or(Instant::FAR_FUTURE, |wait| {
+            started + wait.saturating_sub(looked_up)
+        }),
     };
     let result = holder.run(&args.command, &limits);
     if let Err(stop) = &result {
@@ -154,7 +170,9 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
 /// Converts the command's exit status to the exit code of this process. If Ctrl-C has ended the
 /// command, this process also dies of SIGINT, so that a calling shell script stops too.
 fn exit_code(status: ExitStatus) -> ExitCode {
-    let Some(signal) = status.signal() else { return (status.code().unwrap_or_default() as u8).into() };
+    let Some(signal) = status.signal() else {
+        return (status.code().unwrap_or_default() as u8).into();
+    };
     if signal == SIGINT {
         _ = signal_hook::low_level::emulate_default_handler(SIGINT);
     }
@@ -163,7 +181,11 @@ fn exit_code(status: ExitStatus) -> ExitCode {
 
 /// Name of this process for `--list`.
 fn owner() -> String {
-    let host: String = hovercraft_platform::machine::names().host.chars().take(60).collect();
+    let host: String = hovercraft_platform::machine::names()
+        .host
+        .chars()
+        .take(60)
+        .collect();
     format!("{host}, pid {}", std::process::id())
 }
 
@@ -184,7 +206,10 @@ struct Stop {
 
 impl From<Failure> for Stop {
     fn from(failure: Failure) -> Self {
-        Self { code: EXIT_LOCK_FAILED, failure }
+        Self {
+            code: EXIT_LOCK_FAILED,
+            failure,
+        }
     }
 }
 
@@ -206,9 +231,16 @@ struct Holder {
 impl Holder {
     fn connect(options: &ClientOptions, claim: Claim) -> Result<Self, Failure> {
         let client = PipelinedClient::connect(options)?;
-        let signals =
-            receive_signals(client.waker()).map_err(|error| Failure::new(format!("cannot handle signals: {error}")))?;
-        Ok(Self { silent_since: Some(client.now()), client, claim, signals, has_reply: false, has_failed: false })
+        let signals = receive_signals(client.waker())
+            .map_err(|error| Failure::new(format!("cannot handle signals: {error}")))?;
+        Ok(Self {
+            silent_since: Some(client.now()),
+            client,
+            claim,
+            signals,
+            has_reply: false,
+            has_failed: false,
+        })
     }
 
     /// Waits for the lock, and runs the command. A signal during the wait gives the same exit
@@ -223,7 +255,11 @@ impl Holder {
                 State::Waiting => {}
                 State::Lost => unreachable!("only a lock that was held can be lost"),
             }
-            if let Some(signal) = self.signals.try_iter().find(|signal| !HARMLESS.contains(signal)) {
+            if let Some(signal) = self
+                .signals
+                .try_iter()
+                .find(|signal| !HARMLESS.contains(signal))
+            {
                 return Ok(ExitStatus::from_raw(signal));
             }
             let now = self.client.now();
@@ -231,14 +267,21 @@ impl Holder {
                 self.silent_since = None;
             }
             if let Some(left) = self.claim.delay(now).filter(|_| !has_told) {
-                tell(format_args!("waiting at least {:.1} s for the lock: {WHY_DELAYED}", left.as_secs_f64()));
+                tell(format_args!(
+                    "waiting at least {:.1} s for the lock: {WHY_DELAYED}",
+                    left.as_secs_f64()
+                ));
                 has_told = true;
             }
-            let end = self.silent_since.map_or(limits.free, |since| limits.free.min(since + limits.silence));
+            let end = self
+                .silent_since
+                .map_or(limits.free, |since| limits.free.min(since + limits.silence));
             match self.silent_since {
                 _ if now < end => self.turn(end)?,
                 Some(_) => {
-                    return Err(no_reply(self.client.last_error()).means("The command was not started.").into());
+                    return Err(no_reply(self.client.last_error())
+                        .means("The command was not started.")
+                        .into());
                 }
                 None => return Err(self.busy()),
             }
@@ -259,29 +302,45 @@ impl Holder {
 
     /// Whether the service has answered, and the session certainly exists.
     fn is_confirmed(&self) -> bool {
-        self.has_reply && self.client.session_until().is_some_and(|until| self.client.now() < until)
+        self.has_reply
+            && self
+                .client
+                .session_until()
+                .is_some_and(|until| self.client.now() < until)
     }
 
     /// Returns the exit code and the error for giving up on a lock that is not free.
     fn busy(&self) -> Stop {
         let failure = match self.claim.delay(self.client.now()) {
-            Some(left) => {
-                Failure::new(format!("the lock is not free for another {:.1} s: {WHY_DELAYED}", left.as_secs_f64()))
-                    .todo("Repeat the command after that time, or use a longer --wait.")
-            }
-            None => Failure::new("the lock is not free: another process holds it, or has asked for it first"),
+            Some(left) => Failure::new(format!(
+                "the lock is not free for another {:.1} s: {WHY_DELAYED}",
+                left.as_secs_f64()
+            ))
+            .todo("Repeat the command after that time, or use a longer --wait."),
+            None => Failure::new(
+                "the lock is not free: another process holds it, or has asked for it first",
+            ),
         };
-        Stop { code: EXIT_BUSY, failure }
+        Stop {
+            code: EXIT_BUSY,
+            failure,
+        }
     }
 
     /// Renews the lease until the command has ended. After an error the command must be killed.
     fn supervise(&mut self, command: &mut RunningCommand) -> Result<ExitStatus, Failure> {
         let lease = self.claim.lease();
-        let (mut is_terminated, mut is_signalled, mut has_ended) = (false, false, false);
+        let mut is_terminated = false;
+        let mut is_signalled = false;
+        let mut has_ended = false;
         loop {
             // The status comes first, because the signal that has ended the command may still wait.
             let status = command.status();
-            for signal in self.signals.try_iter().filter(|signal| !HARMLESS.contains(signal)) {
+            for signal in self
+                .signals
+                .try_iter()
+                .filter(|signal| !HARMLESS.contains(signal))
+            {
                 is_signalled = true;
                 match signal {
                     SIGHUP | SIGINT | SIGQUIT if has_ended => command.kill(),
@@ -291,22 +350,38 @@ impl Holder {
                 }
             }
             // A script dies of a signal that its program may survive.
-            let lingers = status.is_some() && (is_signalled || is_terminated) && command.has_processes();
+            let lingers =
+                status.is_some() && (is_signalled || is_terminated) && command.has_processes();
             if lingers && !std::mem::replace(&mut has_ended, true) && !is_terminated {
-                tell("the command has ended; holding the lock until its processes have ended too (Ctrl-C kills them)");
+                tell(
+                    "the command has ended; holding the lock until its processes have ended too \
+                     (Ctrl-C kills them)",
+                );
             }
             if let Some(status) = status.filter(|_| !lingers) {
                 // A command that handles SIGTERM may report success for half of its work.
-                return if is_terminated { Err(self.lost("stopped")) } else { Ok(status) };
+                return if is_terminated {
+                    Err(self.lost("stopped"))
+                } else {
+                    Ok(status)
+                };
             }
-            let until = if let State::Held { until, .. } = self.claim.state() { until } else { Instant::ZERO };
-            let (terminate, kill) = (until - lease / TERMINATE_AT, until - lease / KILL_AT);
+            let until = if let State::Held { until, .. } = self.claim.state() {
+                until
+            } else {
+                Instant::ZERO
+            };
+            let terminate = until - lease / TERMINATE_AT;
+            let kill = until - lease / KILL_AT;
             let now = self.client.now();
             if now >= kill {
                 return Err(self.lost("killed"));
             }
             if now >= terminate && !is_terminated {
-                tell("the cluster does not renew the lease of the lock: sending SIGTERM to the command");
+                tell(
+                    "the cluster does not renew the lease of the lock: sending SIGTERM to the \
+                     command",
+                );
                 command.signal(SIGTERM);
                 is_terminated = true;
             }
@@ -319,8 +394,14 @@ impl Holder {
     /// stopped or killed.
     fn lost(&self, how: &str) -> Failure {
         Failure::new(format!("the lock is lost, and the command was {how}"))
-            .means("The cluster did not renew the lease in time. It gives the lock to the next process.")
-            .todo(format!("Observed: {}.\nA longer --lease survives longer outages.", self.client.last_error()))
+            .means(
+                "The cluster did not renew the lease in time. It gives the lock to the next \
+                 process.",
+            )
+            .todo(format!(
+                "Observed: {}.\nA longer --lease survives longer outages.",
+                self.client.last_error()
+            ))
     }
 
     /// Sends the next request for the lock, if one is due. Then waits for a reply, an event or a
@@ -337,7 +418,9 @@ impl Holder {
             match event {
                 Some(Event::Message { body, .. }) => self.claim.handle_event(now, &body),
                 Some(Event::Unreadable { .. }) => return Err(other_service()),
-                Some(Event::ContactLost { silence }) => _ = self.silent_since.get_or_insert(now - silence),
+                Some(Event::ContactLost { silence }) => {
+                    _ = self.silent_since.get_or_insert(now - silence)
+                }
                 Some(_) => self.claim.check(now),
                 None => {}
             }
@@ -349,14 +432,18 @@ impl Holder {
                 Err(error) if is_transient(&error) => None,
                 // A command that runs ends with its lease.
                 Err(error)
-                    if error.kind() == CallErrorKind::Unauthenticated && self.claim.state() != State::Waiting =>
+                    if error.kind() == CallErrorKind::Unauthenticated
+                        && self.claim.state() != State::Waiting =>
                 {
                     None
                 }
                 Err(error) => return Err(failure(error)),
             };
             self.has_failed = reply.is_none();
-            self.silent_since = self.silent_since.or(Some(completion.submitted)).filter(|_| self.has_failed);
+            self.silent_since = self
+                .silent_since
+                .or(Some(completion.submitted))
+                .filter(|_| self.has_failed);
             self.has_reply |= reply.is_some();
             self.claim.handle_reply(self.client.now(), reply);
         }
@@ -365,9 +452,16 @@ impl Holder {
 
     /// Gives back the lock, or the place in the queue.
     fn leave(mut self) {
-        let request = Request::Release { name: self.claim.name().to_owned() };
+        let request = Request::Release {
+            name: self.claim.name().to_owned(),
+        };
         let is_held = matches!(self.claim.state(), State::Held { .. });
-        let end = self.client.now() + if is_held { RELEASE_TIMEOUT } else { WITHDRAWAL_TIMEOUT };
+        let end = self.client.now()
+            + if is_held {
+                RELEASE_TIMEOUT
+            } else {
+                WITHDRAWAL_TIMEOUT
+            };
         if !self.has_reply || self.client.submit(&request).is_err() {
             return;
         }
@@ -414,9 +508,13 @@ fn receive_signals(waker: Waker) -> io::Result<Receiver<c_int>> {
     }
     // The command must inherit signals that are ignored, as `nohup` does it.
     let mut signals = Signals::new([SIGCHLD])?;
-    let is_caught = |signal: &c_int| !FAULTS.contains(signal) && !FORBIDDEN.contains(signal) && !is_ignored(*signal);
+    let is_caught = |signal: &c_int| {
+        !FAULTS.contains(signal) && !FORBIDDEN.contains(signal) && !is_ignored(*signal)
+    };
     // The system refuses the numbers that it does not have, and those that its C library uses.
-    (1..=SIGNAL_MAX).filter(is_caught).for_each(|signal| _ = signals.add_signal(signal));
+    (1..=SIGNAL_MAX)
+        .filter(is_caught)
+        .for_each(|signal| _ = signals.add_signal(signal));
     let (sender, received) = mpsc::channel();
     let forward = move || {
         for signal in signals.forever() {
@@ -426,7 +524,9 @@ fn receive_signals(waker: Waker) -> io::Result<Receiver<c_int>> {
             waker.wake();
         }
     };
-    std::thread::Builder::new().name("signals".to_owned()).spawn(forward)?;
+    std::thread::Builder::new()
+        .name("signals".to_owned())
+        .spawn(forward)?;
     Ok(received)
 }
 
@@ -445,7 +545,12 @@ fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
             return Ok(ExitCode::SUCCESS);
         }
         for lock in locks {
-            table.row([lock.name, lock.owner, lock.token.to_string(), lock.waiting.to_string()]);
+            table.row([
+                lock.name,
+                lock.owner,
+                lock.token.to_string(),
+                lock.waiting.to_string(),
+            ]);
         }
     }
 }
@@ -453,7 +558,9 @@ fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
 fn no_reply(last_error: LastError) -> Failure {
     match last_error {
         LastError::Key(refusal) => Failure::new(refusal),
-        last_error => Failure::new("the cluster does not answer").todo(format!("Observed: {last_error}.")),
+        last_error => {
+            Failure::new("the cluster does not answer").todo(format!("Observed: {last_error}."))
+        }
     }
 }
 
@@ -475,8 +582,9 @@ fn is_transient(error: &CallError) -> bool {
 fn failure(error: CallError) -> Failure {
     match error.kind() {
         CallErrorKind::InvalidReply => other_service(),
-        CallErrorKind::Refused | CallErrorKind::PermissionDenied => Failure::from(error)
-            .todo("`lock` needs a key that may write, and a cluster that was started with --app locks."),
+        CallErrorKind::Refused | CallErrorKind::PermissionDenied => Failure::from(error).todo(
+            "`lock` needs a key that may write, and a cluster that was started with --app locks.",
+        ),
         _ => error.diagnosis().map_or_else(|| error.into(), no_reply),
     }
 }
@@ -484,5 +592,8 @@ fn failure(error: CallError) -> Failure {
 fn other_service() -> Failure {
     Failure::new("the reply is not one of a lock service")
         .means("The cluster runs another service, or another version of this program.")
-        .todo("Check the column `service` of `hovercraft status`; start the cluster with --app locks.")
+        .todo(
+            "Check the column `service` of `hovercraft status`; start the cluster with --app \
+             locks.",
+        )
 }

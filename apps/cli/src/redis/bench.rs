@@ -31,7 +31,12 @@ const PAPER_SERIAL_SHARE: f64 = 1.0 / 8.0;
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
     /// Sizes of the clusters.
-    #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "3,5,7")]
+    #[arg(
+        long,
+        value_name = "N,…",
+        value_delimiter = ',',
+        default_value = "3,5,7"
+    )]
     nodes: Vec<u8>,
     /// Number of connections, each with one operation in flight.
     #[arg(long, value_name = "N", default_value = "50")]
@@ -40,7 +45,12 @@ pub(super) struct Args {
     #[arg(long, value_name = "N", default_value = "500")]
     scan_clients: usize,
     /// The workloads to run.
-    #[arg(long, value_name = "NAME,…", value_delimiter = ',', default_value = "a,b,c,d,e,f,range,set")]
+    #[arg(
+        long,
+        value_name = "NAME,…",
+        value_delimiter = ',',
+        default_value = "a,b,c,d,e,f,range,set"
+    )]
     workloads: Vec<Workload>,
     /// Duration of each measurement.
     #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = clap::value_parser!(u64).range(1..=3600))]
@@ -54,7 +64,8 @@ pub(super) fn run(args: &Args) -> Result<()> {
     if args.chart.is_some() && !args.workloads.contains(&Workload::E) {
         return Err("the chart shows YCSB-E; add `e` to --workloads".into());
     }
-    let directory = std::env::temp_dir().join(format!("hovercraft-redis-bench-{}", std::process::id()));
+    let directory =
+        std::env::temp_dir().join(format!("hovercraft-redis-bench-{}", std::process::id()));
     hovercraft_config::trusted::create_directory(&directory)?;
     let result = compare(args, &directory);
     _ = fs::remove_dir_all(&directory);
@@ -62,7 +73,10 @@ pub(super) fn run(args: &Args) -> Result<()> {
 }
 
 fn compare(args: &Args, directory: &Path) -> Result<()> {
-    say("| system | workload | operations/s | busiest node, µs | front end, µs | all, µs |\n|---|---|---|---|---|---|");
+    say(
+        "| system | workload | operations/s | busiest node, µs | front end, µs | all, µs \
+         |\n|---|---|---|---|---|---|",
+    );
     let (rate, cost) = System::redis(0, directory)?.measure("Redis", args)?;
     System::redis(2, directory)?.measure("Redis, WAIT 1", args)?;
     let mut lines = [
@@ -70,15 +84,25 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
         "capacity, from the cost at the busiest node",
         "the paper: Amdahl's law through its 4 times at 7 nodes",
     ]
-    .map(|name| Line { name: name.to_owned(), points: vec![(1.0, 1.0)] });
-    lines[2].points.extend([3.0, 5.0, 7.0].map(|nodes| (nodes, nodes / (1.0 + (nodes - 1.0) * PAPER_SERIAL_SHARE))));
+    .map(|name| Line {
+        name: name.to_owned(),
+        points: vec![(1.0, 1.0)],
+    });
+    lines[2].points.extend(
+        [3.0, 5.0, 7.0].map(|nodes| (nodes, nodes / (1.0 + (nodes - 1.0) * PAPER_SERIAL_SHARE))),
+    );
     for &nodes in &args.nodes {
-        let (own_rate, own_cost) = System::cluster(nodes, directory)?.measure(&format!("{nodes} nodes"), args)?;
+        let (own_rate, own_cost) =
+            System::cluster(nodes, directory)?.measure(&format!("{nodes} nodes"), args)?;
         lines[0].points.push((nodes.into(), own_rate / rate));
         lines[1].points.push((nodes.into(), cost / own_cost));
     }
     if let Some(path) = &args.chart {
-        let labels = Labels { title: "YCSB-E", x: "nodes", y: "relative to one Redis" };
+        let labels = Labels {
+            title: "YCSB-E",
+            x: "nodes",
+            y: "relative to one Redis",
+        };
         hovercraft_config::trusted::write(path, chart::lines(labels, &lines, None)?)?;
     }
     Ok(())
@@ -87,7 +111,11 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
 /// Returns the program name `redis-KIND` if that program is installed, and otherwise `valkey-KIND`.
 fn program(kind: &str) -> String {
     let name = format!("redis-{kind}");
-    if Command::new(&name).arg("--version").output().is_ok() { name } else { format!("valkey-{kind}") }
+    if Command::new(&name).arg("--version").output().is_ok() {
+        name
+    } else {
+        format!("valkey-{kind}")
+    }
 }
 
 /// Running servers. They are stopped when this is dropped.
@@ -113,13 +141,26 @@ impl System {
         for number in 0..=replicas {
             let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
             let mut command = Command::new(program("server"));
-            command.current_dir(directory).args(["--bind", "127.0.0.1", "--save", "", "--port", &port.to_string()]);
+            command.current_dir(directory).args([
+                "--bind",
+                "127.0.0.1",
+                "--save",
+                "",
+                "--port",
+                &port.to_string(),
+            ]);
             command.args(["--dbfilename", &format!("{number}.rdb")]);
             if number == 0 {
                 system.port = port;
-                system.spawn(command.args(["--repl-diskless-sync-delay", "0"]), "Ready to accept")?;
+                system.spawn(
+                    command.args(["--repl-diskless-sync-delay", "0"]),
+                    "Ready to accept",
+                )?;
             } else {
-                system.spawn(command.args(["--replicaof", "127.0.0.1", &system.port.to_string()]), "with success")?;
+                system.spawn(
+                    command.args(["--replicaof", "127.0.0.1", &system.port.to_string()]),
+                    "with success",
+                )?;
             }
             system.groups.push(vec![system.children[number].0.pid()]);
         }
@@ -127,11 +168,28 @@ impl System {
     }
 
     fn cluster(nodes: u8, directory: &Path) -> Result<Self> {
-        let (mut system, mut up) = (Self::default(), Command::new(std::env::current_exe()?));
-        up.args(["up", "--app", "redis", "--json", "--nodes", &nodes.to_string(), "--dir"]).arg(directory.join("up"));
+        let mut system = Self::default();
+        let mut up = Command::new(std::env::current_exe()?);
+        up.args([
+            "up",
+            "--app",
+            "redis",
+            "--json",
+            "--nodes",
+            &nodes.to_string(),
+            "--dir",
+        ])
+        .arg(directory.join("up"));
         let ready: Value = serde_json::from_str(&system.spawn(&mut up, "ready")?)?;
-        system.port = ready["front_end"]["address"].as_str().unwrap_or_default().parse::<SocketAddr>()?.port();
-        for process in [&ready["front_end"]].into_iter().chain(ready["nodes"].as_array().into_iter().flatten()) {
+        system.port = ready["front_end"]["address"]
+            .as_str()
+            .unwrap_or_default()
+            .parse::<SocketAddr>()?
+            .port();
+        for process in [&ready["front_end"]]
+            .into_iter()
+            .chain(ready["nodes"].as_array().into_iter().flatten())
+        {
             let pid = serde_json::from_value(process["pid"].clone())?;
             system.groups.push([vec![pid], children(pid)].concat());
         }
@@ -141,11 +199,13 @@ impl System {
     /// Starts a process, and returns its first line that contains `ready`.
     fn spawn(&mut self, command: &mut Command, ready: &str) -> Result<String> {
         let name = command.get_program().display().to_string();
-        let mut process =
-            Process::spawn(command.stdout(Stdio::piped())).map_err(|error| format!("cannot start {name}: {error}"))?;
+        let mut process = Process::spawn(command.stdout(Stdio::piped()))
+            .map_err(|error| format!("cannot start {name}: {error}"))?;
         let mut output = process.take_stdout().expect("the output is piped");
         let lines = BufReader::new(&mut output).lines();
-        let line = lines.map_while(std::io::Result::ok).find(|line| line.contains(ready));
+        let line = lines
+            .map_while(std::io::Result::ok)
+            .find(|line| line.contains(ready));
         self.children.push((process, output));
         Ok(line.ok_or(format!("{name} ended at its start"))?)
     }
@@ -153,15 +213,34 @@ impl System {
     /// Runs each workload, and prints a table row for it. For YCSB-E, returns the operations per
     /// second and the busiest node's processor time per operation in µs.
     fn measure(&mut self, name: &str, args: &Args) -> Result<(f64, f64)> {
-        let (waits, port) = (self.children.len() > 1, self.port.to_string());
-        self.spawn(Command::new(program("cli")).args(["-p", &port, "function", "load", LIBRARY]), "ycsb")?;
-        self.spawn(Command::new(program("cli")).args(["-p", &port]).args(fill().split(' ')), "filled")?;
-        let (address, mut scans) = (SocketAddr::from(([127, 0, 0, 1], self.port)).into(), (0.0, 0.0));
+        let waits = self.children.len() > 1;
+        let port = self.port.to_string();
+        self.spawn(
+            Command::new(program("cli")).args(["-p", &port, "function", "load", LIBRARY]),
+            "ycsb",
+        )?;
+        self.spawn(
+            Command::new(program("cli"))
+                .args(["-p", &port])
+                .args(fill().split(' ')),
+            "filled",
+        )?;
+        let address = SocketAddr::from(([127, 0, 0, 1], self.port)).into();
+        let mut scans = (0.0, 0.0);
         for (at, &workload) in args.workloads.iter().enumerate() {
-            let clients = if workload.ycsb() == Some(Ycsb::E) { args.scan_clients } else { args.clients };
-            let (duration, mut load) = (Duration::from_secs(args.duration), Load::new(workload, waits));
+            let clients = if workload.ycsb() == Some(Ycsb::E) {
+                args.scan_clients
+            } else {
+                args.clients
+            };
+            let duration = Duration::from_secs(args.duration);
+            let mut load = Load::new(workload, waits);
             // Replicas need up to a second to get the records.
-            let warm_up = if at == 0 { Duration::from_secs(2) } else { duration / 4 };
+            let warm_up = if at == 0 {
+                Duration::from_secs(2)
+            } else {
+                duration / 4
+            };
             let report = closed_loop(&[address], clients, warm_up, duration, &mut load, self)?;
             let [(before, start), (after, end)] = &std::mem::take(&mut self.readings)[..] else {
                 return Err("the run ended before the measurement was complete".into());
@@ -170,7 +249,8 @@ impl System {
                 end.saturating_sub(*start).as_micros() as f64 / (after - before) as f64
             };
             let costs: Vec<_> = end.iter().zip(start).map(cost).collect();
-            let (rate, busiest) = (report.answered / args.duration, costs[1..].iter().copied().fold(0.0, f64::max));
+            let rate = report.answered / args.duration;
+            let busiest = costs[1..].iter().copied().fold(0.0, f64::max);
             say(format!(
                 "| {name} | {} | {rate} | {busiest:.1} | {:.1} | {:.1} |",
                 workload.name(),
@@ -187,8 +267,14 @@ impl System {
 
 impl Observer for System {
     fn begins(&mut self, answered: u64) {
-        let used = |group: &Vec<u32>| group.iter().filter_map(|pid| processor_time(*pid).ok()).sum();
-        self.readings.push((answered, self.groups.iter().map(used).collect()));
+        let used = |group: &Vec<u32>| {
+            group
+                .iter()
+                .filter_map(|pid| processor_time(*pid).ok())
+                .sum()
+        };
+        self.readings
+            .push((answered, self.groups.iter().map(used).collect()));
     }
 
     fn ends(&mut self, answered: u64) {

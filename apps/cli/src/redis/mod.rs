@@ -24,11 +24,10 @@ use hovercraft_redis::{FrontEnd, Options, configure, password};
 #[derive(clap::Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
-    after_help = "Examples:\n  \
-        hovercraft redis --listen 127.0.0.1:6379\n  \
-        hovercraft redis --listen 10.0.0.9:6379 --config cluster.toml --user shop=shop.key\n  \
-        hovercraft redis --listen 0.0.0.0:6379 --config cluster.toml --password default=requirepass.txt\n  \
-        hovercraft redis password shop.key"
+    after_help = "Examples:\n  hovercraft redis --listen 127.0.0.1:6379\n  hovercraft redis \
+                  --listen 10.0.0.9:6379 --config cluster.toml --user shop=shop.key\n  hovercraft \
+                  redis --listen 0.0.0.0:6379 --config cluster.toml --password \
+                  default=requirepass.txt\n  hovercraft redis password shop.key"
 )]
 pub(super) struct Args {
     #[command(subcommand)]
@@ -109,7 +108,11 @@ fn serve(args: Args) -> Result<(), Failure> {
     let mut config = args.cluster.load()?;
     configure(&mut config);
     let signals = StopSignals::listen()?;
-    let scheme = if args.tls_cert.is_some() { "rediss" } else { "redis" };
+    let scheme = if args.tls_cert.is_some() {
+        "rediss"
+    } else {
+        "redis"
+    };
     let options = Options {
         listen: args.listen,
         client: ClientOptions {
@@ -128,19 +131,28 @@ fn serve(args: Args) -> Result<(), Failure> {
     };
     let front_end = FrontEnd::bind(options).map_err(Failure::new)?;
     signals.forward(front_end.stopper().map_err(Failure::new)?)?;
-    say(format_args!("listening on {scheme}://{}", front_end.address()));
-    front_end.run().map_err(|error| Failure::new(format!("the socket to the cluster has failed: {error}")))
+    say(format_args!(
+        "listening on {scheme}://{}",
+        front_end.address()
+    ));
+    front_end
+        .run()
+        .map_err(|error| Failure::new(format!("the socket to the cluster has failed: {error}")))
 }
 
 fn parse_user(text: &str) -> Result<(String, PathBuf), &'static str> {
-    let (name, file) = text.split_once('=').ok_or("expected a name and a file, such as shop=shop.key")?;
+    let (name, file) = text
+        .split_once('=')
+        .ok_or("expected a name and a file, such as shop=shop.key")?;
     Ok((name.to_owned(), file.into()))
 }
 
 fn parse_host(text: &str) -> Result<(String, u16), &'static str> {
-    let parsed =
-        text.rsplit_once(':').and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
-    let (host, port) =
-        parsed.filter(|(host, _)| !host.is_empty()).ok_or("expected a host and a port, such as redis-1:6379")?;
+    let parsed = text
+        .rsplit_once(':')
+        .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
+    let (host, port) = parsed
+        .filter(|(host, _)| !host.is_empty())
+        .ok_or("expected a host and a port, such as redis-1:6379")?;
     Ok((host.to_owned(), port))
 }

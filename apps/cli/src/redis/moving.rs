@@ -69,26 +69,52 @@ pub(super) fn import(args: &ImportArgs, cluster: &ClusterArgs) -> Result<(), Fai
     if let Some(path) = &args.file {
         import_file(&mut importer, path)
     } else if let Some(address) = &args.follow {
-        let password = args.source_password.as_deref().map(read_password).transpose().map_err(Failure::usage)?;
+        let password = args
+            .source_password
+            .as_deref()
+            .map(read_password)
+            .transpose()
+            .map_err(Failure::usage)?;
         let password = password.map(String::into_bytes);
-        follow(&mut importer, &Source { address: address.clone(), user: args.source_user.clone(), password })
+        follow(
+            &mut importer,
+            &Source {
+                address: address.clone(),
+                user: args.source_user.clone(),
+                password,
+            },
+        )
     } else if args.finish {
-        importer.finish().map_err(Failure::new).map(|()| say("the import is finished: clients may write"))
+        importer
+            .finish()
+            .map_err(Failure::new)
+            .map(|()| say("the import is finished: clients may write"))
     } else {
-        importer.abort().map_err(Failure::new).map(|()| say("the import is discarded: the cluster is empty"))
+        importer
+            .abort()
+            .map_err(Failure::new)
+            .map(|()| say("the import is discarded: the cluster is empty"))
     }
 }
 
 fn import_file(importer: &mut Importer, path: &Path) -> Result<(), Failure> {
-    let file = File::open(path).map_err(|error| Failure::new(format!("cannot read {}: {error}", path.display())))?;
+    let file = File::open(path)
+        .map_err(|error| Failure::new(format!("cannot read {}: {error}", path.display())))?;
     let imported = importer.file(&file, &mut Terminal::new()?);
     let keys = imported.map_err(|error| match error {
         Error::Unavailable(_) => Failure::new(error)
             .means("The cluster has either all of the file or nothing.")
-            .todo("Run the command again when the cluster answers. It refuses if the data has arrived."),
+            .todo(
+                "Run the command again when the cluster answers. It refuses if the data has \
+                 arrived.",
+            ),
         _ => Failure::new(error).means("Nothing was imported."),
     })?;
-    say(format_args!("imported {} from {}", counted(keys, "key"), path.display()));
+    say(format_args!(
+        "imported {} from {}",
+        counted(keys, "key"),
+        path.display()
+    ));
     Ok(())
 }
 
@@ -96,18 +122,26 @@ fn follow(importer: &mut Importer, source: &Source) -> Result<(), Failure> {
     let followed = importer.follow(source, &mut Terminal::new()?);
     followed.map_err(|error| match importer.has_copy() {
         true => Failure::new(error)
-            .means("The cluster has a read-only copy, which may lack the newest writes of the source.")
+            .means(
+                "The cluster has a read-only copy, which may lack the newest writes of the source.",
+            )
             .todo(
-                "Run this command again, with the address of the present master. `import --finish` keeps the copy, \
-                 and `import --abort` discards it.",
+                "Run this command again, with the address of the present master. `import \
+                 --finish` keeps the copy, and `import --abort` discards it.",
             ),
         false => Failure::new(error),
     })?;
-    say(format_args!("the cluster has caught up with {} and no longer follows it: clients may write", source.address));
+    say(format_args!(
+        "the cluster has caught up with {} and no longer follows it: clients may write",
+        source.address
+    ));
     Ok(())
 }
 
-pub(super) fn export(ExportArgs { file }: &ExportArgs, cluster: &ClusterArgs) -> Result<(), Failure> {
+pub(super) fn export(
+    ExportArgs { file }: &ExportArgs,
+    cluster: &ClusterArgs,
+) -> Result<(), Failure> {
     let cannot_write = |error| Failure::new(format!("cannot write {}: {error}", file.display()));
     if fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(cannot_write(io::Error::other("it is no regular file")));
@@ -116,19 +150,35 @@ pub(super) fn export(ExportArgs { file }: &ExportArgs, cluster: &ClusterArgs) ->
     let signals = StopSignals::listen()?;
     let directory = Directory::temporary().map_err(Failure::new)?;
     let part = file.with_extension(format!("{}.part", std::process::id()));
-    let mut to = File::options().write(true).create_new(true).mode(0o600).open(&part).map_err(cannot_write)?;
+    let mut to = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&part)
+        .map_err(cannot_write)?;
     let leftovers = (directory.path().to_owned(), part.clone());
     let mut line = Line::new();
     let write = || {
         signals.forward(move || {
-            _ = (fs::remove_dir_all(&leftovers.0), fs::remove_file(&leftovers.1));
+            _ = (
+                fs::remove_dir_all(&leftovers.0),
+                fs::remove_file(&leftovers.1),
+            );
             std::process::exit(EXIT_FAILED.into());
         })?;
         line.show(true, || "waiting for a snapshot".to_owned());
-        let progress = &mut |there, all| line.show(there == all, || format!("received {}", share(there, Some(all))));
-        let mut export = Export::take(&options, directory.path(), progress).map_err(Failure::new)?;
+        let progress = &mut |there, all| {
+            line.show(there == all, || {
+                format!("received {}", share(there, Some(all)))
+            })
+        };
+        let mut export =
+            Export::take(&options, directory.path(), progress).map_err(Failure::new)?;
         let written = io::copy(&mut export, &mut to).and_then(|_| to.sync_all());
-        written.and_then(|()| fs::rename(&part, file)).map_err(cannot_write).map(|()| export)
+        written
+            .and_then(|()| fs::rename(&part, file))
+            .map_err(cannot_write)
+            .map(|()| export)
     };
     let export = write().inspect_err(|_| _ = fs::remove_file(&part))?;
     drop(line);
@@ -187,7 +237,11 @@ impl Line {
         if std::mem::replace(&mut self.text, text()) == self.text {
             return;
         }
-        if self.is_terminal { tell_progress(format_args!("\r{}\x1b[K", self.text)) } else { tell(&self.text) }
+        if self.is_terminal {
+            tell_progress(format_args!("\r{}\x1b[K", self.text))
+        } else {
+            tell(&self.text)
+        }
     }
 
     /// Ends the progress line, so that its current text stays on the terminal.
@@ -214,7 +268,11 @@ struct Terminal {
 
 impl Terminal {
     fn new() -> Result<Self, Failure> {
-        Ok(Self { signals: StopSignals::listen()?, line: Line::new(), activity: None })
+        Ok(Self {
+            signals: StopSignals::listen()?,
+            line: Line::new(),
+            activity: None,
+        })
     }
 }
 
@@ -224,14 +282,18 @@ impl Observer for Terminal {
         if is_new {
             self.line.end();
         }
-        let is_complete = matches!(progress, Progress::Uploading { sent, len } if len == Some(sent));
+        let is_complete =
+            matches!(progress, Progress::Uploading { sent, len } if len == Some(sent));
         self.line.show(is_new || is_complete, || match progress {
             Progress::Waiting => "waiting for the source".to_owned(),
             Progress::Uploading { sent, len } => format!("sent {}", share(sent, len)),
             Progress::Checking => "one node checks the file".to_owned(),
             Progress::Loading { keys } => format!("all nodes load {}", counted(keys, "key")),
             Progress::Following { bytes, delay } => {
-                format!("following: lag {bytes} bytes, {:.1} s; Ctrl-C finishes the move", delay.as_secs_f64())
+                format!(
+                    "following: lag {bytes} bytes, {:.1} s; Ctrl-C finishes the move",
+                    delay.as_secs_f64()
+                )
             }
             Progress::Retrying(why) => format!("{why}; trying again"),
         });

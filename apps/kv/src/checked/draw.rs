@@ -37,7 +37,10 @@ impl Seen {
     /// Creates an empty cache of the values that a test client has seen, by key. The cache is
     /// cleared when it holds `registers_max` keys, because the workload keeps replacing its keys.
     pub(super) fn new(registers_max: usize) -> Self {
-        Self { values: BTreeMap::new(), registers_max }
+        Self {
+            values: BTreeMap::new(),
+            registers_max,
+        }
     }
 
     /// Records the value that the key of `op` has after that operation, if the reply `ret` reveals
@@ -46,7 +49,9 @@ impl Seen {
         let Op::Key { key, op } = op else { return };
         let value = match (op, ret) {
             (_, Ret::Value(value) | Ret::Mismatch(value)) => value.clone(),
-            (KeyOp::Set(new), Ret::Stored) | (KeyOp::Cas { new, .. }, Ret::Swapped) => Some(new.clone()),
+            (KeyOp::Set(new), Ret::Stored) | (KeyOp::Cas { new, .. }, Ret::Swapped) => {
+                Some(new.clone())
+            }
             (KeyOp::Del, _) => None,
             _ => return,
         };
@@ -67,7 +72,13 @@ impl Shares {
         key: impl FnOnce(&mut SmallRng, bool) -> Bytes,
         fresh: impl FnOnce(&mut SmallRng) -> Bytes,
     ) -> Op {
-        let Self { incr, count, set, cas, del } = *self;
+        let Self {
+            incr,
+            count,
+            set,
+            cas,
+            del,
+        } = *self;
         let dice = rng.random_range(0..100);
         let counters = incr + count;
         let key = key(rng, dice < counters);
@@ -96,12 +107,21 @@ mod tests {
 
     #[test]
     fn operations_match_the_shares_and_the_kinds_of_keys() {
-        let shares = Shares { incr: 20, count: 10, set: 30, cas: 20, del: 5 };
-        let (mut rng, mut seen) = (SmallRng::seed_from_u64(1), Seen::new(2));
+        let shares = Shares {
+            incr: 20,
+            count: 10,
+            set: 30,
+            cas: 20,
+            del: 5,
+        };
+        let mut rng = SmallRng::seed_from_u64(1);
+        let mut seen = Seen::new(2);
         seen.remember(&Op::get("register"), &Ret::Value(Some("old".into())));
         let mut counts = [0; 5];
         for _ in 0..10_000 {
-            let key = |_: &mut SmallRng, counter| Bytes::from_static(if counter { b"counter" } else { b"register" });
+            let key = |_: &mut SmallRng, counter| {
+                Bytes::from_static(if counter { b"counter" } else { b"register" })
+            };
             let Op::Key { key, op } = shares.draw(&mut rng, &seen, key, |_| "new".into()) else {
                 panic!("scans are never drawn")
             };

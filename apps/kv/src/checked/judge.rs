@@ -62,7 +62,10 @@ pub fn judge(history: &KvHistory) -> Findings {
             parts.entry(key).or_default().push(operation.clone());
         }
     }
-    let mut findings = Findings { keys: parts.len() as u64, ..Findings::default() };
+    let mut findings = Findings {
+        keys: parts.len() as u64,
+        ..Findings::default()
+    };
     for (key, operations) in parts {
         findings.judge_key(key, &operations.into_iter().collect());
     }
@@ -90,15 +93,31 @@ impl Findings {
         let mut found = Vec::new();
         self.operations += part.operations().count() as u64;
         self.unknown += part.unknown_count() as u64;
-        let writes = part.operations().filter(|operation| operation.ret.is_some() && !is_read(&operation.input));
+        let writes = part
+            .operations()
+            .filter(|operation| operation.ret.is_some() && !is_read(&operation.input));
         self.acknowledged_writes += writes.count() as u64;
-        let last = part.operations().max_by_key(|operation| operation.call).and_then(|last| last.output.clone());
+        let last = part
+            .operations()
+            .max_by_key(|operation| operation.call)
+            .and_then(|last| last.output.clone());
         match last {
             Some(Ret::Value(value)) => {
-                if part.operations().any(|operation| matches!(operation.input, Op::Key { op: KeyOp::Incr(_), .. })) {
+                if part.operations().any(|operation| {
+                    matches!(
+                        operation.input,
+                        Op::Key {
+                            op: KeyOp::Incr(_),
+                            ..
+                        }
+                    )
+                }) {
                     found.extend(self.count(key, part, value.as_ref()));
                 }
-                if part.operations().all(|operation| operation.ret.is_some() || is_read(&operation.input)) {
+                if part
+                    .operations()
+                    .all(|operation| operation.ret.is_some() || is_read(&operation.input))
+                {
                     self.settled.insert(key.clone(), value);
                 }
             }
@@ -111,7 +130,9 @@ impl Findings {
                 self.not_linearizable += 1;
                 found.push(verdict.to_string());
             }
-            Verdict::Undecided(_) => self.undecided.push(finding(key, &verdict.to_string(), part)),
+            Verdict::Undecided(_) => self
+                .undecided
+                .push(finding(key, &verdict.to_string(), part)),
         }
         if !found.is_empty() {
             self.violations.push(finding(key, &found.join("; "), part));
@@ -124,9 +145,17 @@ impl Findings {
     fn count(&mut self, key: &Bytes, part: &KvHistory, last: Option<&Bytes>) -> Option<String> {
         let last = match last {
             None => 0,
-            Some(value) => match std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()) {
+            Some(value) => match std::str::from_utf8(value)
+                .ok()
+                .and_then(|text| text.parse().ok())
+            {
                 Some(number) => number,
-                None => return Some(format!("the counter's value is not a number: {}", value.escape_ascii())),
+                None => {
+                    return Some(format!(
+                        "the counter's value is not a number: {}",
+                        value.escape_ascii()
+                    ));
+                }
             },
         };
         let increments = match kv::increments(part, key) {
@@ -143,7 +172,8 @@ impl Findings {
 
 impl From<Findings> for Judgement {
     fn from(findings: Findings) -> Self {
-        let (is_refuted, is_undecided) = (findings.not_linearizable > 0, !findings.undecided.is_empty());
+        let is_refuted = findings.not_linearizable > 0;
+        let is_undecided = !findings.undecided.is_empty();
         Self {
             linearizable: !is_refuted && !is_undecided,
             undecided: !is_refuted && is_undecided,
@@ -153,7 +183,12 @@ impl From<Findings> for Judgement {
             parts: findings.keys as usize,
             parts_name: "keys",
             // A proven violation has priority over an undecided key.
-            reason: findings.violations.into_iter().chain(findings.undecided).next().map(|finding| finding.what),
+            reason: findings
+                .violations
+                .into_iter()
+                .chain(findings.undecided)
+                .next()
+                .map(|finding| finding.what),
         }
     }
 }
@@ -165,7 +200,9 @@ fn is_read(op: &Op) -> bool {
 fn finding(key: &Bytes, what: &str, part: &KvHistory) -> Finding {
     let mut history = String::new();
     for operation in part.operations() {
-        let ret = operation.ret.map_or_else(|| "?".to_owned(), |ret| ret.as_nanos().to_string());
+        let ret = operation
+            .ret
+            .map_or_else(|| "?".to_owned(), |ret| ret.as_nanos().to_string());
         _ = writeln!(
             history,
             "{:>15} {:>15} client {} {:?} -> {:?}",
@@ -176,7 +213,10 @@ fn finding(key: &Bytes, what: &str, part: &KvHistory) -> Finding {
             operation.output
         );
     }
-    Finding { what: format!("key {}: {what}", key.escape_ascii()), history }
+    Finding {
+        what: format!("key {}: {what}", key.escape_ascii()),
+        history,
+    }
 }
 
 #[cfg(test)]
@@ -202,8 +242,20 @@ mod tests {
         done(&mut history, 6, 16, Op::incr("n", 1), Ret::Number(2));
         history.call(2, at(17), Op::incr("n", 1));
         done(&mut history, 5, 15, Op::set("a", "one"), Ret::Stored);
-        done(&mut history, 40, 50, Op::get("n"), Ret::Value(Some(Bytes::copy_from_slice(counter.as_bytes()))));
-        done(&mut history, 40, 50, Op::get("a"), Ret::Value(Some(Bytes::copy_from_slice(register.as_bytes()))));
+        done(
+            &mut history,
+            40,
+            50,
+            Op::get("n"),
+            Ret::Value(Some(Bytes::copy_from_slice(counter.as_bytes()))),
+        );
+        done(
+            &mut history,
+            40,
+            50,
+            Op::get("a"),
+            Ret::Value(Some(Bytes::copy_from_slice(register.as_bytes()))),
+        );
         history
     }
 
@@ -211,13 +263,34 @@ mod tests {
     fn consistent_histories_have_no_violations() {
         for counter in ["2", "3"] {
             let findings = judge(&history(counter, "one"));
-            assert_eq!((&findings.violations[..], &findings.undecided[..]), (&[][..], &[][..]));
-            assert_eq!((findings.operations, findings.acknowledged_writes, findings.unknown), (6, 3, 1));
-            assert_eq!((findings.keys, findings.increments, findings.lost, findings.doubled), (2, 2, 0, 0));
+            assert_eq!(
+                (&findings.violations[..], &findings.undecided[..]),
+                (&[][..], &[][..])
+            );
+            assert_eq!(
+                (
+                    findings.operations,
+                    findings.acknowledged_writes,
+                    findings.unknown
+                ),
+                (6, 3, 1)
+            );
+            assert_eq!(
+                (
+                    findings.keys,
+                    findings.increments,
+                    findings.lost,
+                    findings.doubled
+                ),
+                (2, 2, 0, 0)
+            );
             let judgement = Judgement::from(findings.clone());
             assert!(judgement.passed() && judgement.parts == 2, "{judgement:?}");
             // The increment of unknown outcome could still change the counter.
-            assert_eq!(findings.settled, BTreeMap::from([("a".into(), Some("one".into()))]));
+            assert_eq!(
+                findings.settled,
+                BTreeMap::from([("a".into(), Some("one".into()))])
+            );
         }
     }
 
@@ -226,11 +299,20 @@ mod tests {
         let lost = judge(&history("1", "one"));
         assert_eq!((lost.lost, lost.doubled, lost.violations.len()), (1, 0, 1));
         let doubled = judge(&history("4", "one"));
-        assert_eq!((doubled.lost, doubled.doubled, doubled.violations.len()), (0, 1, 1));
-        assert!(doubled.violations[0].history.contains("Incr"), "{doubled:?}");
+        assert_eq!(
+            (doubled.lost, doubled.doubled, doubled.violations.len()),
+            (0, 1, 1)
+        );
+        assert!(
+            doubled.violations[0].history.contains("Incr"),
+            "{doubled:?}"
+        );
         for (findings, expected) in [(lost, (1, 0)), (doubled, (0, 1))] {
             let judgement = Judgement::from(findings);
-            assert_eq!((judgement.lost_acknowledged, judgement.duplicated), expected);
+            assert_eq!(
+                (judgement.lost_acknowledged, judgement.duplicated),
+                expected
+            );
             assert!(!judgement.linearizable && !judgement.passed());
         }
     }
@@ -239,22 +321,39 @@ mod tests {
     fn a_value_that_was_never_written_is_a_violation() {
         let findings = judge(&history("2", "two"));
         assert_eq!(findings.violations.len(), 1);
-        assert!(findings.violations[0].what.contains("no order explains"), "{findings:?}");
+        assert!(
+            findings.violations[0].what.contains("no order explains"),
+            "{findings:?}"
+        );
     }
 
     #[test]
     fn a_missing_write_and_a_repeated_value_of_a_counter_are_violations() {
         let mut missing = history("2", "one");
         done(&mut missing, 60, 70, Op::set("a", "two"), Ret::Stored);
-        done(&mut missing, 80, 90, Op::get("a"), Ret::Value(Some("one".into())));
+        done(
+            &mut missing,
+            80,
+            90,
+            Op::get("a"),
+            Ret::Value(Some("one".into())),
+        );
         let judgement = Judgement::from(judge(&missing));
         assert!(!judgement.linearizable && !judgement.passed());
-        assert!(judgement.reason.expect("a violation has a reason").contains("no order explains"));
+        assert!(
+            judgement
+                .reason
+                .expect("a violation has a reason")
+                .contains("no order explains")
+        );
 
         let mut repeated = history("3", "one");
         done(&mut repeated, 18, 19, Op::incr("n", 1), Ret::Number(2));
         let judgement = Judgement::from(judge(&repeated));
-        assert_eq!((judgement.lost_acknowledged, judgement.passed()), (1, false));
+        assert_eq!(
+            (judgement.lost_acknowledged, judgement.passed()),
+            (1, false)
+        );
     }
 
     #[test]
@@ -270,13 +369,19 @@ mod tests {
         history.call(1, at(60), Op::get("a"));
         let findings = judge(&history);
         assert_eq!(findings.violations.len(), 1);
-        assert!(findings.violations[0].what.contains("final read"), "{findings:?}");
+        assert!(
+            findings.violations[0].what.contains("final read"),
+            "{findings:?}"
+        );
     }
 
     #[test]
     fn results_of_several_histories_add_up() {
         let mut sum = judge(&history("2", "one"));
         sum.add(judge(&history("1", "two")));
-        assert_eq!((sum.operations, sum.keys, sum.lost, sum.violations.len()), (12, 4, 1, 2));
+        assert_eq!(
+            (sum.operations, sum.keys, sum.lost, sum.violations.len()),
+            (12, 4, 1, 2)
+        );
     }
 }

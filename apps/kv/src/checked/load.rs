@@ -75,7 +75,11 @@ struct Client<'a> {
 impl From<Mix> for Load {
     fn from(mix: Mix) -> Self {
         let slots = |count| (0..count).map(|_| AtomicU64::new(0)).collect();
-        Self { registers: slots(mix.registers), counters: slots(mix.registers / REGISTERS_PER_COUNTER), mix }
+        Self {
+            registers: slots(mix.registers),
+            counters: slots(mix.registers / REGISTERS_PER_COUNTER),
+            mix,
+        }
     }
 }
 
@@ -85,7 +89,13 @@ impl Load {
         Self::from(Mix {
             prefix: String::new(),
             seed: 0,
-            shares: Shares { incr: 20, count: 5, set: 25, cas: 15, del: 2 },
+            shares: Shares {
+                incr: 20,
+                count: 5,
+                set: 25,
+                cas: 15,
+                del: 2,
+            },
             registers: (in_flight / IN_FLIGHT_PER_REGISTER).max(REGISTERS_MIN),
             operations_per_key: 1000,
             short_lived_keys: 0,
@@ -97,10 +107,15 @@ impl Load {
     /// which it is currently stored. Each register and counter switches to a fresh key after a
     /// certain number of uses.
     fn key(&self, rng: &mut SmallRng, counter: bool) -> Bytes {
-        let slots: &[AtomicU64] = if counter { &self.counters } else { &self.registers };
+        let slots: &[AtomicU64] = if counter {
+            &self.counters
+        } else {
+            &self.registers
+        };
         let slot = rng.random_range(0..slots.len());
         let uses = slots[slot].fetch_add(1, Ordering::Relaxed);
-        let generation = (uses / SHORT_LIFE).min(self.mix.short_lived_keys) + uses / self.mix.operations_per_key;
+        let generation =
+            (uses / SHORT_LIFE).min(self.mix.short_lived_keys) + uses / self.mix.operations_per_key;
         let name = if counter { "counter" } else { "key" };
         format!("{}{name}-{slot}-{generation:04}", self.mix.prefix).into()
     }
@@ -114,7 +129,12 @@ impl CheckedLoad for Load {
     fn client(&self, id: u64) -> Box<dyn CheckedClient + '_> {
         // Only the current keys matter.
         let seen = Seen::new(4 * self.registers.len());
-        Box::new(Client { load: self, id, rng: SmallRng::seed_from_u64(self.mix.seed ^ id), seen })
+        Box::new(Client {
+            load: self,
+            id,
+            rng: SmallRng::seed_from_u64(self.mix.seed ^ id),
+            seen,
+        })
     }
 
     fn judge(
@@ -133,19 +153,32 @@ impl CheckedLoad for Load {
             Err(failure) => errors.push(failure.to_string()),
         }
         let judgement = Judgement::from(judge(&all));
-        Judgement { reason: judgement.reason.or(errors.into_iter().next()), ..judgement }
+        Judgement {
+            reason: judgement.reason.or(errors.into_iter().next()),
+            ..judgement
+        }
     }
 }
 
 impl CheckedClient for Client<'_> {
     fn draw(&mut self) -> (Class, Bytes) {
-        let (load, id) = (self.load, self.id);
+        let load = self.load;
+        let id = self.id;
         let fresh = |rng: &mut SmallRng| {
             let is_long = rng.random_ratio(load.mix.long_value_percent, 100);
-            let padding = ".".repeat(if is_long { rng.random_range(1_000..6_000) } else { 0 });
+            let padding = ".".repeat(if is_long {
+                rng.random_range(1_000..6_000)
+            } else {
+                0
+            });
             Bytes::from(format!("{id}.{:016x}{padding}", rng.random::<u64>()))
         };
-        let op = load.mix.shares.draw(&mut self.rng, &self.seen, |rng, counter| load.key(rng, counter), fresh);
+        let op = load.mix.shares.draw(
+            &mut self.rng,
+            &self.seen,
+            |rng, counter| load.key(rng, counter),
+            fresh,
+        );
         (wire::class(&op), wire::encode(&op))
     }
 
@@ -168,12 +201,22 @@ pub fn decode(history: &ClientHistory) -> (KvHistory, Vec<String>) {
     let mut errors = Vec::new();
     let operations = history.operations().map(|operation| {
         let op = wire::operation(&operation.input.1).expect("the clients sent valid requests");
-        let ret = operation.output.as_ref().map(|reply| wire::decode(&op, reply)).transpose();
+        let ret = operation
+            .output
+            .as_ref()
+            .map(|reply| wire::decode(&op, reply))
+            .transpose();
         let output = ret.unwrap_or_else(|why| {
             errors.push(format!("unexpected reply to {op:?}: {why}"));
             None
         });
-        history::Operation { client: operation.client, call: operation.call, ret: operation.ret, input: op, output }
+        history::Operation {
+            client: operation.client,
+            call: operation.call,
+            ret: operation.ret,
+            input: op,
+            output,
+        }
     });
     let decoded = operations.collect();
     (decoded, errors)
@@ -181,14 +224,18 @@ pub fn decode(history: &ClientHistory) -> (KvHistory, Vec<String>) {
 
 /// Returns the keys that a history has used.
 pub fn keys(history: &KvHistory) -> BTreeSet<&Bytes> {
-    let keys = history.operations().filter_map(|operation| match &operation.input {
-        Op::Key { key, .. } => Some(key),
-        Op::Scan { .. } => None,
-    });
+    let keys = history
+        .operations()
+        .filter_map(|operation| match &operation.input {
+            Op::Key { key, .. } => Some(key),
+            Op::Scan { .. } => None,
+        });
     keys.collect()
 }
 
 /// Returns one encoded `Get` request for each key.
 pub fn reads_of<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
-    keys.into_iter().map(|key| wire::encode(&Op::get(key.clone()))).collect()
+    keys.into_iter()
+        .map(|key| wire::encode(&Op::get(key.clone())))
+        .collect()
 }

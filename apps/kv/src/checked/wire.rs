@@ -9,7 +9,11 @@ use crate::{CodecError, Request, Response};
 /// Whether the operation reads or writes.
 pub(super) fn class(op: &Op) -> Class {
     match op {
-        Op::Key { op: KeyOp::Get | KeyOp::Exists, .. } | Op::Scan { .. } => Class::Read,
+        Op::Key {
+            op: KeyOp::Get | KeyOp::Exists,
+            ..
+        }
+        | Op::Scan { .. } => Class::Read,
         Op::Key { .. } => Class::Write,
     }
 }
@@ -21,13 +25,24 @@ pub(super) fn encode(op: &Op) -> Bytes {
             let key = key.clone();
             match op {
                 KeyOp::Get | KeyOp::Exists => Request::Get { key },
-                KeyOp::Set(value) => Request::Set { key, value: value.clone() },
+                KeyOp::Set(value) => Request::Set {
+                    key,
+                    value: value.clone(),
+                },
                 KeyOp::Del => Request::Del { key },
-                KeyOp::Cas { expect, new } => Request::Cas { key, expect: expect.clone(), new: new.clone() },
+                KeyOp::Cas { expect, new } => Request::Cas {
+                    key,
+                    expect: expect.clone(),
+                    new: new.clone(),
+                },
                 KeyOp::Incr(delta) => Request::Incr { key, delta: *delta },
             }
         }
-        Op::Scan { start, end, limit } => Request::Scan { start: start.clone(), end: end.clone(), limit: *limit },
+        Op::Scan { start, end, limit } => Request::Scan {
+            start: start.clone(),
+            end: end.clone(),
+            limit: *limit,
+        },
     };
     request.encode()
 }
@@ -57,7 +72,12 @@ pub fn operation(request: &Bytes) -> Result<Op, CodecError> {
 /// The reply is malformed, or is an `Error`, `Page`, `Watching` or `Usage`.
 pub(super) fn decode(op: &Op, body: &Bytes) -> Result<Ret, String> {
     Ok(match (op, reply(body)?) {
-        (Op::Key { op: KeyOp::Exists, .. }, Ret::Value(value)) => Ret::Exists(value.is_some()),
+        (
+            Op::Key {
+                op: KeyOp::Exists, ..
+            },
+            Ret::Value(value),
+        ) => Ret::Exists(value.is_some()),
         (_, ret) => ret,
     })
 }
@@ -67,13 +87,15 @@ pub(super) fn decode(op: &Op, body: &Bytes) -> Result<Ret, String> {
 /// # Errors
 /// The response is malformed, or is an `Error`, `Page`, `Watching` or `Usage`.
 pub fn reply(body: &Bytes) -> Result<Ret, String> {
-    Ok(match Response::decode(body).map_err(|error| error.to_string())? {
-        Response::Value(value) => Ret::Value(value),
-        Response::Stored => Ret::Stored,
-        Response::Deleted(existed) => Ret::Deleted(existed),
-        Response::Swapped => Ret::Swapped,
-        Response::Mismatch(found) => Ret::Mismatch(found),
-        Response::Number(sum) => Ret::Number(sum),
-        other => return Err(format!("{other:?}")),
-    })
+    Ok(
+        match Response::decode(body).map_err(|error| error.to_string())? {
+            Response::Value(value) => Ret::Value(value),
+            Response::Stored => Ret::Stored,
+            Response::Deleted(existed) => Ret::Deleted(existed),
+            Response::Swapped => Ret::Swapped,
+            Response::Mismatch(found) => Ret::Mismatch(found),
+            Response::Number(sum) => Ret::Number(sum),
+            other => return Err(format!("{other:?}")),
+        },
+    )
 }

@@ -191,7 +191,10 @@ const CHANGE_EXPIRED: u8 = 3;
 impl Request {
     /// Whether the request changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self, Self::Get { .. } | Self::Scan { .. } | Self::Quota { bytes: None })
+        matches!(
+            self,
+            Self::Get { .. } | Self::Scan { .. } | Self::Quota { bytes: None }
+        )
     }
 
     /// Whether `bytes` is a valid encoding of a read request. Only a scan needs full decoding.
@@ -212,9 +215,10 @@ impl Request {
     pub(super) fn key_in(bytes: &[u8]) -> Option<&[u8]> {
         match *bytes {
             [SCAN | WATCH | GET_QUOTA | SET_QUOTA, ..] => None,
-            [_, a, b, c, d, ref rest @ ..] => {
-                Some(rest.get(..u32::from_be_bytes([a, b, c, d]) as usize).unwrap_or(rest))
-            }
+            [_, a, b, c, d, ref rest @ ..] => Some(
+                rest.get(..u32::from_be_bytes([a, b, c, d]) as usize)
+                    .unwrap_or(rest),
+            ),
             _ => Some(bytes),
         }
     }
@@ -222,7 +226,10 @@ impl Request {
     /// The maximum number of pairs in the reply to an encoded scan; 0 for other requests.
     #[inline]
     pub(super) fn limit_in(bytes: &[u8]) -> u64 {
-        bytes.last_chunk().filter(|_| bytes[0] == SCAN).map_or(0, |limit| u64::from_be_bytes(*limit).min(PAGE_MAX))
+        bytes
+            .last_chunk()
+            .filter(|_| bytes[0] == SCAN)
+            .map_or(0, |limit| u64::from_be_bytes(*limit).min(PAGE_MAX))
     }
 
     /// Encodes the request.
@@ -249,13 +256,19 @@ impl<B> Request<B> {
         match self {
             Self::Get { key } => to.u8(GET).part(key),
             Self::Set { key, value } => to.u8(SET).part(key).part(value),
-            Self::SetFor { key, value, ttl } => {
-                to.u8(SET_FOR).part(key).part(value).u64(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
-            }
+            Self::SetFor { key, value, ttl } => to
+                .u8(SET_FOR)
+                .part(key)
+                .part(value)
+                .u64(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
             Self::Del { key } => to.u8(DEL).part(key),
-            Self::Cas { key, expect, new } => to.u8(CAS).part(key).option(expect.as_deref()).part(new),
+            Self::Cas { key, expect, new } => {
+                to.u8(CAS).part(key).option(expect.as_deref()).part(new)
+            }
             Self::Incr { key, delta } => to.u8(INCR).part(key).u64(*delta as u64),
-            Self::Scan { start, end, limit } => to.u8(SCAN).part(start).option(end.as_deref()).u64(*limit),
+            Self::Scan { start, end, limit } => {
+                to.u8(SCAN).part(start).option(end.as_deref()).u64(*limit)
+            }
             Self::Watch { prefix } => to.u8(WATCH).part(prefix),
             Self::Quota { bytes: None } => to.u8(GET_QUOTA),
             Self::Quota { bytes: Some(bytes) } => to.u8(SET_QUOTA).u64(*bytes),
@@ -269,25 +282,50 @@ impl<B> Request<B> {
         B: Field,
     {
         let request = match from.try_get_u8()? {
-            GET => Self::Get { key: take_key(&mut from)? },
-            SET => Self::Set { key: take_key(&mut from)?, value: take_value(&mut from)? },
+            GET => Self::Get {
+                key: take_key(&mut from)?,
+            },
+            SET => Self::Set {
+                key: take_key(&mut from)?,
+                value: take_value(&mut from)?,
+            },
             SET_FOR => {
-                let (key, value) = (take_key(&mut from)?, take_value(&mut from)?);
-                Self::SetFor { key, value, ttl: Duration::from_millis(from.try_get_u64()?) }
+                let key = take_key(&mut from)?;
+                let value = take_value(&mut from)?;
+                Self::SetFor {
+                    key,
+                    value,
+                    ttl: Duration::from_millis(from.try_get_u64()?),
+                }
             }
-            DEL => Self::Del { key: take_key(&mut from)? },
-            CAS => {
-                Self::Cas { key: take_key(&mut from)?, expect: take_option(&mut from)?, new: take_value(&mut from)? }
-            }
-            INCR => Self::Incr { key: take_key(&mut from)?, delta: from.try_get_i64()? },
+            DEL => Self::Del {
+                key: take_key(&mut from)?,
+            },
+            CAS => Self::Cas {
+                key: take_key(&mut from)?,
+                expect: take_option(&mut from)?,
+                new: take_value(&mut from)?,
+            },
+            INCR => Self::Incr {
+                key: take_key(&mut from)?,
+                delta: from.try_get_i64()?,
+            },
             SCAN => {
                 let start = take_key(&mut from)?;
                 let end = take_option(&mut from)?;
-                Self::Scan { start, end, limit: from.try_get_u64()? }
+                Self::Scan {
+                    start,
+                    end,
+                    limit: from.try_get_u64()?,
+                }
             }
-            WATCH => Self::Watch { prefix: take_key(&mut from)? },
+            WATCH => Self::Watch {
+                prefix: take_key(&mut from)?,
+            },
             GET_QUOTA => Self::Quota { bytes: None },
-            SET_QUOTA => Self::Quota { bytes: Some(from.try_get_u64()?) },
+            SET_QUOTA => Self::Quota {
+                bytes: Some(from.try_get_u64()?),
+            },
             other => return Err(CodecError::UnknownKind(other)),
         };
         end(&from)?;
@@ -319,7 +357,9 @@ impl Response {
             Self::Number(sum) => to.u8(NUMBER).u64(*sum as u64),
             Self::Page(Page { pairs, next }) => {
                 let head = to.u8(PAGE).option(next.as_deref()).u32(pairs.len() as u32);
-                pairs.iter().fold(head, |encoder, (key, value)| encoder.part(key).part(value))
+                pairs
+                    .iter()
+                    .fold(head, |encoder, (key, value)| encoder.part(key).part(value))
             }
             Self::Watching => to.u8(WATCHING),
             Self::Usage { used, quota } => to.u8(USAGE).u64(*used).u64(*quota),
@@ -353,10 +393,17 @@ impl Response {
                 Self::Page(Page { pairs, next })
             }
             WATCHING => Self::Watching,
-            USAGE => Self::Usage { used: from.try_get_u64()?, quota: from.try_get_u64()? },
+            USAGE => Self::Usage {
+                used: from.try_get_u64()?,
+                quota: from.try_get_u64()?,
+            },
             ERROR => {
                 let why = take(&mut from)?;
-                Self::Error(std::str::from_utf8(&why).map_err(|_| CodecError::BadValue("text"))?.to_owned())
+                Self::Error(
+                    std::str::from_utf8(&why)
+                        .map_err(|_| CodecError::BadValue("text"))?
+                        .to_owned(),
+                )
             }
             other => return Err(CodecError::UnknownKind(other)),
         };
@@ -373,7 +420,11 @@ impl Change {
             Self::Deleted(key) => (CHANGE_DELETED, key, None),
             Self::Expired(key) => (CHANGE_EXPIRED, key, None),
         };
-        collect(|to| _ = value.into_iter().fold(Encoder(to).u8(kind).part(key), |to, value| to.part(value)))
+        collect(|to| {
+            _ = value
+                .into_iter()
+                .fold(Encoder(to).u8(kind).part(key), |to, value| to.part(value))
+        })
     }
 
     /// Decodes a change. Its fields share the memory of `bytes`.
@@ -383,7 +434,10 @@ impl Change {
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         let mut from = bytes.clone();
         let change = match from.try_get_u8()? {
-            CHANGE_SET => Self::Set { key: take(&mut from)?, value: take(&mut from)? },
+            CHANGE_SET => Self::Set {
+                key: take(&mut from)?,
+                value: take(&mut from)?,
+            },
             CHANGE_DELETED => Self::Deleted(take(&mut from)?),
             CHANGE_EXPIRED => Self::Expired(take(&mut from)?),
             other => return Err(CodecError::UnknownKind(other)),
@@ -497,23 +551,39 @@ fn take<B: Field>(from: &mut B) -> Result<B, CodecError> {
 }
 
 fn take_option<B: Field>(from: &mut B) -> Result<Option<B>, CodecError> {
-    if take_flag(from)? { take(from).map(Some) } else { Ok(None) }
+    if take_flag(from)? {
+        take(from).map(Some)
+    } else {
+        Ok(None)
+    }
 }
 
 #[inline]
 fn take_key<B: Field>(from: &mut B) -> Result<B, CodecError> {
     let key = take(from)?;
-    if key.remaining() > KEY_MAX { Err(CodecError::KeyTooLong(key.remaining())) } else { Ok(key) }
+    if key.remaining() > KEY_MAX {
+        Err(CodecError::KeyTooLong(key.remaining()))
+    } else {
+        Ok(key)
+    }
 }
 
 #[inline]
 fn take_value<B: Field>(from: &mut B) -> Result<B, CodecError> {
     let value = take(from)?;
-    if value.remaining() > VALUE_MAX { Err(CodecError::ValueTooLong(value.remaining())) } else { Ok(value) }
+    if value.remaining() > VALUE_MAX {
+        Err(CodecError::ValueTooLong(value.remaining()))
+    } else {
+        Ok(value)
+    }
 }
 
 fn end(from: &impl Buf) -> Result<(), CodecError> {
-    if from.has_remaining() { Err(CodecError::TrailingBytes(from.remaining())) } else { Ok(()) }
+    if from.has_remaining() {
+        Err(CodecError::TrailingBytes(from.remaining()))
+    } else {
+        Ok(())
+    }
 }
 
 #[cfg(test)]

@@ -4,19 +4,35 @@ use super::*;
 
 #[test]
 fn a_set_has_the_documented_bytes() {
-    let request = Request::Set { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"\0v") };
-    assert_eq!(&request.encode()[..], [2, 0, 0, 0, 1, b'k', 0, 0, 0, 2, 0, b'v']);
+    let request = Request::Set {
+        key: Bytes::from_static(b"k"),
+        value: Bytes::from_static(b"\0v"),
+    };
+    assert_eq!(
+        &request.encode()[..],
+        [2, 0, 0, 0, 1, b'k', 0, 0, 0, 2, 0, b'v']
+    );
 }
 
 #[test]
 fn keys_and_values_are_accepted_up_to_the_limit() {
     let set = |key: usize, value: usize| {
-        let bytes = Request::Set { key: vec![1; key].into(), value: vec![2; value].into() }.encode();
+        let bytes = Request::Set {
+            key: vec![1; key].into(),
+            value: vec![2; value].into(),
+        }
+        .encode();
         Request::decode(&bytes).map(|_| ())
     };
     assert_eq!(set(KEY_MAX, VALUE_MAX), Ok(()));
-    assert_eq!(set(KEY_MAX + 1, 0), Err(CodecError::KeyTooLong(KEY_MAX + 1)));
-    assert_eq!(set(0, VALUE_MAX + 1), Err(CodecError::ValueTooLong(VALUE_MAX + 1)));
+    assert_eq!(
+        set(KEY_MAX + 1, 0),
+        Err(CodecError::KeyTooLong(KEY_MAX + 1))
+    );
+    assert_eq!(
+        set(0, VALUE_MAX + 1),
+        Err(CodecError::ValueTooLong(VALUE_MAX + 1))
+    );
 }
 
 proptest! {
@@ -70,7 +86,11 @@ fn any_request() -> impl Strategy<Value = Request> {
         part().prop_map(|key| Request::Del { key }),
         (part(), option(), part()).prop_map(|(key, expect, new)| Request::Cas { key, expect, new }),
         (part(), any::<i64>()).prop_map(|(key, delta)| Request::Incr { key, delta }),
-        (part(), option(), any::<u64>()).prop_map(|(start, end, limit)| Request::Scan { start, end, limit }),
+        (part(), option(), any::<u64>()).prop_map(|(start, end, limit)| Request::Scan {
+            start,
+            end,
+            limit
+        }),
         part().prop_map(|prefix| Request::Watch { prefix }),
         any::<Option<u64>>().prop_map(|bytes| Request::Quota { bytes }),
     ]

@@ -62,7 +62,10 @@ pub(super) struct Context<'a> {
 
 impl Context<'_> {
     fn cluster(&self) -> Cluster {
-        Cluster { is_serving: self.probe.refusal().is_none(), nodes: self.nodes }
+        Cluster {
+            is_serving: self.probe.refusal().is_none(),
+            nodes: self.nodes,
+        }
     }
 }
 
@@ -276,7 +279,11 @@ impl Connection {
     }
 
     pub(super) fn usage(&self) -> Usage {
-        Usage { host: self.host, is_user: self.uses_data, is_listener: self.has_asked && !self.listening.is_empty() }
+        Usage {
+            host: self.host,
+            is_user: self.uses_data,
+            is_listener: self.has_asked && !self.listening.is_empty(),
+        }
     }
 
     /// Whether the client treats this port as a Redis Sentinel rather than as a data server. This
@@ -286,8 +293,14 @@ impl Connection {
     }
 
     fn as_client(&self) -> sentinel::Client {
-        let (at, resp3) = (self.stream.local_address(), self.mode.resp3);
-        sentinel::Client { at, host: self.host, resp3, has_asked: self.has_asked }
+        let at = self.stream.local_address();
+        let resp3 = self.mode.resp3;
+        sentinel::Client {
+            at,
+            host: self.host,
+            resp3,
+            has_asked: self.has_asked,
+        }
     }
 
     /// Whether the connection is in RESP2 subscriber mode, which allows only subscription commands,
@@ -303,7 +316,11 @@ impl Connection {
 
     /// The oldest unanswered command. `None` if there is none, or if it is invalid.
     pub(super) fn first_command(&self) -> Option<&Command> {
-        if let Some(Input::Command(command)) = self.queue.front() { Some(command) } else { None }
+        if let Some(Input::Command(command)) = self.queue.front() {
+            Some(command)
+        } else {
+            None
+        }
     }
 
     /// The commands since `MULTI`.
@@ -313,14 +330,19 @@ impl Connection {
 
     /// Whether the connection can be dropped.
     pub(super) fn has_ended(&self) -> bool {
-        (self.is_closing && self.stream.output().is_empty()) || (self.is_blocked() && self.stream.has_hung_up())
+        (self.is_closing && self.stream.output().is_empty())
+            || (self.is_blocked() && self.stream.has_hung_up())
     }
 
     /// Memory of the buffers in bytes.
     pub(super) fn memory(&self) -> usize {
         let labels: usize = self.labels.iter().map(String::len).sum();
         let items = self.queue.len() + self.transaction.items();
-        self.stream.memory() + labels + self.queued + self.transaction.len() + items * size_of::<Input>()
+        self.stream.memory()
+            + labels
+            + self.queued
+            + self.transaction.len()
+            + items * size_of::<Input>()
     }
 
     /// Notes that the socket has become readable or writable.
@@ -343,7 +365,13 @@ impl Connection {
     /// one call answers a limited number of commands, and reads the socket only once. `scratch` is
     /// the buffer for that read.
     pub(super) fn serve(&mut self, context: &mut Context<'_>, scratch: &mut [u8]) -> Served {
-        let yield_if = |has_more| if has_more { Served::Yielded } else { Served::Waiting };
+        let yield_if = |has_more| {
+            if has_more {
+                Served::Yielded
+            } else {
+                Served::Waiting
+            }
+        };
         let mut has_read = false;
         while self.phase == Phase::Idle && !self.is_closing {
             if self.answered.len() > 2 * WINDOW_MAX {
@@ -369,7 +397,9 @@ impl Connection {
                     self.reject(&error);
                 }
                 Some(Input::Fatal(error)) => self.fail(&error),
-                None if has_read || !self.stream.is_readable() => return yield_if(self.stream.is_readable()),
+                None if has_read || !self.stream.is_readable() => {
+                    return yield_if(self.stream.is_readable());
+                }
                 None => (has_read, self.is_closing) = (true, !self.stream.fill(scratch)),
             }
         }
@@ -399,13 +429,20 @@ impl Connection {
         }
         let sent = self.stream.progress();
         let stall = self.stall.filter(|stall| stall.sent.0 == sent);
-        let mut stall = stall.unwrap_or(Stall { sent: (sent, now), read_at: now });
+        let mut stall = stall.unwrap_or(Stall {
+            sent: (sent, now),
+            read_at: now,
+        });
         let has_read = now >= stall.sent.1 + STALL_TIMEOUT && self.read_ahead(scratch);
         if has_read {
             stall.read_at = now;
         }
         self.stall = Some(stall);
-        (now < stall.read_at + STALL_TIMEOUT).then_some(if has_read { Served::Yielded } else { Served::Stalled })
+        (now < stall.read_at + STALL_TIMEOUT).then_some(if has_read {
+            Served::Yielded
+        } else {
+            Served::Stalled
+        })
     }
 
     /// Reads input into the buffer without executing it. Returns whether any bytes arrived.
@@ -417,18 +454,29 @@ impl Connection {
 
     /// Moves complete commands of at most `len_max` bytes from the input into the queue.
     fn parse(&mut self, len_max: usize) {
-        let (count, len_max) = if self.user.is_some() { (self.window, len_max) } else { (1, UNAUTHENTICATED_LEN_MAX) };
+        let (count, len_max) = if self.user.is_some() {
+            (self.window, len_max)
+        } else {
+            (1, UNAUTHENTICATED_LEN_MAX)
+        };
         let input = self.stream.input_mut();
         let before = input.len();
         while self.queue.len() < count && !matches!(self.queue.back(), Some(Input::Fatal(_))) {
-            self.queue.push_back(match self.parser.next(input, len_max) {
-                Ok(None) => break,
-                Ok(Some(bytes)) => Command::new(bytes).map_or_else(Input::Invalid, Input::Command),
-                Err(error) => Input::Fatal(format!("ERR Protocol error: {error}")),
-            });
+            self.queue
+                .push_back(match self.parser.next(input, len_max) {
+                    Ok(None) => break,
+                    Ok(Some(bytes)) => {
+                        Command::new(bytes).map_or_else(Input::Invalid, Input::Command)
+                    }
+                    Err(error) => Input::Fatal(format!("ERR Protocol error: {error}")),
+                });
         }
         let taken = before - input.len();
-        self.queued = if self.queue.is_empty() { 0 } else { self.queued + taken };
+        self.queued = if self.queue.is_empty() {
+            0
+        } else {
+            self.queued + taken
+        };
         // A short rest must not keep the memory of a long command.
         if taken > input.len() {
             self.stream.shrink_input();
@@ -450,42 +498,58 @@ impl Connection {
             self.is_closing = matches!(command.name, "post" | "host:" | "monitor");
             if command.name == "exec" {
                 self.transaction = Transaction::default();
-                return Err(format!("EXECABORT Transaction discarded because of: {error}"));
+                return Err(format!(
+                    "EXECABORT Transaction discarded because of: {error}"
+                ));
             }
             self.transaction.fail();
             return Err(error);
         }
         match command.name {
-            "multi" | "exec" | "discard" | "watch" => {
-                Ok(self.transaction.control(command, context.len_max)?.map_or_else(Step::ok, Step::Send))
-            }
+            "multi" | "exec" | "discard" | "watch" => Ok(self
+                .transaction
+                .control(command, context.len_max)?
+                .map_or_else(Step::ok, Step::Send)),
             "quit" | "reset" => self.execute(command, context),
-            _ if self.transaction.is_open() => {
-                self.transaction.enqueue(command, context.len_max).map(|()| Step::Reply(b"+QUEUED\r\n".into()))
+            _ if self.transaction.is_open() => self
+                .transaction
+                .enqueue(command, context.len_max)
+                .map(|()| Step::Reply(b"+QUEUED\r\n".into())),
+            "ping" if self.only_listens() => {
+                Ok(Step::Reply(write::array(&[b"pong", command.argument(1)])))
             }
-            "ping" if self.only_listens() => Ok(Step::Reply(write::array(&[b"pong", command.argument(1)]))),
             // A client that polls for `BUSY` must not wait behind the script.
-            "ping" if command.len() == 1 && context.scripts.may_become_busy() => Ok(Step::Reply(b"+PONG\r\n".into())),
+            "ping" if command.len() == 1 && context.scripts.may_become_busy() => {
+                Ok(Step::Reply(b"+PONG\r\n".into()))
+            }
             // The client would wait for ever, with a stale cache.
             "subscribe" if command.has(1, "__redis__:invalidate") => {
                 Err("ERR this channel needs CLIENT TRACKING, which is not supported".into())
             }
             _ if self.is_for_sentinel(command) && command.kind == Kind::Subscription => {
                 self.is_sentinel_client = true;
-                Ok(Step::Reply(self.listening.execute(command, self.mode.resp3)))
+                Ok(Step::Reply(
+                    self.listening.execute(command, self.mode.resp3),
+                ))
             }
-            _ if command.kind == Kind::Subscription && !self.listening.is_empty() => {
-                Err("ERR this connection listens to the sentinel; subscribe to other channels on another one".into())
+            _ if command.kind == Kind::Subscription && !self.listening.is_empty() => Err(
+                "ERR this connection listens to the sentinel; subscribe to other channels on \
+                 another one"
+                    .into(),
+            ),
+            "ping" | "info" | "role" if self.is_for_sentinel(command) => {
+                Ok(Step::Reply(match command.name {
+                    "info" => {
+                        let version = context.probe.version().unwrap_or_default();
+                        context
+                            .sentinel
+                            .info(command, version, self.as_client(), context.cluster())
+                    }
+                    "role" => context.sentinel.role(),
+                    _ if command.len() > 1 => write::bulk(command.argument(1)),
+                    _ => b"+PONG\r\n".into(),
+                }))
             }
-            "ping" | "info" | "role" if self.is_for_sentinel(command) => Ok(Step::Reply(match command.name {
-                "info" => {
-                    let version = context.probe.version().unwrap_or_default();
-                    context.sentinel.info(command, version, self.as_client(), context.cluster())
-                }
-                "role" => context.sentinel.role(),
-                _ if command.len() > 1 => write::bulk(command.argument(1)),
-                _ => b"+PONG\r\n".into(),
-            })),
             _ if command.kind == Kind::Connection => self.execute(command, context),
             _ => Ok(Step::Send(Job::Commands(self.gather(command, context)))),
         }
@@ -494,7 +558,9 @@ impl Connection {
     /// Handles the `REPLCONF` and `SYNC` commands that `redis-cli --rdb` sends. Returns `None` for
     /// any other command, so a real Redis replica is still refused.
     fn negotiate_export(&mut self, command: &Command) -> Option<Step> {
-        let user = self.user.filter(|_| !self.transaction.is_open() && !self.is_subscribed())?;
+        let user = self
+            .user
+            .filter(|_| !self.transaction.is_open() && !self.is_subscribed())?;
         match command.name {
             "replconf" if is_keyword(command.argument(1), "capa") => {}
             "replconf" if is_keyword(command.argument(1), "rdb-only") && command.len() == 3 => {
@@ -521,15 +587,29 @@ impl Connection {
         self.phase = Phase::InFlight;
         // Health checks use no data. StackExchange.Redis has a channel of its own at each sentinel.
         let is_neutral = |it: &Command| {
-            matches!(it.name, "ping" | "info") || (self.is_sentinel_client && it.kind == Kind::Subscription)
+            matches!(it.name, "ping" | "info")
+                || (self.is_sentinel_client && it.kind == Kind::Subscription)
         };
         self.uses_data = self.uses_data || !job.commands().iter().all(is_neutral);
-        let user = self.user.expect("a connection needs `AUTH` before it sends anything");
+        let user = self
+            .user
+            .expect("a connection needs `AUTH` before it sends anything");
         // Only its execution shows whether a script adds data.
-        let is_out_of_memory =
-            context.probe.is_out_of_memory() && job.commands().iter().any(|it| it.kind == Kind::Script);
-        let mode = Mode { is_out_of_memory, ..self.mode };
-        Served::Send(user, Part { connection: self.id, mode, job, output_len: self.output_len })
+        let is_out_of_memory = context.probe.is_out_of_memory()
+            && job.commands().iter().any(|it| it.kind == Kind::Script);
+        let mode = Mode {
+            is_out_of_memory,
+            ..self.mode
+        };
+        Served::Send(
+            user,
+            Part {
+                connection: self.id,
+                mode,
+                job,
+                output_len: self.output_len,
+            },
+        )
     }
 
     /// Whether the front end answers the command as Redis Sentinel would, which needs neither an
@@ -545,8 +625,12 @@ impl Connection {
             // Lettuce begins with `PSUBSCRIBE *`. For other names, a client that lacks its password
             // must get an error, and not silence.
             name => {
-                let is_lettuce = name == "psubscribe" && command.len() == 2 && command.argument(1) == b"*";
-                self.listening.takes(command, self.user.is_none() && (self.is_sentinel_client || is_lettuce))
+                let is_lettuce =
+                    name == "psubscribe" && command.len() == 2 && command.argument(1) == b"*";
+                self.listening.takes(
+                    command,
+                    self.user.is_none() && (self.is_sentinel_client || is_lettuce),
+                )
             }
         }
     }
@@ -558,13 +642,22 @@ impl Connection {
     /// Returns the error to reply with if `command` needs the cluster, and this Redis front end
     /// currently cannot reach the cluster.
     fn refusal<'a>(&self, command: &Command, context: &Context<'a>) -> Option<&'a str> {
-        let is_local = || command.kind == Kind::Connection && !matches!(command.name, "exec" | "role" | "watch");
-        context.probe.refusal().filter(|_| self.user.is_some() && !is_local() && !self.is_for_sentinel(command))
+        let is_local = || {
+            command.kind == Kind::Connection && !matches!(command.name, "exec" | "role" | "watch")
+        };
+        context
+            .probe
+            .refusal()
+            .filter(|_| self.user.is_some() && !is_local() && !self.is_for_sentinel(command))
     }
 
     /// Checks whether this client may run `command` in the connection's current state, for example
     /// before authentication or inside a transaction. `Err` holds the error reply for the client.
-    fn permit(&self, command @ &Command { name, kind, .. }: &Command, context: &Context<'_>) -> Result<(), String> {
+    fn permit(
+        &self,
+        command @ &Command { name, kind, .. }: &Command,
+        context: &Context<'_>,
+    ) -> Result<(), String> {
         // A client may have to load the script with which it frees memory.
         let grows = |name, kind| kind == Kind::Grow && name != "script|load";
         let mut queued = self.transaction.commands().iter();
@@ -579,10 +672,13 @@ impl Connection {
             Err("ERR Command not allowed inside a transaction".into())
         } else if let Kind::Refused(reason) = kind {
             Err(format!("ERR '{name}' is not supported: {reason}"))
-        } else if self.only_listens() && kind != Kind::Subscription && !matches!(name, "ping" | "quit" | "reset") {
+        } else if self.only_listens()
+            && kind != Kind::Subscription
+            && !matches!(name, "ping" | "quit" | "reset")
+        {
             Err(format!(
-                "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed \
-                 in this context"
+                "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT \
+                 / RESET are allowed in this context"
             ))
         } else if context.probe.is_out_of_memory()
             && (grows(name, kind) || (name == "exec" && queued.any(|it| grows(it.name, it.kind))))
@@ -596,8 +692,9 @@ impl Connection {
     /// Returns `first` and the following queued commands that can be sent to the cluster in the
     /// same batch.
     fn gather(&self, first: &Command, context: &Context<'_>) -> Pipeline {
-        let is_alone =
-            |command: &Command| comes_alone(command) || command.kind == Kind::Connection || command.is_amended();
+        let is_alone = |command: &Command| {
+            comes_alone(command) || command.kind == Kind::Connection || command.is_amended()
+        };
         if self.queue.len() == 1
             || is_alone(first)
             || self.replying == Replying::SkipOne
@@ -605,14 +702,22 @@ impl Connection {
         {
             return Pipeline::One(first.clone());
         }
-        let (mut commands, mut len, mut writes, mut needs_read) = (Vec::new(), 0, false, false);
+        let mut commands = Vec::new();
+        let mut len = 0;
+        let mut writes = false;
+        let mut needs_read = false;
         for input in self.queue.iter().take(self.window) {
-            let Input::Command(command) = input else { break };
+            let Input::Command(command) = input else {
+                break;
+            };
             len += command.bytes.len() + 4;
             writes |= command.writes();
             // Inside a write these would be sorted or refused.
             needs_read |= matches!(command.kind, Kind::Unordered | Kind::Process);
-            let is_apart = || (writes && needs_read) || (self.separates_writes && command.writes() != first.writes());
+            let is_apart = || {
+                (writes && needs_read)
+                    || (self.separates_writes && command.writes() != first.writes())
+            };
             let fits = || !(is_alone(command) || len > context.len_max || is_apart());
             if !(commands.is_empty() || (fits() && self.permit(command, context).is_ok())) {
                 break;
@@ -625,23 +730,32 @@ impl Connection {
     /// Executes a command that concerns only connections and accesses no data, such as `AUTH` or
     /// `SELECT`.
     fn execute(&mut self, command: &Command, context: &mut Context<'_>) -> Handled {
-        let arguments: Vec<_> = command.arguments().skip(1 + usize::from(command.name.contains('|'))).collect();
+        let arguments: Vec<_> = command
+            .arguments()
+            .skip(1 + usize::from(command.name.contains('|')))
+            .collect();
         match (command.name, &arguments[..]) {
             ("select", [db]) => self.mode.db = database(db)?,
             ("unwatch", _) => self.transaction = Transaction::default(),
             ("quit", _) => self.is_closing = true,
-            ("auth", [password]) if self.initial_user.is_some() && !context.users.is_sentinel_password(password) => {
+            ("auth", [password])
+                if self.initial_user.is_some() && !context.users.is_sentinel_password(password) =>
+            {
                 return Err(
-                    "ERR AUTH <password> called without any password configured for the default user. Are you \
-                            sure your configuration is correct?"
+                    "ERR AUTH <password> called without any password configured for the default \
+                     user. Are you sure your configuration is correct?"
                         .into(),
                 );
             }
             ("auth", [password]) => self.authenticate(b"default", password, context.users)?,
             ("auth", [user, password]) => self.authenticate(user, password, context.users)?,
             ("client|setname", [name]) => self.labels[0] = label(name)?,
-            ("client|setinfo", [what, name]) if is_keyword(what, "lib-name") => self.labels[1] = label(name)?,
-            ("client|setinfo", [what, name]) if is_keyword(what, "lib-ver") => self.labels[2] = label(name)?,
+            ("client|setinfo", [what, name]) if is_keyword(what, "lib-name") => {
+                self.labels[1] = label(name)?
+            }
+            ("client|setinfo", [what, name]) if is_keyword(what, "lib-ver") => {
+                self.labels[2] = label(name)?
+            }
             ("client|reply", [how]) if is_keyword(how, "on") => self.replying = Replying::On,
             ("client|reply", [how]) if is_keyword(how, "off") => self.replying = Replying::Off,
             ("client|reply", [how]) if is_keyword(how, "skip") => {
@@ -664,7 +778,12 @@ impl Connection {
         Ok(Step::ok())
     }
 
-    fn reply_to(&mut self, name: &str, arguments: &[&[u8]], context: &Context<'_>) -> Result<Vec<u8>, String> {
+    fn reply_to(
+        &mut self,
+        name: &str,
+        arguments: &[&[u8]],
+        context: &Context<'_>,
+    ) -> Result<Vec<u8>, String> {
         let resp3 = self.mode.resp3;
         Ok(match name {
             "reset" => {
@@ -676,17 +795,25 @@ impl Connection {
                 let client = self.as_client();
                 self.is_sentinel_client = true;
                 self.has_asked |= sentinel::asks_for_address(arguments[0]);
-                context.sentinel.execute(arguments, client, context.cluster())?
+                context
+                    .sentinel
+                    .execute(arguments, client, context.cluster())?
             }
-            "role" => {
-                [&b"*3\r\n$6\r\nmaster\r\n"[..], &write::integer(context.probe.status().index), b"*0\r\n"].concat()
-            }
+            "role" => [
+                &b"*3\r\n$6\r\nmaster\r\n"[..],
+                &write::integer(context.probe.status().index),
+                b"*0\r\n",
+            ]
+            .concat(),
             "acl|whoami" => write::bulk(context.users.name(self.user).as_bytes()),
             "client|id" => write::integer(self.id),
             "client|getname" if self.labels[0].is_empty() => write::null(resp3),
             "client|getname" => write::bulk(self.labels[0].as_bytes()),
             "wait" => {
-                arguments.iter().try_for_each(|number| read::number(number).map(drop)).ok_or(NOT_AN_INTEGER)?;
+                arguments
+                    .iter()
+                    .try_for_each(|number| read::number(number).map(drop))
+                    .ok_or(NOT_AN_INTEGER)?;
                 // A majority has every write that was answered.
                 write::integer(context.nodes / 2)
             }
@@ -697,10 +824,20 @@ impl Connection {
     fn reset(&mut self) {
         (self.user, self.mode, self.replying) = (self.initial_user, Mode::default(), Replying::On);
         (self.transaction, self.subscriptions, self.labels[0]) = Default::default();
-        (self.is_sentinel_client, self.has_asked, self.uses_data, self.listening) = Default::default();
+        (
+            self.is_sentinel_client,
+            self.has_asked,
+            self.uses_data,
+            self.listening,
+        ) = Default::default();
     }
 
-    fn authenticate(&mut self, name: &[u8], password: &[u8], users: &Users) -> Result<(), &'static str> {
+    fn authenticate(
+        &mut self,
+        name: &[u8],
+        password: &[u8],
+        users: &Users,
+    ) -> Result<(), &'static str> {
         match users.authenticate(name, password) {
             None if users.is_sentinel_password(password) => self.is_sentinel_client = true,
             None => return Err("WRONGPASS invalid username-password pair or user is disabled."),
@@ -709,7 +846,8 @@ impl Connection {
             }
             user => {
                 self.user = user;
-                self.uses_data |= !users.is_sentinel_open() && !users.is_sentinel_password(password);
+                self.uses_data |=
+                    !users.is_sentinel_open() && !users.is_sentinel_password(password);
             }
         }
         Ok(())
@@ -720,33 +858,56 @@ impl Connection {
             None => self.mode.resp3,
             Some(Some(version @ 2..=3)) => version == 3,
             Some(Some(_)) => return Err("NOPROTO unsupported protocol version".into()),
-            Some(None) => return Err("ERR Protocol version is not an integer or out of range".into()),
+            Some(None) => {
+                return Err("ERR Protocol version is not an integer or out of range".into());
+            }
         };
         let mut options = arguments.get(1..).unwrap_or_default();
         while let [option, rest @ ..] = options {
             options = match rest {
-                [user, password, rest @ ..] if is_keyword(option, "auth") => {
-                    self.authenticate(user, password, context.users).map(|()| rest)?
-                }
+                [user, password, rest @ ..] if is_keyword(option, "auth") => self
+                    .authenticate(user, password, context.users)
+                    .map(|()| rest)?,
                 [name, rest @ ..] if is_keyword(option, "setname") => {
                     self.labels[0] = label(name)?;
                     rest
                 }
-                _ => return Err(format!("ERR Syntax error in HELLO option '{}'", String::from_utf8_lossy(option))),
+                _ => {
+                    return Err(format!(
+                        "ERR Syntax error in HELLO option '{}'",
+                        String::from_utf8_lossy(option)
+                    ));
+                }
             };
         }
         if !self.may_ask_sentinel(context.users) {
-            return Err("NOAUTH HELLO must be called with the client already authenticated, or with AUTH".into());
+            return Err(
+                "NOAUTH HELLO must be called with the client already authenticated, or with AUTH"
+                    .into(),
+            );
         }
         self.mode.resp3 = resp3;
         let is_sentinel = self.user.is_none();
         let fields = [
             ("server", write::bulk(b"redis")),
-            ("version", write::bulk(context.probe.version().unwrap_or_default().as_bytes())),
+            (
+                "version",
+                write::bulk(context.probe.version().unwrap_or_default().as_bytes()),
+            ),
             ("proto", write::integer(2 + u8::from(resp3))),
             ("id", write::integer(self.id)),
-            ("mode", write::bulk(if is_sentinel { b"sentinel" } else { b"standalone" })),
-            ("role", write::bulk(if is_sentinel { b"sentinel" } else { b"master" })),
+            (
+                "mode",
+                write::bulk(if is_sentinel {
+                    b"sentinel"
+                } else {
+                    b"standalone"
+                }),
+            ),
+            (
+                "role",
+                write::bulk(if is_sentinel { b"sentinel" } else { b"master" }),
+            ),
             ("modules", write::array(&[])),
         ];
         Ok(write::map(&fields, resp3))
@@ -757,14 +918,31 @@ impl Connection {
     pub(super) fn answer(&mut self, count: usize, output: &[u8]) {
         // Most output has no error, and needs no parsing. An error is a line that begins with `-`.
         // The search for that byte alone is faster, so it comes first.
-        let may_have_error =
-            || output.starts_with(b"-") || output.contains(&b'-') && output.windows(2).any(|pair| pair == b"\n-");
-        let mut rest = if count > 1 && !may_have_error() { &[] } else { output };
+        let may_have_error = || {
+            output.starts_with(b"-")
+                || output.contains(&b'-') && output.windows(2).any(|pair| pair == b"\n-")
+        };
+        let mut rest = if count > 1 && !may_have_error() {
+            &[]
+        } else {
+            output
+        };
         for (at, input) in self.queue.drain(..count.min(self.queue.len())).enumerate() {
-            let kind = rest.strip_prefix(b"-").and_then(|error| error.split(u8::is_ascii_whitespace).next());
-            let error = kind.map(|kind| String::from_utf8_lossy(&kind[..kind.len().min(32)]).into_owned());
-            let name = if let Input::Command(command) = input { command.name } else { "" };
-            self.answered.push(Answered { name, error, is_rejected: false });
+            let kind = rest
+                .strip_prefix(b"-")
+                .and_then(|error| error.split(u8::is_ascii_whitespace).next());
+            let error =
+                kind.map(|kind| String::from_utf8_lossy(&kind[..kind.len().min(32)]).into_owned());
+            let name = if let Input::Command(command) = input {
+                command.name
+            } else {
+                ""
+            };
+            self.answered.push(Answered {
+                name,
+                error,
+                is_rejected: false,
+            });
             if at + 1 < count && !rest.is_empty() {
                 _ = read::reply(&mut rest, &mut Vec::new(), 0);
             }
@@ -781,13 +959,18 @@ impl Connection {
     /// rejected.
     fn reject(&mut self, error: &str) {
         self.answer(1, &write::error(error));
-        self.answered.last_mut().into_iter().for_each(|last| last.is_rejected = true);
+        self.answered
+            .last_mut()
+            .into_iter()
+            .for_each(|last| last.is_rejected = true);
     }
 
     /// Adds the commands that this connection has answered, and the bytes that it has transferred,
     /// since the last call to the statistics in `tally`.
     pub(super) fn count(&mut self, tally: &mut Tally) {
-        self.answered.drain(..).for_each(|answered| tally.add_command(answered));
+        self.answered
+            .drain(..)
+            .for_each(|answered| tally.add_command(answered));
         tally.add_traffic(self.stream.take_traffic());
     }
 
@@ -797,8 +980,15 @@ impl Connection {
         if self.listening.is_empty() {
             return;
         }
-        for (channel, message) in sentinel.events(changes, self.as_client(), self.listening.has_pattern_for(SWITCH)) {
-            self.listening.messages(channel, &message).iter().for_each(|message| _ = self.publish(message));
+        for (channel, message) in sentinel.events(
+            changes,
+            self.as_client(),
+            self.listening.has_pattern_for(SWITCH),
+        ) {
+            self.listening
+                .messages(channel, &message)
+                .iter()
+                .for_each(|message| _ = self.publish(message));
         }
     }
 
@@ -807,8 +997,14 @@ impl Connection {
     pub(super) fn complete(&mut self, answered: usize, output: &[u8]) {
         self.phase = Phase::Idle;
         // A part that found no room gets a request of its own.
-        self.output_len = if answered == 0 { BURST_MAX } else { output.len() };
-        let Some(first) = self.first_command() else { return };
+        self.output_len = if answered == 0 {
+            BURST_MAX
+        } else {
+            output.len()
+        };
+        let Some(first) = self.first_command() else {
+            return;
+        };
         match first.name {
             _ if answered == 0 || self.is_closing => return,
             _ if self.mode.route == Route::Messages && output.starts_with(b"-ERR not executed") => {
@@ -821,8 +1017,11 @@ impl Connection {
             "exec" => {
                 let transaction = std::mem::take(&mut self.transaction);
                 let was_executed = !read::is_null(output) && output.starts_with(b"*");
-                let mut selects =
-                    transaction.commands().iter().rev().filter(|command| was_executed && command.name == "select");
+                let mut selects = transaction
+                    .commands()
+                    .iter()
+                    .rev()
+                    .filter(|command| was_executed && command.name == "select");
                 let selected = selects.find_map(|command| database(command.argument(1)).ok());
                 self.mode.db = selected.unwrap_or(self.mode.db);
             }
@@ -849,15 +1048,22 @@ impl Connection {
     /// Adapts the number of commands per batch to the size of the last replies: `output_len` bytes
     /// for `answered` commands.
     fn adapt(&mut self, answered: usize, output_len: usize) {
-        self.window =
-            (answered * WINDOW_BYTES / output_len.max(1)).clamp(1, (2 * answered).clamp(WINDOW_START, WINDOW_MAX));
+        self.window = (answered * WINDOW_BYTES / output_len.max(1))
+            .clamp(1, (2 * answered).clamp(WINDOW_START, WINDOW_MAX));
     }
 
     /// Notes the reply to `WATCH`: its log index, and whether each of its keys exists.
     pub(super) fn watch(&mut self, index: u64, exist: Vec<bool>) {
-        let Some(Input::Command(command)) = self.queue.front() else { return };
+        let Some(Input::Command(command)) = self.queue.front() else {
+            return;
+        };
         for (key, existed) in command.arguments().skip(1).zip(exist) {
-            self.transaction.watch(Watched { db: self.mode.db, key: key.into(), index, existed });
+            self.transaction.watch(Watched {
+                db: self.mode.db,
+                key: key.into(),
+                index,
+                existed,
+            });
         }
     }
 
@@ -906,19 +1112,38 @@ impl Connection {
 
     /// Returns the line of the connection in `CLIENT LIST`. `local` is the front end's address.
     pub(super) fn describe(&self, local: SocketAddr, context: &Context<'_>) -> String {
-        let Self { id, peer, mode, stream, transaction, .. } = self;
-        let ([name, library, version], [sub, psub, ssub]) = (&self.labels, self.subscriptions);
+        let Self {
+            id,
+            peer,
+            mode,
+            stream,
+            transaction,
+            ..
+        } = self;
+        let [name, library, version] = &self.labels;
+        let [sub, psub, ssub] = self.subscriptions;
         let (used, command) = self.last_command;
         let [age, idle] = [self.opened, used].map(|time| context.now.since(time).as_secs());
-        let multi = if transaction.is_open() { transaction.commands().len() as i64 } else { -1 };
-        let flags = [(self.is_blocked(), 'b'), (multi >= 0, 'x'), (self.is_subscribed(), 'P')];
-        let flag = flags.iter().find(|(is_set, _)| *is_set).map_or('N', |(_, flag)| *flag);
+        let multi = if transaction.is_open() {
+            transaction.commands().len() as i64
+        } else {
+            -1
+        };
+        let flags = [
+            (self.is_blocked(), 'b'),
+            (multi >= 0, 'x'),
+            (self.is_subscribed(), 'P'),
+        ];
+        let flag = flags
+            .iter()
+            .find(|(is_set, _)| *is_set)
+            .map_or('N', |(_, flag)| *flag);
         // Client libraries expect all fields, also those of buffers that a front end does not have.
         format!(
-            "id={id} addr={peer} laddr={} fd={} name={name} age={age} idle={idle} flags={flag} db={} sub={sub} \
-             psub={psub} ssub={ssub} multi={multi} qbuf={} qbuf-free=0 argv-mem=0 multi-mem={} rbs=0 rbp=0 obl=0 \
-             oll=0 omem={} tot-mem={} events=r cmd={command} user={} redir=-1 resp={} lib-name={library} \
-             lib-ver={version}\n",
+            "id={id} addr={peer} laddr={} fd={} name={name} age={age} idle={idle} flags={flag} \
+             db={} sub={sub} psub={psub} ssub={ssub} multi={multi} qbuf={} qbuf-free=0 argv-mem=0 \
+             multi-mem={} rbs=0 rbp=0 obl=0 oll=0 omem={} tot-mem={} events=r cmd={command} \
+             user={} redir=-1 resp={} lib-name={library} lib-ver={version}\n",
             local,
             stream.descriptor(),
             mode.db,
@@ -946,20 +1171,31 @@ impl Connection {
 fn unblock(arguments: &[&[u8]]) -> Handled {
     let with_error = match arguments[1..] {
         [] => false,
-        [reason] if is_keyword(reason, "error") || is_keyword(reason, "timeout") => is_keyword(reason, "error"),
+        [reason] if is_keyword(reason, "error") || is_keyword(reason, "timeout") => {
+            is_keyword(reason, "error")
+        }
         _ => return Err("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR".into()),
     };
-    Ok(Step::Send(Job::Unblock { connection: read::number(arguments[0]).ok_or(NOT_AN_INTEGER)? as u64, with_error }))
+    Ok(Step::Send(Job::Unblock {
+        connection: read::number(arguments[0]).ok_or(NOT_AN_INTEGER)? as u64,
+        with_error,
+    }))
 }
 
 /// Parses the argument of `SELECT`.
 fn database(number: &[u8]) -> Result<u8, &'static str> {
     let number = read::number(number).ok_or(NOT_AN_INTEGER)?;
-    u8::try_from(number).ok().filter(|db| *db < DATABASES).ok_or("ERR DB index is out of range")
+    u8::try_from(number)
+        .ok()
+        .filter(|db| *db < DATABASES)
+        .ok_or("ERR DB index is out of range")
 }
 
 fn label(name: &[u8]) -> Result<String, &'static str> {
-    let label = name.iter().all(u8::is_ascii_graphic).then(|| String::from_utf8_lossy(name).into_owned());
+    let label = name
+        .iter()
+        .all(u8::is_ascii_graphic)
+        .then(|| String::from_utf8_lossy(name).into_owned());
     label.ok_or("ERR Client names cannot contain spaces, newlines or special characters.")
 }
 
@@ -1001,8 +1237,21 @@ pub(super) mod tests {
     impl Client {
         fn new(users: Users) -> Self {
             let (socket, _socket, peer) = socket_pair();
-            let connection = Connection::new(1, Stream::new(socket, None), peer, 0, users.initial(), Instant::ZERO);
-            Self { connection, users, probe: Probe::new(Some(10)), scripts: Scripts::default(), _socket }
+            let connection = Connection::new(
+                1,
+                Stream::new(socket, None),
+                peer,
+                0,
+                users.initial(),
+                Instant::ZERO,
+            );
+            Self {
+                connection,
+                users,
+                probe: Probe::new(Some(10)),
+                scripts: Scripts::default(),
+                _socket,
+            }
         }
 
         fn open() -> Self {
@@ -1011,17 +1260,32 @@ pub(super) mod tests {
 
         /// Adds input and serves the connection. Returns the part that it sends.
         fn send(&mut self, input: &str) -> Option<Part> {
-            self.connection.transferred(Transferred::Read { bytes: input.as_bytes(), is_short: true });
-            let (users, probe, scripts) = (&self.users, &self.probe, &mut self.scripts);
+            self.connection.transferred(Transferred::Read {
+                bytes: input.as_bytes(),
+                is_short: true,
+            });
+            let users = &self.users;
+            let probe = &self.probe;
+            let scripts = &mut self.scripts;
             let sentinel = &sentinel::tests::sentinel();
-            let served = self.connection.serve(&mut context(users, sentinel, probe, scripts), &mut []);
+            let served = self
+                .connection
+                .serve(&mut context(users, sentinel, probe, scripts), &mut []);
             self.connection.check();
-            if let Served::Send(_, part) = served { Some(part) } else { None }
+            if let Served::Send(_, part) = served {
+                Some(part)
+            } else {
+                None
+            }
         }
 
         /// Returns the names of the commands that [`send`](Self::send) passes to the cluster.
         fn names(&mut self, input: &str) -> Vec<&'static str> {
-            self.send(input).iter().flat_map(|part| part.job.commands()).map(|command| command.name).collect()
+            self.send(input)
+                .iter()
+                .flat_map(|part| part.job.commands())
+                .map(|command| command.name)
+                .collect()
         }
 
         fn take_output(&mut self) -> String {
@@ -1034,10 +1298,17 @@ pub(super) mod tests {
     #[test]
     fn a_pipeline_shares_a_part_up_to_a_local_command_and_keeps_the_order_of_replies() {
         let mut client = Client::open();
-        assert_eq!(client.names("SET a 1\nGET a\nSELECT 2\nGET b\n"), ["set", "get"]);
+        assert_eq!(
+            client.names("SET a 1\nGET a\nSELECT 2\nGET b\n"),
+            ["set", "get"]
+        );
         assert!(client.send("").is_none(), "one part is in flight at a time");
         client.connection.complete(1, b"+first\r\n");
-        assert_eq!(client.names(""), ["get"], "the unanswered command is sent again");
+        assert_eq!(
+            client.names(""),
+            ["get"],
+            "the unanswered command is sent again"
+        );
         client.connection.complete(1, b"+second\r\n");
         assert_eq!(client.send("").unwrap().mode.db, 2);
         assert_eq!(client.take_output(), "+first\r\n+second\r\n+OK\r\n");
@@ -1045,16 +1316,29 @@ pub(super) mod tests {
 
     #[test]
     fn a_read_that_needs_its_own_server_shares_no_part_with_a_write() {
-        assert_eq!(Client::open().names("GET a\nSMEMBERS s\nDEL a\n"), ["get", "smembers"]);
+        assert_eq!(
+            Client::open().names("GET a\nSMEMBERS s\nDEL a\n"),
+            ["get", "smembers"]
+        );
     }
 
     #[test]
     fn no_command_leaves_before_auth_or_after_reset() {
         let mut client = Client::new(users(&["shop"]));
-        assert!(client.send("GET a\nAUTH shop wrong\nAUTH shop SHOP\nRESET\nGET a\n").is_none());
+        assert!(
+            client
+                .send("GET a\nAUTH shop wrong\nAUTH shop SHOP\nRESET\nGET a\n")
+                .is_none()
+        );
         let output = client.take_output();
-        let replies: Vec<_> = output.lines().filter_map(|line| line.split(' ').next()).collect();
-        assert_eq!(replies, ["-NOAUTH", "-WRONGPASS", "+OK", "+RESET", "-NOAUTH"]);
+        let replies: Vec<_> = output
+            .lines()
+            .filter_map(|line| line.split(' ').next())
+            .collect();
+        assert_eq!(
+            replies,
+            ["-NOAUTH", "-WRONGPASS", "+OK", "+RESET", "-NOAUTH"]
+        );
         assert_eq!(client.names("AUTH shop SHOP\nGET a\n"), ["get"]);
     }
 
@@ -1081,15 +1365,22 @@ pub(super) mod tests {
     #[test]
     fn a_stranger_may_ask_the_sentinel_and_nothing_else() {
         let mut client = Client::new(users(&["shop"]));
-        let input = "PING\nINFO\nSUBSCRIBE news\nSENTINEL get-master-addr-by-name main\nPING\nROLE\nGET a\nEXEC\n\
-                     SUBSCRIBE +switch-master\nSSUBSCRIBE a\nPUNSUBSCRIBE\nUNSUBSCRIBE\n";
+        let input = "PING\nINFO\nSUBSCRIBE news\nSENTINEL get-master-addr-by-name \
+                     main\nPING\nROLE\nGET a\nEXEC\nSUBSCRIBE +switch-master\nSSUBSCRIBE \
+                     a\nPUNSUBSCRIBE\nUNSUBSCRIBE\n";
         assert!(client.send(input).is_none());
-        let output = client.take_output().replace("\r\n", " ").replace("NOAUTH Authentication required.", "NO");
+        let output = client
+            .take_output()
+            .replace("\r\n", " ")
+            .replace("NOAUTH Authentication required.", "NO");
         assert!(
-            output.starts_with("-NO -NO -NO *2 $4 host $1 7 +PONG *2 $8 sentinel *1 $4 main -NO -EXECABORT"),
+            output.starts_with(
+                "-NO -NO -NO *2 $4 host $1 7 +PONG *2 $8 sentinel *1 $4 main -NO -EXECABORT"
+            ),
             "{output}"
         );
-        let end = "+switch-master :1 -NO *3 $12 punsubscribe $-1 :1 *3 $11 unsubscribe $14 +switch-master :0 ";
+        let end = "+switch-master :1 -NO *3 $12 punsubscribe $-1 :1 *3 $11 unsubscribe $14 \
+                   +switch-master :0 ";
         assert!(output.ends_with(end), "{output}");
     }
 
@@ -1097,7 +1388,8 @@ pub(super) mod tests {
     fn commands_wait_for_a_client_that_reads_and_not_for_one_that_has_stopped() {
         let mut client = Client::open();
         client.connection.stream.write(&vec![0; 2 * OUTPUT_MAX]);
-        let waits_at = |now, client: &mut Client| client.connection.await_reader(now, &mut [0]).is_some();
+        let waits_at =
+            |now, client: &mut Client| client.connection.await_reader(now, &mut [0]).is_some();
         let [first, second] = [1, 2].map(|count| Instant::ZERO + count * STALL_TIMEOUT);
         assert!(waits_at(Instant::ZERO, &mut client));
         client.connection.transferred(Transferred::Written(1));

@@ -55,24 +55,48 @@ impl Exports {
         options: &ClientOptions,
         (registry, token): (&Registry, Token),
     ) -> io::Result<()> {
-        if self.0.iter().filter(|it| it.user == user && !it.thread.is_finished()).count() >= EXPORTS_MAX {
-            return Err(io::Error::other(format!("{EXPORTS_MAX} exports of this user are running; try later")));
+        if self
+            .0
+            .iter()
+            .filter(|it| it.user == user && !it.thread.is_finished())
+            .count()
+            >= EXPORTS_MAX
+        {
+            return Err(io::Error::other(format!(
+                "{EXPORTS_MAX} exports of this user are running; try later"
+            )));
         }
-        let (directory, (reader, writer)) = (Directory::temporary()?, io::pipe()?);
+        let directory = Directory::temporary()?;
+        let (reader, writer) = io::pipe()?;
         let mut pipe = Receiver::from(OwnedFd::from(reader));
         pipe.set_nonblocking(true)?;
         registry.register(&mut pipe, token, Interest::READABLE)?;
-        let (options, path) = (options.clone(), directory.path().to_owned());
-        let thread = thread::Builder::new().name("export".to_owned()).spawn(move || answer(&options, &path, writer))?;
-        self.0.push(Running { connection, user, pipe: Some(pipe), thread, _directory: directory });
+        let options = options.clone();
+        let path = directory.path().to_owned();
+        let thread = thread::Builder::new()
+            .name("export".to_owned())
+            .spawn(move || answer(&options, &path, writer))?;
+        self.0.push(Running {
+            connection,
+            user,
+            pipe: Some(pipe),
+            thread,
+            _directory: directory,
+        });
         Ok(())
     }
 
     /// Forwards the available bytes of each RDB file to the client that downloads it, as far as
     /// that connection's buffer has room. Closes a connection when its download has ended.
-    pub(super) fn pass_on(&mut self, connections: &mut Connections, (registry, token): (&Registry, Token)) {
+    pub(super) fn pass_on(
+        &mut self,
+        connections: &mut Connections,
+        (registry, token): (&Registry, Token),
+    ) {
         for export in &mut self.0 {
-            let Some(pipe) = &mut export.pipe else { continue };
+            let Some(pipe) = &mut export.pipe else {
+                continue;
+            };
             let step = |connection: &mut Connection| {
                 let continues = pass_on(pipe, connection, (registry, token)).unwrap_or(false);
                 if !continues {
@@ -84,7 +108,8 @@ impl Exports {
                 export.pipe = None;
             }
         }
-        self.0.retain(|export| export.pipe.is_some() || !export.thread.is_finished());
+        self.0
+            .retain(|export| export.pipe.is_some() || !export.thread.is_finished());
     }
 }
 
@@ -109,7 +134,9 @@ fn pass_on(
         }
     }
     // The kernel reports the bytes that are left in the pipe only after this call.
-    registry.reregister(pipe, token, Interest::READABLE).map(|()| true)
+    registry
+        .reregister(pipe, token, Interest::READABLE)
+        .map(|()| true)
 }
 
 /// Exports the cluster's data as an RDB file, and writes the reply to `SYNC` to the pipe `to`. The
@@ -120,7 +147,8 @@ fn answer(options: &ClientOptions, directory: &Path, mut to: io::PipeWriter) {
     // The open export needs no name, and a killed front end would leave the file behind.
     _ = std::fs::remove_dir_all(directory);
     let written = match export {
-        Ok(mut export) => write!(to, "${}\r\n", export.size()).and_then(|()| io::copy(&mut export, &mut to).map(drop)),
+        Ok(mut export) => write!(to, "${}\r\n", export.size())
+            .and_then(|()| io::copy(&mut export, &mut to).map(drop)),
         Err(error) => to.write_all(&write::error(format!("ERR no export: {error}"))),
     };
     if let Err(error) = written {

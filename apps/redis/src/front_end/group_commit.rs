@@ -152,8 +152,16 @@ impl GroupCommit {
     pub(super) fn answered(&mut self, load: Load, now: Instant) {
         self.in_flight -= load;
         self.last_input = now;
-        if let Some(took) = self.last_sent.filter(|_| self.in_flight.parts == 0).map(|sent| now.since(sent)) {
-            self.sample.round_trip = Some(self.sample.round_trip.map_or(took, |shortest| shortest.min(took)));
+        if let Some(took) = self
+            .last_sent
+            .filter(|_| self.in_flight.parts == 0)
+            .map(|sent| now.since(sent))
+        {
+            self.sample.round_trip = Some(
+                self.sample
+                    .round_trip
+                    .map_or(took, |shortest| shortest.min(took)),
+            );
         }
         (self.expected, self.expected_until) = (self.expected + load.parts, None);
     }
@@ -161,28 +169,47 @@ impl GroupCommit {
     /// Decides whether to keep holding the waiting commands back; `None` means that they may be
     /// sent now. Call this at the end of every iteration of the event loop.
     pub(super) fn hold(&mut self, now: Instant) -> Option<Hold> {
-        let Self { waiting, in_flight, expected, .. } = *self;
+        let Self {
+            waiting,
+            in_flight,
+            expected,
+            ..
+        } = *self;
         let span = |each: Duration, parts: usize| (each * parts as u32).min(INTERVAL_MAX);
-        let (expected_until, limit) = self
-            .expected_until
-            .get_or_insert_with(|| (now + span(TURNAROUND, expected), now + span(2 * TURNAROUND, expected)));
+        let (expected_until, limit) = self.expected_until.get_or_insert_with(|| {
+            (
+                now + span(TURNAROUND, expected),
+                now + span(2 * TURNAROUND, expected),
+            )
+        });
         if self.has_news {
             *expected_until = (now + GAP).clamp(*expected_until, *limit);
         }
-        let (expected_until, active) = (*expected_until, waiting.parts + in_flight.parts + expected);
+        let expected_until = *expected_until;
+        let active = waiting.parts + in_flight.parts + expected;
         if std::mem::take(&mut self.has_news) {
             self.measure(now, active);
         }
-        let percent = if self.has_two_groups && waiting.reads == 0 { GROUP_PERCENT } else { 100 };
+        let percent = if self.has_two_groups && waiting.reads == 0 {
+            GROUP_PERCENT
+        } else {
+            100
+        };
         let missing = (active * percent / 100).saturating_sub(waiting.parts);
         if waiting.parts == 0 || (missing == 0 && in_flight.parts == 0) {
             return None;
         }
-        let is_enough =
-            waiting.commands >= (in_flight.commands + expected).max(ENOUGH_COMMANDS) || waiting.bytes >= ENOUGH_BYTES;
+        let is_enough = waiting.commands >= (in_flight.commands + expected).max(ENOUGH_COMMANDS)
+            || waiting.bytes >= ENOUGH_BYTES;
         let hold = match in_flight.parts {
-            0 => Hold { until: expected_until, pause: Some(span(PAUSE_PER_PART, missing).clamp(PAUSE_MIN, PAUSE_MAX)) },
-            _ => Hold { until: self.last_sent? + span(INTERVAL_PER_PART, active), pause: None },
+            0 => Hold {
+                until: expected_until,
+                pause: Some(span(PAUSE_PER_PART, missing).clamp(PAUSE_MIN, PAUSE_MAX)),
+            },
+            _ => Hold {
+                until: self.last_sent? + span(INTERVAL_PER_PART, active),
+                pause: None,
+            },
         };
         if active <= FEW_PARTS || is_enough || now >= hold.until {
             self.expected = 0;
@@ -195,13 +222,19 @@ impl GroupCommit {
     /// enough measurements, decides whether the commands of all connections go to the cluster
     /// together, or in two alternating groups.
     fn measure(&mut self, now: Instant, active: usize) {
-        self.sample.turnaround += now.since(std::mem::replace(&mut self.last_input, now)).min(INTERVAL_MAX);
+        self.sample.turnaround += now
+            .since(std::mem::replace(&mut self.last_input, now))
+            .min(INTERVAL_MAX);
         if self.sample.parts >= SAMPLE_PARTS {
-            let Sample { parts, turnaround, round_trip } = std::mem::take(&mut self.sample);
+            let Sample {
+                parts,
+                turnaround,
+                round_trip,
+            } = std::mem::take(&mut self.sample);
             let of_all = turnaround / parts as u32 * active as u32;
             // The margin pays for twice as many entries.
-            self.has_two_groups =
-                active > FEW_PARTS && round_trip.is_some_and(|round_trip| round_trip * 3 / 2 < of_all);
+            self.has_two_groups = active > FEW_PARTS
+                && round_trip.is_some_and(|round_trip| round_trip * 3 / 2 < of_all);
         }
     }
 }
@@ -217,20 +250,32 @@ mod tests {
         for (in_flight, waits) in [(FEW_PARTS - 1, false), (FEW_PARTS, true)] {
             assert_eq!(arrive(&mut sent(in_flight), 1, START).is_some(), waits);
         }
-        assert!(arrive(&mut sent(0), 50, START).is_none(), "an idle link has nothing to wait for");
+        assert!(
+            arrive(&mut sent(0), 50, START).is_none(),
+            "an idle link has nothing to wait for"
+        );
     }
 
     #[test]
     fn parts_wait_for_the_entry_in_flight_until_they_are_enough_or_late() {
         let mut group = sent(10);
         let hold = arrive(&mut group, ENOUGH_COMMANDS - 1, START).unwrap();
-        assert_eq!((hold.until, hold.pause), (START + 73 * INTERVAL_PER_PART, None));
+        assert_eq!(
+            (hold.until, hold.pause),
+            (START + 73 * INTERVAL_PER_PART, None)
+        );
         assert!(group.hold(hold.until).is_none());
         assert!(arrive(&mut group, 1, START).is_none());
-        assert_eq!(arrive(&mut sent(5000), 1, START).unwrap().until, START + INTERVAL_MAX);
+        assert_eq!(
+            arrive(&mut sent(5000), 1, START).unwrap().until,
+            START + INTERVAL_MAX
+        );
 
         let mut group = sent(10);
-        group.queued(Load { bytes: ENOUGH_BYTES, ..parts(1) });
+        group.queued(Load {
+            bytes: ENOUGH_BYTES,
+            ..parts(1)
+        });
         assert!(group.hold(START).is_none());
     }
 
@@ -239,7 +284,10 @@ mod tests {
         let mut group = sent(30);
         assert!(arrive(&mut group, 20, START).is_some());
         group.answered(parts(30), START);
-        assert_eq!(arrive(&mut group, 29, START).unwrap().pause, Some(PAUSE_MIN));
+        assert_eq!(
+            arrive(&mut group, 29, START).unwrap().pause,
+            Some(PAUSE_MIN)
+        );
         assert!(arrive(&mut group, 1, START).is_none());
     }
 
@@ -258,11 +306,13 @@ mod tests {
 
     #[test]
     fn writers_form_two_groups_only_while_the_cluster_is_faster_than_they_are() {
-        let (mut group, mut now) = (sent(0), START);
+        let mut group = sent(0);
+        let mut now = START;
         // One thread serves 50 connections, and needs 15 µs for each. Returns the parts of the last
         // request.
         let mut run = |round_trip_us: u64, reads| {
-            let (mut unserved, mut last) = (50 - group.waiting.parts - group.in_flight.parts, 0);
+            let mut unserved = 50 - group.waiting.parts - group.in_flight.parts;
+            let mut last = 0;
             for _ in 0..5000 {
                 now += Duration::from_micros(15);
                 if unserved > 0 {
@@ -270,7 +320,9 @@ mod tests {
                     group.queued(Load { reads, ..parts(1) });
                 }
                 group.hold(now);
-                let is_due = group.last_sent.is_some_and(|sent| now >= sent + Duration::from_micros(round_trip_us));
+                let is_due = group
+                    .last_sent
+                    .is_some_and(|sent| now >= sent + Duration::from_micros(round_trip_us));
                 if is_due && group.in_flight.parts > 0 {
                     unserved += group.in_flight.parts;
                     group.answered(group.in_flight, now);
@@ -282,11 +334,25 @@ mod tests {
             }
             last
         };
-        assert_eq!([run(1000, 0), run(200, 0), run(200, 1), run(200, 0), run(1000, 0)], [50, 22, 50, 22, 50]);
+        assert_eq!(
+            [
+                run(1000, 0),
+                run(200, 0),
+                run(200, 1),
+                run(200, 0),
+                run(1000, 0)
+            ],
+            [50, 22, 50, 22, 50]
+        );
     }
 
     fn parts(parts: usize) -> Load {
-        Load { parts, reads: 0, commands: parts, bytes: parts }
+        Load {
+            parts,
+            reads: 0,
+            commands: parts,
+            bytes: parts,
+        }
     }
 
     fn sent(count: usize) -> GroupCommit {

@@ -46,7 +46,9 @@ fn is_time(name: &str) -> bool {
 pub(super) fn readings(info: &[u8]) -> Counts {
     let mut readings = Counts::default();
     for name in READINGS {
-        let value = read::field(info, name).and_then(|value| value.parse::<f64>().ok()).unwrap_or(0.0);
+        let value = read::field(info, name)
+            .and_then(|value| value.parse::<f64>().ok())
+            .unwrap_or(0.0);
         readings.add(name, if is_time(name) { value * 1e6 } else { value } as u64);
     }
     readings
@@ -54,7 +56,9 @@ pub(super) fn readings(info: &[u8]) -> Counts {
 
 /// Number of commands that the service has executed.
 pub(super) fn commands(totals: &Counts) -> u64 {
-    totals.with_prefix(CALLS).fold(0, |sum, (_, calls)| sum.saturating_add(calls))
+    totals
+        .with_prefix(CALLS)
+        .fold(0, |sum, (_, calls)| sum.saturating_add(calls))
 }
 
 /// Rewrites one Redis server's `INFO` text so that it describes the whole replicated service. A
@@ -63,7 +67,8 @@ pub(super) fn commands(totals: &Counts) -> u64 {
 /// could decrease when a different server answers the next `INFO`. All remaining fields are
 /// unchanged.
 pub(super) fn amend(text: &str, totals: &Counts, own: impl Fn(&str) -> Option<u64>) -> String {
-    let (mut amended, mut section) = (String::new(), "");
+    let mut amended = String::new();
+    let mut section = "";
     for line in text.lines() {
         let name = line.split(':').next().unwrap_or_default();
         let total = totals.get(name);
@@ -73,14 +78,25 @@ pub(super) fn amend(text: &str, totals: &Counts, own: impl Fn(&str) -> Option<u6
         } else if let Some(value) = own(name) {
             write!(amended, "{name}:{value}\r\n")
         } else if READINGS.contains(&name) && is_time(name) {
-            write!(amended, "{name}:{}.{:06}\r\n", total / 1_000_000, total % 1_000_000)
+            write!(
+                amended,
+                "{name}:{}.{:06}\r\n",
+                total / 1_000_000,
+                total % 1_000_000
+            )
         } else if READINGS.contains(&name) || TOTALS.contains(&name) {
             write!(amended, "{name}:{total}\r\n")
         } else if name == "total_commands_processed" {
             write!(amended, "{name}:{}\r\n", commands(totals))
         } else if name == "uptime_in_days" {
-            write!(amended, "{name}:{}\r\n", totals.get("uptime_in_seconds") / 86_400)
-        } else if line.is_empty() || !matches!(section, "Stats" | "CPU" | "Commandstats" | "Errorstats") {
+            write!(
+                amended,
+                "{name}:{}\r\n",
+                totals.get("uptime_in_seconds") / 86_400
+            )
+        } else if line.is_empty()
+            || !matches!(section, "Stats" | "CPU" | "Commandstats" | "Errorstats")
+        {
             write!(amended, "{line}\r\n")
         } else {
             Ok(())
@@ -93,19 +109,29 @@ pub(super) fn amend(text: &str, totals: &Counts, own: impl Fn(&str) -> Option<u6
 /// per kind of error). Empty for other sections.
 fn rows(section: &str, totals: &Counts) -> String {
     let command = |name| {
-        let [calls, rejected, failed] = [CALLS, REJECTED, FAILED].map(|prefix| totals.get(&format!("{prefix}{name}")));
+        let [calls, rejected, failed] =
+            [CALLS, REJECTED, FAILED].map(|prefix| totals.get(&format!("{prefix}{name}")));
         format!(
-            "cmdstat_{name}:calls={calls},usec=0,usec_per_call=0.00,rejected_calls={rejected},failed_calls={failed}\r\n"
+            "cmdstat_{name}:calls={calls},usec=0,usec_per_call=0.00,rejected_calls={rejected},\
+             failed_calls={failed}\r\n"
         )
     };
     match section {
         "Commandstats" => {
-            let names = totals.with_prefix(CALLS).chain(totals.with_prefix(REJECTED)).map(|(name, _)| name);
-            names.collect::<BTreeSet<_>>().into_iter().map(command).collect()
+            let names = totals
+                .with_prefix(CALLS)
+                .chain(totals.with_prefix(REJECTED))
+                .map(|(name, _)| name);
+            names
+                .collect::<BTreeSet<_>>()
+                .into_iter()
+                .map(command)
+                .collect()
         }
-        "Errorstats" => {
-            totals.with_prefix(ERRORS).map(|(kind, count)| format!("errorstat_{kind}:count={count}\r\n")).collect()
-        }
+        "Errorstats" => totals
+            .with_prefix(ERRORS)
+            .map(|(kind, count)| format!("errorstat_{kind}:count={count}\r\n"))
+            .collect(),
         _ => String::new(),
     }
 }
@@ -117,12 +143,21 @@ mod tests {
     #[test]
     fn no_counter_of_the_server_remains() {
         let mut totals = readings(b"used_cpu_sys:1.500000\r\n");
-        [("keyspace_hits", 7), ("calls:get", 9)].into_iter().for_each(|(name, count)| totals.add(name, count));
-        let text = "# Memory\r\nused_memory:5\r\nmaxmemory:0\r\n\r\n# Stats\r\nkeyspace_hits:1\r\ntotal_reads_processed:3\r\n\
-                    total_commands_processed:2\r\n# CPU\r\nused_cpu_sys:0.1\r\n# Commandstats\r\ncmdstat_hc.enter:calls=1\r\n";
-        let expected = "# Memory used_memory:5 maxmemory:8  # Stats keyspace_hits:7 total_commands_processed:9 # CPU \
-                        used_cpu_sys:1.500000 # Commandstats cmdstat_get:calls=9,";
-        let amended = amend(text, &totals, |name| (name == "maxmemory").then_some(8)).replace("\r\n", " ");
-        assert!(amended.starts_with(expected) && !amended.contains("hc.enter"), "{amended}");
+        [("keyspace_hits", 7), ("calls:get", 9)]
+            .into_iter()
+            .for_each(|(name, count)| totals.add(name, count));
+        let text = "# Memory\r\nused_memory:5\r\nmaxmemory:0\r\n\r\n# \
+                    Stats\r\nkeyspace_hits:1\r\ntotal_reads_processed:3\r\\
+                    ntotal_commands_processed:2\r\n# CPU\r\nused_cpu_sys:0.1\r\n# \
+                    Commandstats\r\ncmdstat_hc.enter:calls=1\r\n";
+        let expected = "# Memory used_memory:5 maxmemory:8  # Stats keyspace_hits:7 \
+                        total_commands_processed:9 # CPU used_cpu_sys:1.500000 # Commandstats \
+                        cmdstat_get:calls=9,";
+        let amended =
+            amend(text, &totals, |name| (name == "maxmemory").then_some(8)).replace("\r\n", " ");
+        assert!(
+            amended.starts_with(expected) && !amended.contains("hc.enter"),
+            "{amended}"
+        );
     }
 }

@@ -20,7 +20,9 @@ use mio::{Interest, Registry, Token};
 
 use super::group_commit::{GroupCommit, Hold, Load};
 use crate::notice::{FIRST, LAST, MAGIC};
-use crate::request::{BURST_MAX, Job, Mode, OVERHEAD_MAX, Origin, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request};
+use crate::request::{
+    BURST_MAX, Job, Mode, OVERHEAD_MAX, Origin, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request,
+};
 use crate::resp::write;
 
 /// Time without contact after which the cluster ends the session of a front end (the proxy to which
@@ -47,8 +49,8 @@ const SHARED_LEN_MAX: usize = 32 << 10;
 /// one read request.
 const READ_PARTS_MIN: usize = 16;
 
-pub(super) const UNKNOWN: &str =
-    "ERR the outcome is unknown: a reply of the cluster is missing; read the state before you repeat a write";
+pub(super) const UNKNOWN: &str = "ERR the outcome is unknown: a reply of the cluster is missing; \
+                                  read the state before you repeat a write";
 
 /// The parts of a request, one per connection, as (connection id, number of expected replies).
 pub(super) type Parts = Vec<(u64, usize)>;
@@ -128,7 +130,8 @@ impl Link {
         origin: Origin,
     ) -> io::Result<Self> {
         let options = ClientOptions {
-            keys: key_file.map_or_else(|| options.keys.clone(), |file| KeySource::File(file.into())),
+            keys: key_file
+                .map_or_else(|| options.keys.clone(), |file| KeySource::File(file.into())),
             session_expiry: Some(SESSION_EXPIRY),
             timeout: options.timeout.max(CALL_TIMEOUT),
             // A read without an entry has the time of the last entry, and could return an expired
@@ -153,7 +156,11 @@ impl Link {
     }
 
     pub(super) fn register(&self, registry: &Registry, token: Token) -> io::Result<()> {
-        registry.register(&mut SourceFd(&self.client.socket()?.as_raw_fd()), token, Interest::READABLE)
+        registry.register(
+            &mut SourceFd(&self.client.socket()?.as_raw_fd()),
+            token,
+            Interest::READABLE,
+        )
     }
 
     /// Ends the session, and waits up to a second for the cluster to confirm that.
@@ -191,10 +198,21 @@ impl Link {
     /// share one request to the cluster (group commit). Only a packet from the cluster ends the
     /// sleep early. Returns whether the call has slept.
     pub(super) fn pause(&self, timeout: Duration) -> bool {
-        let Some(pause) = self.hold.and_then(|hold| hold.pause) else { return false };
-        let limit = libc::timespec { tv_sec: 0, tv_nsec: pause.min(timeout).subsec_nanos() as _ };
-        let Ok(socket) = self.client.socket() else { return false };
-        let mut cluster = libc::pollfd { fd: socket.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+        let Some(pause) = self.hold.and_then(|hold| hold.pause) else {
+            return false;
+        };
+        let limit = libc::timespec {
+            tv_sec: 0,
+            tv_nsec: pause.min(timeout).subsec_nanos() as _,
+        };
+        let Ok(socket) = self.client.socket() else {
+            return false;
+        };
+        let mut cluster = libc::pollfd {
+            fd: socket.as_raw_fd(),
+            events: libc::POLLIN,
+            revents: 0,
+        };
         // SAFETY: the call accesses only these two structures.
         unsafe { libc::ppoll(&raw mut cluster, 1, &raw const limit, std::ptr::null()) };
         true
@@ -225,7 +243,11 @@ impl Link {
         self.stalled_since = None;
         // The session may outlive the outage, so the service still has to learn which connections
         // have ended.
-        for (ticket, _) in self.in_flight.iter().filter(|(_, sent)| sent.leaves.is_empty()) {
+        for (ticket, _) in self
+            .in_flight
+            .iter()
+            .filter(|(_, sent)| sent.leaves.is_empty())
+        {
             self.client.cancel(*ticket);
         }
         let mut parts = Parts::new();
@@ -234,7 +256,10 @@ impl Link {
             parts.push((part.connection, load(part).commands));
         }
         self.waiting.retain(|part| !is_needed(part));
-        Some(News::Refused { parts, reply: write::error(format!("ERR not executed: {}", self.client.last_error())) })
+        Some(News::Refused {
+            parts,
+            reply: write::error(format!("ERR not executed: {}", self.client.last_error())),
+        })
     }
 
     pub(super) fn queue(&mut self, part: Part) {
@@ -248,31 +273,56 @@ impl Link {
     /// With the placeholder id [`COLLECT`], it instead queues a `Job::Collect`. That job asks the
     /// service for the elements that have become available to this process's blocked Redis clients.
     pub(super) fn leave(&mut self, connection: u64) {
-        let job = if connection == COLLECT { Job::Collect } else { Job::Leave };
-        self.queue(Part { connection, mode: Mode::default(), job, output_len: 0 });
-        self.waiting.rotate_right(usize::from(connection != COLLECT));
+        let job = if connection == COLLECT {
+            Job::Collect
+        } else {
+            Job::Leave
+        };
+        self.queue(Part {
+            connection,
+            mode: Mode::default(),
+            job,
+            output_len: 0,
+        });
+        self.waiting
+            .rotate_right(usize::from(connection != COLLECT));
     }
 
     /// Whether a request in flight tells the service that a Redis connection has closed or was
     /// reset. No later request may overtake that request. Otherwise the service could hand an
     /// element to a closed connection that was blocked, as in `BLPOP`.
     fn is_leaving(&self) -> bool {
-        self.in_flight.values().flat_map(|sent| &sent.leaves).any(|connection| *connection != COLLECT)
+        self.in_flight
+            .values()
+            .flat_map(|sent| &sent.leaves)
+            .any(|connection| *connection != COLLECT)
     }
 
     /// Drops the queued commands of a connection, if they have not been sent yet. Returns whether
     /// it dropped any.
     pub(super) fn withdraw(&mut self, connection: u64) -> bool {
-        let at = self.waiting.iter().position(|part| part.connection == connection);
-        at.and_then(|at| self.waiting.remove(at)).inspect(|part| self.group.withdrawn(load(part))).is_some()
+        let at = self
+            .waiting
+            .iter()
+            .position(|part| part.connection == connection);
+        at.and_then(|at| self.waiting.remove(at))
+            .inspect(|part| self.group.withdrawn(load(part)))
+            .is_some()
     }
 
     /// Returns the ids of the connections whose pending commands are reads, or have not been sent
     /// to the cluster yet. Such commands cannot have caused the cluster to push a message to this
     /// Redis proxy.
     pub(super) fn without_messages(&self) -> BTreeSet<u64> {
-        let reads = self.in_flight.values().filter(|sent| !sent.is_write).flat_map(|sent| &sent.parts);
-        reads.map(|(id, _)| *id).chain(self.waiting.iter().map(|part| part.connection)).collect()
+        let reads = self
+            .in_flight
+            .values()
+            .filter(|sent| !sent.is_write)
+            .flat_map(|sent| &sent.parts);
+        reads
+            .map(|(id, _)| *id)
+            .chain(self.waiting.iter().map(|part| part.connection))
+            .collect()
     }
 
     /// Sends the waiting parts (batches of commands), oldest first, until the cluster client
@@ -282,16 +332,23 @@ impl Link {
     /// with later parts, or be withdrawn. Their connections are not read meanwhile.
     pub(super) fn flush(&mut self, now: Instant) -> io::Result<()> {
         self.hold = self.group.hold(now);
-        let has_to_wait = || self.client.is_held_back() || self.is_session_in_doubt() || self.is_leaving();
+        let has_to_wait =
+            || self.client.is_held_back() || self.is_session_in_doubt() || self.is_leaving();
         if self.hold.is_some() || self.waiting.is_empty() || has_to_wait() {
             return self.client.flush();
         }
         // Every node gets an equal share of the reads.
         let nodes = self.nodes().max(1);
-        let reads = self.waiting.iter().take(nodes * PARTS_MAX).filter(|part| !part.writes()).count();
+        let reads = self
+            .waiting
+            .iter()
+            .take(nodes * PARTS_MAX)
+            .filter(|part| !part.writes())
+            .count();
         let shares = (reads / READ_PARTS_MIN).clamp(1, nodes);
         let read_parts_max = reads.div_ceil(shares).clamp(READ_PARTS_MIN, PARTS_MAX);
-        let shared_len_max = SHARED_LEN_MAX.min(self.options.request_max.saturating_sub(OVERHEAD_MAX));
+        let shared_len_max =
+            SHARED_LEN_MAX.min(self.options.request_max.saturating_sub(OVERHEAD_MAX));
         let mut open: [(Vec<Part>, Sent); 2] = Default::default();
         while !self.client.is_held_back()
             && self.group.in_flight().commands < COMMANDS_MAX
@@ -319,14 +376,16 @@ impl Link {
                 sent.parts.reserve_exact(count);
             }
             sent.is_write = is_write;
-            sent.leaves.extend(part.job.is_housekeeping().then_some(part.connection));
+            sent.leaves
+                .extend(part.job.is_housekeeping().then_some(part.connection));
             sent.load += load;
             sent.output_len += part.output_len;
             sent.parts.push((part.connection, load.commands));
             parts.push(part);
             self.group.sent(load, now);
         }
-        open.into_iter().try_for_each(|(parts, sent)| self.submit(parts, sent))?;
+        open.into_iter()
+            .try_for_each(|(parts, sent)| self.submit(parts, sent))?;
         self.client.flush()
     }
 
@@ -335,7 +394,9 @@ impl Link {
     /// subscriptions.
     fn is_session_in_doubt(&self) -> bool {
         let soon = self.client.now() + SESSION_EXPIRY / 4;
-        self.client.session_until().is_some_and(|until| (until..until + CALL_TIMEOUT).contains(&soon))
+        self.client
+            .session_until()
+            .is_some_and(|until| (until..until + CALL_TIMEOUT).contains(&soon))
     }
 
     fn submit(&mut self, parts: Vec<Part>, sent: Sent) -> io::Result<()> {
@@ -343,8 +404,18 @@ impl Link {
             return Ok(());
         }
         let buffer = Vec::with_capacity(sent.load.bytes + 16 * parts.len());
-        let origin = parts.iter().any(|part| part.job.needs_origin()).then_some(self.origin);
-        let request = postcard::to_extend(&Request { is_write: sent.is_write, parts, origin }, buffer);
+        let origin = parts
+            .iter()
+            .any(|part| part.job.needs_origin())
+            .then_some(self.origin);
+        let request = postcard::to_extend(
+            &Request {
+                is_write: sent.is_write,
+                parts,
+                origin,
+            },
+            buffer,
+        );
         self.transmit(request.map_err(io::Error::other)?.into(), 0, sent)
     }
 
@@ -353,13 +424,24 @@ impl Link {
     fn transmit(&mut self, mut request: Bytes, offset: usize, mut sent: Sent) -> io::Result<()> {
         if sent.is_write && request.len() > PIECE_LEN {
             let end = offset + PIECE_LEN;
-            let piece =
-                Piece { connection: sent.parts[0].0, offset, bytes: request[offset..end.min(request.len())].into() };
+            let piece = Piece {
+                connection: sent.parts[0].0,
+                offset,
+                bytes: request[offset..end.min(request.len())].into(),
+            };
             sent.upload = (end <= request.len()).then_some((request, end));
             request = encode(&(PIECE, piece));
         }
-        let ticket = self.client.submit_as(if sent.is_write { Class::Write } else { Class::Read }, &request);
-        self.in_flight.insert(ticket.map_err(io::Error::other)?, sent);
+        let ticket = self.client.submit_as(
+            if sent.is_write {
+                Class::Write
+            } else {
+                Class::Read
+            },
+            &request,
+        );
+        self.in_flight
+            .insert(ticket.map_err(io::Error::other)?, sent);
         Ok(())
     }
 
@@ -377,18 +459,29 @@ impl Link {
         while let Some(event) = self.client.poll_event() {
             let error = match (event, self.client.last_error()) {
                 (Event::Message { body, .. }, _) => {
-                    news.extend(self.assemble(&body).map(|notices| News::Notices(notices.into())));
+                    news.extend(
+                        self.assemble(&body)
+                            .map(|notices| News::Notices(notices.into())),
+                    );
                     continue;
                 }
                 // The servers pause. They publish nothing meanwhile, and the session outlives that.
-                (Event::ContactLost { silence }, LastError::NoReply) if silence < CALL_TIMEOUT => continue,
-                (Event::ContactLost { .. }, last_error) | (Event::SessionEnded, last_error @ LastError::Key(_)) => {
-                    tracing::warn!(user = self.user, "this front end has lost the cluster: {last_error}");
+                (Event::ContactLost { silence }, LastError::NoReply) if silence < CALL_TIMEOUT => {
+                    continue;
+                }
+                (Event::ContactLost { .. }, last_error)
+                | (Event::SessionEnded, last_error @ LastError::Key(_)) => {
+                    tracing::warn!(
+                        user = self.user,
+                        "this front end has lost the cluster: {last_error}"
+                    );
                     format!("{UNKNOWN} ({last_error})")
                 }
                 _ => UNKNOWN.to_owned(),
             };
-            tracing::warn!("messages of the cluster are lost; closing the connections that wait for any");
+            tracing::warn!(
+                "messages of the cluster are lost; closing the connections that wait for any"
+            );
             self.pieces = None;
             news.push(News::MessagesLost { error });
         }
@@ -397,12 +490,21 @@ impl Link {
 
     /// Translates the outcome of a request to the cluster into the result for the Redis connections
     /// whose commands the request carried.
-    fn conclude(&self, Sent { is_write, parts, .. }: Sent, result: Result<Bytes, CallError>) -> News {
+    fn conclude(
+        &self,
+        Sent {
+            is_write, parts, ..
+        }: Sent,
+        result: Result<Bytes, CallError>,
+    ) -> News {
         let reply = |text: &str| write::error(format!("ERR {text}"));
         let error = match result {
-            Ok(notices) if notices.starts_with(MAGIC) => return News::Notices(notices.slice(MAGIC.len()..)),
+            Ok(notices) if notices.starts_with(MAGIC) => {
+                return News::Notices(notices.slice(MAGIC.len()..));
+            }
             Ok(_) => {
-                let reply = reply("the cluster runs another service; start its nodes with `--app redis`");
+                let reply =
+                    reply("the cluster runs another service; start its nodes with `--app redis`");
                 return News::Refused { parts, reply };
             }
             Err(error) => error,
@@ -410,11 +512,20 @@ impl Link {
 
         let not_executed = |reason: &str| reply(&format!("not executed: {reason}"));
         let reply = match error.kind() {
-            CallErrorKind::Service | CallErrorKind::ReplyTooLarge | CallErrorKind::QueryPanicked if !is_write => {
+            CallErrorKind::Service
+            | CallErrorKind::ReplyTooLarge
+            | CallErrorKind::QueryPanicked
+                if !is_write =>
+            {
                 reply(error.reason())
             }
             CallErrorKind::Service | CallErrorKind::ReplyTooLarge => reply(&error.to_string()),
-            CallErrorKind::PermissionDenied => return News::ReadOnly { parts, reply: not_executed(error.reason()) },
+            CallErrorKind::PermissionDenied => {
+                return News::ReadOnly {
+                    parts,
+                    reply: not_executed(error.reason()),
+                };
+            }
             // A long partition ends the session. The next one repeats these reads.
             CallErrorKind::SessionExpired if !is_write => return News::Retry(parts),
             _ if is_write && error.executed() != Executed::No => {
@@ -466,11 +577,20 @@ impl Link {
     /// waiting and in-flight batches must match the actual batches.
     pub(super) fn check(&self) {
         let mut connections = BTreeSet::new();
-        assert!(self.waiting.iter().all(|part| part.job.is_housekeeping() || connections.insert(part.connection)));
+        assert!(
+            self.waiting
+                .iter()
+                .all(|part| part.job.is_housekeeping() || connections.insert(part.connection))
+        );
         let (mut waiting, mut in_flight) = <(Load, Load)>::default();
         self.waiting.iter().for_each(|part| waiting += load(part));
-        self.in_flight.values().for_each(|sent| in_flight += sent.load);
-        assert_eq!((waiting, in_flight), (self.group.waiting(), self.group.in_flight()));
+        self.in_flight
+            .values()
+            .for_each(|sent| in_flight += sent.load);
+        assert_eq!(
+            (waiting, in_flight),
+            (self.group.waiting(), self.group.in_flight())
+        );
     }
 }
 
@@ -479,13 +599,24 @@ impl Link {
 fn is_transient(error: &CallError) -> bool {
     use CallErrorKind as Kind;
 
-    matches!(error.kind(), Kind::Overloaded | Kind::Unavailable | Kind::Timeout | Kind::Cancelled)
-        || error.kind() == Kind::Unauthenticated && error.executed() == Executed::Maybe
+    matches!(
+        error.kind(),
+        Kind::Overloaded | Kind::Unavailable | Kind::Timeout | Kind::Cancelled
+    ) || error.kind() == Kind::Unauthenticated && error.executed() == Executed::Maybe
 }
 
 fn load(part: &Part) -> Load {
-    let commands = if let Job::Commands(commands) = &part.job { commands.len() } else { 1 };
-    Load { parts: 1, reads: usize::from(!part.writes()), commands, bytes: part.job.len() }
+    let commands = if let Job::Commands(commands) = &part.job {
+        commands.len()
+    } else {
+        1
+    };
+    Load {
+        parts: 1,
+        reads: usize::from(!part.writes()),
+        commands,
+        bytes: part.job.len(),
+    }
 }
 
 #[cfg(test)]
@@ -508,24 +639,41 @@ mod tests {
         (config.insecure, config.fan_out) = (true, FanOut::Unicast);
         config.nodes[0].requests = node.local_addr().unwrap().into();
         let options = config.client_options();
-        (Link::open("default", None, &options, Origin::default()).unwrap(), node)
+        (
+            Link::open("default", None, &options, Origin::default()).unwrap(),
+            node,
+        )
     }
 
     fn part(connection: u64, name: &str) -> Part {
         let job = Job::Commands(Pipeline::One(Command::of(&[name.as_bytes(), b"key"])));
-        Part { connection, mode: Mode::default(), job, output_len: 0 }
+        Part {
+            connection,
+            mode: Mode::default(),
+            job,
+            output_len: 0,
+        }
     }
 
     #[test]
     fn writes_share_a_request_apart_from_reads_and_only_unsent_parts_can_be_withdrawn() {
         let (mut link, _node) = link();
-        [(1, "incr"), (2, "get"), (3, "del"), (4, "del")].into_iter().for_each(|(id, name)| link.queue(part(id, name)));
+        [(1, "incr"), (2, "get"), (3, "del"), (4, "del")]
+            .into_iter()
+            .for_each(|(id, name)| link.queue(part(id, name)));
         assert!(link.withdraw(4));
         link.flush(START).unwrap();
         link.queue(part(5, "incr"));
         link.check();
-        let requests: Vec<_> = link.in_flight.values().map(|sent| (sent.is_write, &sent.parts[..])).collect();
-        assert_eq!(requests, [(true, &[(1, 1), (3, 1)][..]), (false, &[(2, 1)])]);
+        let requests: Vec<_> = link
+            .in_flight
+            .values()
+            .map(|sent| (sent.is_write, &sent.parts[..]))
+            .collect();
+        assert_eq!(
+            requests,
+            [(true, &[(1, 1), (3, 1)][..]), (false, &[(2, 1)])]
+        );
         assert!(!link.withdraw(1));
         assert_eq!(link.without_messages(), [2, 5].into());
     }
@@ -558,15 +706,24 @@ mod tests {
         let mut config = ClusterConfig::local(1, &LocalPorts::free(1).unwrap());
         (config.insecure, config.fan_out) = (true, FanOut::Unicast);
         let mute = ServiceFactory::new(|| Mute);
-        let _node = Supervisor::spawn(&config, config.nodes[0].node(), "mute", mute, OnFailure::Stop).unwrap();
+        let _node = Supervisor::spawn(
+            &config,
+            config.nodes[0].node(),
+            "mute",
+            mute,
+            OnFailure::Stop,
+        )
+        .unwrap();
         hovercraft_control::node::init(&config, Duration::from_secs(60)).unwrap();
-        let mut link = Link::open("default", None, &config.client_options(), Origin::default()).unwrap();
+        let mut link =
+            Link::open("default", None, &config.client_options(), Origin::default()).unwrap();
         let finish = |link: &mut Link| {
             while !link.waiting.is_empty() || !link.in_flight.is_empty() {
                 link.flush(link.client.now()).unwrap();
                 for completion in link.client.wait(Duration::from_millis(10)).unwrap() {
                     assert_eq!(completion.result, Ok(MAGIC[..].into()));
-                    link.complete(completion.ticket, &completion.result, link.client.now()).unwrap();
+                    link.complete(completion.ticket, &completion.result, link.client.now())
+                        .unwrap();
                 }
             }
         };
@@ -574,12 +731,21 @@ mod tests {
         finish(&mut link);
 
         // The link reads no reply, so its window fills. Each part needs a request of its own.
-        (1..=500).for_each(|id| link.queue(Part { output_len: BURST_MAX, ..part(id, "incr") }));
+        (1..=500).for_each(|id| {
+            link.queue(Part {
+                output_len: BURST_MAX,
+                ..part(id, "incr")
+            })
+        });
         link.flush(link.client.now()).unwrap();
         let sent = link.in_flight.len();
         assert!(link.client.is_held_back() && sent < 100, "{sent} requests");
-        link.flush(link.client.now() + Duration::from_secs(1)).unwrap();
-        assert_eq!((link.in_flight.len(), link.waiting.len()), (sent, 500 - sent));
+        link.flush(link.client.now() + Duration::from_secs(1))
+            .unwrap();
+        assert_eq!(
+            (link.in_flight.len(), link.waiting.len()),
+            (sent, 500 - sent)
+        );
         assert!(link.withdraw(500));
         link.check();
         finish(&mut link);
@@ -592,7 +758,10 @@ mod tests {
         link.leave(2);
         assert_eq!(link.give_up_if_lost(START), None);
         let news = link.give_up_if_lost(START + TIMEOUT);
-        assert!(matches!(&news, Some(News::Refused { parts, .. }) if parts == &[(1, 1)]), "{news:?}");
+        assert!(
+            matches!(&news, Some(News::Refused { parts, .. }) if parts == &[(1, 1)]),
+            "{news:?}"
+        );
         link.check();
         assert_eq!(link.without_messages(), [2].into());
     }
@@ -605,7 +774,10 @@ mod tests {
         link.flush(START).unwrap();
         link.client.cancel(*link.in_flight.keys().next().unwrap());
         let news = link.receive(START).unwrap();
-        assert!(matches!(&news[..], [News::LeavesLost(ids), News::Refused { .. }] if ids == &[2]), "{news:?}");
+        assert!(
+            matches!(&news[..], [News::LeavesLost(ids), News::Refused { .. }] if ids == &[2]),
+            "{news:?}"
+        );
     }
 
     #[test]
@@ -617,24 +789,46 @@ mod tests {
         link.leave(COLLECT);
         link.queue(part(2, "incr"));
         link.flush(START + TIMEOUT).unwrap();
-        let requests: Vec<_> = link.in_flight.values().map(|sent| &sent.leaves[..]).collect();
+        let requests: Vec<_> = link
+            .in_flight
+            .values()
+            .map(|sent| &sent.leaves[..])
+            .collect();
         assert_eq!((requests, link.waiting.len()), (vec![&[1, COLLECT][..]], 2));
     }
 
     #[test]
     fn an_expired_session_repeats_reads_and_leaves_writes_unknown() {
         let (link, _node) = link();
-        let conclude = |is_write, result| link.conclude(Sent { is_write, ..Sent::default() }, result);
-        let expired = || Err(CallError::new(CallErrorKind::SessionExpired, Executed::Maybe, "expired"));
+        let conclude = |is_write, result| {
+            link.conclude(
+                Sent {
+                    is_write,
+                    ..Sent::default()
+                },
+                result,
+            )
+        };
+        let expired = || {
+            Err(CallError::new(
+                CallErrorKind::SessionExpired,
+                Executed::Maybe,
+                "expired",
+            ))
+        };
         assert!(matches!(conclude(false, expired()), News::Retry(_)));
         assert!(matches!(conclude(true, expired()), News::Unknown { .. }));
-        assert!(matches!(conclude(true, Ok("no notices".into())), News::Refused { .. }));
+        assert!(matches!(
+            conclude(true, Ok("no notices".into())),
+            News::Refused { .. }
+        ));
     }
 
     #[test]
     fn notices_whose_first_message_is_missing_are_dropped() {
         let (mut link, _node) = link();
-        let notices = [[LAST, 1], [FIRST, 2], [0, 3], [LAST, 4]].map(|message| link.assemble(&message));
+        let notices =
+            [[LAST, 1], [FIRST, 2], [0, 3], [LAST, 4]].map(|message| link.assemble(&message));
         assert_eq!(notices, [None, None, None, Some(vec![2, 3, 4])]);
     }
 }

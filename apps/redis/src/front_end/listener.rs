@@ -14,7 +14,8 @@ use socket2::{SockRef, TcpKeepalive};
 use crate::listing::Reach;
 use crate::request::Origin;
 
-const DENIED: &str = "DENIED this front end acts with the key of its user; to serve others, start it with --user, --password or --any-user";
+const DENIED: &str = "DENIED this front end acts with the key of its user; to serve others, start \
+                      it with --user, --password or --any-user";
 
 #[derive(Debug)]
 pub(super) struct Listener {
@@ -35,7 +36,9 @@ impl Listener {
     /// process.
     pub(super) fn bind(address: SocketAddr, is_private: bool, backlog: usize) -> io::Result<Self> {
         let socket = TcpListener::bind(address).map_err(|error| {
-            io::Error::other(format!("cannot listen on {address}: {error}; choose another address"))
+            io::Error::other(format!(
+                "cannot listen on {address}: {error}; choose another address"
+            ))
         })?;
         // Connections inherit these. Keep-alives end the waits of clients whose machines are gone.
         let options = SockRef::from(&socket);
@@ -46,7 +49,13 @@ impl Listener {
             _ = options.set_tcp_congestion(b"reno");
         }
         options.listen(backlog as i32)?;
-        Ok(Self { address: socket.local_addr()?, socket, is_private, is_readable: false, refused: 0 })
+        Ok(Self {
+            address: socket.local_addr()?,
+            socket,
+            is_private,
+            is_readable: false,
+            refused: 0,
+        })
     }
 
     pub(super) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
@@ -62,10 +71,17 @@ impl Listener {
     /// it is unique to this process.
     pub(super) fn origin(&self) -> (Origin, u64) {
         let started = r2p2_udp::wall_time();
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| started.to_string());
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")
+            .unwrap_or_else(|_| started.to_string());
         let machine = format!("{boot} {:?}", fs::read_link("/proc/self/ns/net").ok());
         let hash = |text: &str| digest_of(&DigestKey::default(), [0; 3], text.as_bytes()).0 as u64;
-        (Origin { place: hash(&format!("{machine} {}", self.address)), started }, hash(&machine))
+        (
+            Origin {
+                place: hash(&format!("{machine} {}", self.address)),
+                started,
+            },
+            hash(&machine),
+        )
     }
 
     /// Returns the address that Redis clients should connect to, and whether clients on other
@@ -74,14 +90,24 @@ impl Listener {
     pub(super) fn reach(&self, nodes: impl Iterator<Item = Address>) -> Reach {
         let ip = self.address.ip().to_canonical();
         let source = |node: Address| {
-            let any: IpAddr =
-                if node.ipv4().is_some() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+            let any: IpAddr = if node.ipv4().is_some() {
+                Ipv4Addr::UNSPECIFIED.into()
+            } else {
+                Ipv6Addr::UNSPECIFIED.into()
+            };
             let socket = UdpSocket::bind((any, 0)).ok()?;
-            socket.connect((node.ip(), node.port())).and_then(|()| socket.local_addr()).ok().map(|local| local.ip())
+            socket
+                .connect((node.ip(), node.port()))
+                .and_then(|()| socket.local_addr())
+                .ok()
+                .map(|local| local.ip())
         };
-        let is_served = |source: &IpAddr| !source.is_loopback() && (source.is_ipv4() || ip.is_ipv6());
+        let is_served =
+            |source: &IpAddr| !source.is_loopback() && (source.is_ipv4() || ip.is_ipv6());
         match ip {
-            _ if ip.is_unspecified() && self.is_private => Reach::Loopback(Ipv4Addr::LOCALHOST.to_string()),
+            _ if ip.is_unspecified() && self.is_private => {
+                Reach::Loopback(Ipv4Addr::LOCALHOST.to_string())
+            }
             _ if ip.is_loopback() || self.is_private => Reach::Loopback(ip.to_string()),
             _ if ip.is_unspecified() => nodes
                 .filter_map(source)
@@ -103,7 +129,10 @@ impl Listener {
     /// Returns the next connection that waits, with the address of its client.
     pub(super) fn accept(&mut self) -> Option<(TcpStream, SocketAddr)> {
         let accepted = self.socket.accept().inspect_err(|error| {
-            self.is_readable = matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted);
+            self.is_readable = matches!(
+                error.kind(),
+                io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted
+            );
         });
         accepted.ok()
     }
@@ -112,7 +141,11 @@ impl Listener {
     /// private listener serves only local clients that run as root or as the same operating system
     /// user as this process.
     pub(super) fn refusal(&mut self, socket: &TcpStream, peer: SocketAddr) -> Option<&'static str> {
-        if !self.is_private || socket.local_addr().is_ok_and(|local| is_own_connection(local, peer)) {
+        if !self.is_private
+            || socket
+                .local_addr()
+                .is_ok_and(|local| is_own_connection(local, peer))
+        {
             return None;
         }
         self.refused += 1;
@@ -121,8 +154,9 @@ impl Listener {
         if self.refused.is_power_of_two() {
             tracing::warn!(
                 client = %peer, refused = self.refused,
-                "a connection is refused, and its commands are not executed: it is of another user or machine, or its \
-                 client has closed it before its user was known. --user, --password and --any-user serve both"
+                "a connection is refused, and its commands are not executed: it is of another user \
+                 or machine, or its client has closed it before its user was known. --user, \
+                 --password and --any-user serve both"
             );
         }
         Some(DENIED)
@@ -159,7 +193,10 @@ pub(super) mod tests {
     fn only_a_private_listener_refuses_other_machines() {
         let (socket, _client, own) = socket_pair();
         let other = ([192, 0, 2, 1], 1000).into();
-        assert_eq!([own, other].map(|peer| bind(true).refusal(&socket, peer)), [None, Some(DENIED)]);
+        assert_eq!(
+            [own, other].map(|peer| bind(true).refusal(&socket, peer)),
+            [None, Some(DENIED)]
+        );
         assert_eq!(bind(false).refusal(&socket, other), None);
     }
 }

@@ -9,8 +9,18 @@ use crate::resp::{Blob, Command, write};
 const NAMES_MAX: usize = 64;
 const NAME_LEN_MAX: usize = 64;
 /// Name prefixes of the channels of Redis Sentinel, without the leading `+` or `-`.
-const EVENTS: [&str; 10] =
-    ["switch-master", "sdown", "odown", "slave", "replica", "sentinel", "failover", "reboot", "convert-to", "promoted"];
+const EVENTS: [&str; 10] = [
+    "switch-master",
+    "sdown",
+    "odown",
+    "slave",
+    "replica",
+    "sentinel",
+    "failover",
+    "reboot",
+    "convert-to",
+    "promoted",
+];
 
 /// The Sentinel subscriptions of one connection, each as (whether it is a pattern, name).
 #[derive(Debug, Default)]
@@ -23,14 +33,23 @@ impl Listening {
     /// Sentinel commands, so all its channel names count as Sentinel channels.
     pub(super) fn takes(&self, command: &Command, has_only_sentinel: bool) -> bool {
         fn without_sign(name: &[u8]) -> Option<&[u8]> {
-            ["+", "-", "[-+]", "[+-]"].iter().find_map(|sign| name.strip_prefix(sign.as_bytes()))
+            ["+", "-", "[-+]", "[+-]"]
+                .iter()
+                .find_map(|sign| name.strip_prefix(sign.as_bytes()))
         }
         // node-redis has one name without a sign among its others.
-        let is_event = |name| EVENTS.iter().any(|it| without_sign(name).unwrap_or(name).starts_with(it.as_bytes()));
+        let is_event = |name| {
+            EVENTS.iter().any(|it| {
+                without_sign(name)
+                    .unwrap_or(name)
+                    .starts_with(it.as_bytes())
+            })
+        };
         let names = || command.arguments().skip(1);
         match command.name {
             "subscribe" | "psubscribe" => {
-                let are_events = || names().all(is_event) && names().any(|name| without_sign(name).is_some());
+                let are_events =
+                    || names().all(is_event) && names().any(|name| without_sign(name).is_some());
                 self.0.len() + command.len() - 1 <= NAMES_MAX
                     && names().all(|name| name.len() <= NAME_LEN_MAX)
                     && (has_only_sentinel || are_events())
@@ -46,19 +65,33 @@ impl Listening {
         let is_pattern = command.name.starts_with('p');
         let mut names: Vec<Blob> = command.arguments().skip(1).map(Blob::from).collect();
         if names.is_empty() {
-            names.extend(self.0.iter().filter(|own| own.0 == is_pattern).map(|own| own.1.clone()));
+            names.extend(
+                self.0
+                    .iter()
+                    .filter(|own| own.0 == is_pattern)
+                    .map(|own| own.1.clone()),
+            );
         }
         let confirm = |name, count| {
             let kind = write::bulk(command.name.as_bytes());
-            [vec![write::push_tag(resp3)], b"3\r\n".into(), kind, name, write::integer(count)].concat()
+            [
+                vec![write::push_tag(resp3)],
+                b"3\r\n".into(),
+                kind,
+                name,
+                write::integer(count),
+            ]
+            .concat()
         };
         if names.is_empty() {
             return confirm(write::null(resp3), self.0.len());
         }
         let change = |name: Blob| {
-            let (encoded, item) = (write::bulk(&name), (is_pattern, name));
+            let encoded = write::bulk(&name);
+            let item = (is_pattern, name);
             self.0.retain(|own| *own != item);
-            self.0.extend((!command.name.contains("un")).then_some(item));
+            self.0
+                .extend((!command.name.contains("un")).then_some(item));
             confirm(encoded, self.0.len())
         };
         names.into_iter().flat_map(change).collect()
@@ -69,15 +102,20 @@ impl Listening {
     }
 
     pub(super) fn has_pattern_for(&self, channel: &str) -> bool {
-        self.0.iter().any(|(is_pattern, name)| *is_pattern && matches(name, channel.as_bytes()))
+        self.0
+            .iter()
+            .any(|(is_pattern, name)| *is_pattern && matches(name, channel.as_bytes()))
     }
 
     /// Encodes a message on `channel` as one RESP array for each matching subscription of the
     /// connection.
     pub(super) fn messages(&self, channel: &str, message: &str) -> Vec<Vec<u8>> {
-        let (channel, message) = (channel.as_bytes(), message.as_bytes());
+        let channel = channel.as_bytes();
+        let message = message.as_bytes();
         let encode = |(is_pattern, name): &(bool, Blob)| match is_pattern {
-            true => matches(name, channel).then(|| write::array(&[b"pmessage", name, channel, message])),
+            true => {
+                matches(name, channel).then(|| write::array(&[b"pmessage", name, channel, message]))
+            }
             false => (**name == *channel).then(|| write::array(&[b"message", channel, message])),
         };
         self.0.iter().filter_map(encode).collect()
@@ -91,9 +129,20 @@ fn matches(mut pattern: &[u8], text: &[u8]) -> bool {
     let mut ends = 1_u64;
     while let Some((&first, rest)) = pattern.split_first() {
         let list_len = rest.iter().position(|byte| first == b'[' && *byte == b']');
-        let accepts = |byte: &u8| list_len.map_or(first == b'?' || first == *byte, |len| rest[..len].contains(byte));
-        let accepted = text.iter().rev().fold(0, |bits, byte| bits << 1 | u64::from(accepts(byte)));
-        ends = if first == b'*' { ends | ends.wrapping_neg() } else { (ends & accepted) << 1 };
+        let accepts = |byte: &u8| {
+            list_len.map_or(first == b'?' || first == *byte, |len| {
+                rest[..len].contains(byte)
+            })
+        };
+        let accepted = text
+            .iter()
+            .rev()
+            .fold(0, |bits, byte| bits << 1 | u64::from(accepts(byte)));
+        ends = if first == b'*' {
+            ends | ends.wrapping_neg()
+        } else {
+            (ends & accepted) << 1
+        };
         pattern = &rest[list_len.map_or(0, |len| len + 1)..];
     }
     ends >> text.len() & 1 == 1

@@ -134,37 +134,70 @@ impl FrontEnd {
     /// Fails if the listening address, a file or a name in `options` cannot be used. Also fails if
     /// the maximum request length is too small to hold a command.
     pub fn bind(options: Options) -> io::Result<Self> {
-        let (limit, least) = (options.client.request_max, 2 * OVERHEAD_MAX);
+        let limit = options.client.request_max;
+        let least = 2 * OVERHEAD_MAX;
         if limit < least {
-            let why =
-                format!("`limits.request_max` is {limit}, which leaves no room for commands; set at least {least}");
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
-        }
-        let mut names = options.announce.iter().map(|(host, _)| host).chain(Some(&options.master_name));
-        if let Some(name) = names.find(|it| it.len() > NAME_LEN_MAX || !it.bytes().all(|byte| byte.is_ascii_graphic()))
-        {
             let why = format!(
-                "clients of Sentinel cannot be told {name:?}; use one word of up to {NAME_LEN_MAX} ASCII characters"
+                "`limits.request_max` is {limit}, which leaves no room for commands; set at least \
+                 {least}"
             );
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
-        let users = Users::read(&options.users, &options.passwords, options.sentinel_password.as_deref())?;
-        let certificate = options.tls.map(|(chain, key)| Certificate::load(&chain, &key)).transpose()?;
-        let (poll, clock) = (Poll::new()?, Clock::new());
+        let mut names = options
+            .announce
+            .iter()
+            .map(|(host, _)| host)
+            .chain(Some(&options.master_name));
+        if let Some(name) = names
+            .find(|it| it.len() > NAME_LEN_MAX || !it.bytes().all(|byte| byte.is_ascii_graphic()))
+        {
+            let why = format!(
+                "clients of Sentinel cannot be told {name:?}; use one word of up to \
+                 {NAME_LEN_MAX} ASCII characters"
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        }
+        let users = Users::read(
+            &options.users,
+            &options.passwords,
+            options.sentinel_password.as_deref(),
+        )?;
+        let certificate = options
+            .tls
+            .map(|(chain, key)| Certificate::load(&chain, &key))
+            .transpose()?;
+        let poll = Poll::new()?;
+        let clock = Clock::new();
         let mut listener = Listener::bind(options.listen, options.is_private, CONNECTIONS_MAX)?;
         listener.register(poll.registry(), LISTENER)?;
         let (origin, machine) = listener.origin();
-        let sentinel = Sentinel::new(options.master_name, options.announce, machine, listener.address().port());
+        let sentinel = Sentinel::new(
+            options.master_name,
+            options.announce,
+            machine,
+            listener.address().port(),
+        );
         let open = |(name, key_file)| Link::open(name, key_file, &options.client, origin);
-        let links = users.key_files().chain([("the front end", None)]).map(open).collect::<io::Result<Vec<_>>>()?;
-        links.iter().try_for_each(|link| link.register(poll.registry(), LINKS))?;
-        let files = hovercraft_platform::process::raise_open_files().saturating_sub(32 + 8 * links.len());
+        let links = users
+            .key_files()
+            .chain([("the front end", None)])
+            .map(open)
+            .collect::<io::Result<Vec<_>>>()?;
+        links
+            .iter()
+            .try_for_each(|link| link.register(poll.registry(), LINKS))?;
+        let files =
+            hovercraft_platform::process::raise_open_files().saturating_sub(32 + 8 * links.len());
         Ok(Self {
             poll,
             clock,
             now: clock.now(),
             len_max: options.client.request_max.saturating_sub(OVERHEAD_MAX),
-            connections: Connections::new(files.min(CONNECTIONS_MAX), listener.address(), certificate),
+            connections: Connections::new(
+                files.min(CONNECTIONS_MAX),
+                listener.address(),
+                certificate,
+            ),
             exports: Exports::default(),
             listener,
             users,
@@ -200,11 +233,24 @@ impl FrontEnd {
         unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1000 as libc::c_ulong) };
         let mut events = Events::with_capacity(1024);
         loop {
-            let links_due = self.links.iter().map(Link::poll_after).min().unwrap_or_default();
+            let links_due = self
+                .links
+                .iter()
+                .map(Link::poll_after)
+                .min()
+                .unwrap_or_default();
             let due = self.probe.due().min(self.connections.due());
-            let due = self.links.iter().filter_map(Link::held_until).fold(due, Instant::min);
+            let due = self
+                .links
+                .iter()
+                .filter_map(Link::held_until)
+                .fold(due, Instant::min);
             let has_work = self.connections.ready() > 0 || self.has_to_accept();
-            let mut timeout = if has_work { Duration::ZERO } else { links_due.min(due.since(self.clock.now())) };
+            let mut timeout = if has_work {
+                Duration::ZERO
+            } else {
+                links_due.min(due.since(self.clock.now()))
+            };
             if !timeout.is_zero() && self.links.iter().any(|link| link.pause(timeout)) {
                 timeout = Duration::ZERO;
             }
@@ -248,7 +294,8 @@ impl FrontEnd {
                 self.accept();
             }
         }
-        self.exports.pass_on(&mut self.connections, (self.poll.registry(), LINKS));
+        self.exports
+            .pass_on(&mut self.connections, (self.poll.registry(), LINKS));
         self.connections.wake_stalled(self.now);
         self.release_closed();
         for at in 0..self.connections.ready() {
@@ -258,16 +305,26 @@ impl FrontEnd {
             self.serve_next();
         }
         if self.probe.may_report() {
-            let reach = self.listener.reach(self.links[self.links.len() - 1].node_addresses());
+            let reach = self
+                .listener
+                .reach(self.links[self.links.len() - 1].node_addresses());
             self.sentinel.refresh(reach, self.connections.take_usage());
         } else if self.connections.has_unlisted() {
             self.probe.hurry();
         }
-        if let Some(question) = self.probe.ask(self.now, self.connections.tally(), &self.sentinel) {
+        if let Some(question) = self
+            .probe
+            .ask(self.now, self.connections.tally(), &self.sentinel)
+        {
             self.own_link().queue(question);
         }
-        self.probe.take_released().into_iter().for_each(|(user, part)| self.links[user].queue(part));
-        self.links.iter_mut().try_for_each(|link| link.flush(self.clock.now()))
+        self.probe
+            .take_released()
+            .into_iter()
+            .for_each(|(user, part)| self.links[user].queue(part));
+        self.links
+            .iter_mut()
+            .try_for_each(|link| link.flush(self.clock.now()))
     }
 
     fn own_link(&mut self) -> &mut Link {
@@ -279,10 +336,19 @@ impl FrontEnd {
     }
 
     fn accept(&mut self) {
-        let Some((socket, peer)) = self.listener.accept() else { return };
+        let Some((socket, peer)) = self.listener.accept() else {
+            return;
+        };
         let refusal = self.listener.refusal(&socket, peer);
         let peer = (peer, self.sentinel.host(peer.ip()));
-        self.connections.admit(socket, peer, refusal, self.users.initial(), self.poll.registry(), self.now);
+        self.connections.admit(
+            socket,
+            peer,
+            refusal,
+            self.users.initial(),
+            self.poll.registry(),
+            self.now,
+        );
         self.release_closed();
     }
 
@@ -305,8 +371,11 @@ impl FrontEnd {
             None => {}
         }
         if let Some((id, user)) = self.connections.take_export()
-            && let Err(error) =
-                self.exports.begin((id, user), self.links[user].options(), (self.poll.registry(), LINKS))
+            && let Err(error) = self.exports.begin(
+                (id, user),
+                self.links[user].options(),
+                (self.poll.registry(), LINKS),
+            )
         {
             self.abandon(id, &format!("ERR no export: {error}"));
         }
@@ -314,14 +383,18 @@ impl FrontEnd {
     }
 
     fn receive(&mut self, link: usize) -> io::Result<()> {
-        self.links[link].receive(self.now)?.into_iter().for_each(|news| self.handle_news(link, news));
+        self.links[link]
+            .receive(self.now)?
+            .into_iter()
+            .for_each(|news| self.handle_news(link, news));
         Ok(())
     }
 
     fn handle_news(&mut self, link: usize, news: News) {
         match news {
             News::Notices(notices) => {
-                Notice::parse_all(&notices).for_each(|(notice, payload)| self.handle_notice(link, notice, payload));
+                Notice::parse_all(&notices)
+                    .for_each(|(notice, payload)| self.handle_notice(link, notice, payload));
             }
             News::Refused { parts, reply } => {
                 for (id, count) in parts {
@@ -330,12 +403,15 @@ impl FrontEnd {
             }
             News::ReadOnly { parts, reply } => {
                 for (id, count) in parts {
-                    let is_mixed = self.connections.change(id, |it| it.separate_writes(count)) == Some(true);
+                    let is_mixed =
+                        self.connections.change(id, |it| it.separate_writes(count)) == Some(true);
                     let answered = if is_mixed { 0 } else { count };
                     self.complete(id, answered, &reply.repeat(answered));
                 }
             }
-            News::Retry(parts) => parts.into_iter().for_each(|(id, _)| self.complete(id, 0, b"")),
+            News::Retry(parts) => parts
+                .into_iter()
+                .for_each(|(id, _)| self.complete(id, 0, b"")),
             // A connection that still exists has sent RESET, and gets an error for it.
             News::LeavesLost(ids) => {
                 for id in ids {
@@ -344,10 +420,14 @@ impl FrontEnd {
                     }
                 }
             }
-            News::Unknown { parts, error } => parts.into_iter().for_each(|(id, _)| self.abandon(id, &error)),
+            News::Unknown { parts, error } => parts
+                .into_iter()
+                .for_each(|(id, _)| self.abandon(id, &error)),
             // The clients of the closed connections connect and subscribe again.
             News::MessagesLost { error } => {
-                let affected = self.connections.awaiting_messages(link, &self.links[link].without_messages());
+                let affected = self
+                    .connections
+                    .awaiting_messages(link, &self.links[link].without_messages());
                 affected.into_iter().for_each(|id| self.abandon(id, &error));
                 // A wake-up may be among the messages, and the service does not repeat it.
                 self.links[link].leave(COLLECT);
@@ -357,10 +437,20 @@ impl FrontEnd {
 
     fn handle_notice(&mut self, link: usize, notice: Notice, payload: &[u8]) {
         let (id, exists) = match notice {
-            Notice::Done { connection, answered } => return self.complete(connection, answered, payload),
+            Notice::Done {
+                connection,
+                answered,
+            } => return self.complete(connection, answered, payload),
             Notice::Digest => return,
             Notice::WakeUp => return self.links[link].leave(COLLECT),
-            Notice::Replaced => return self.handle_news(link, News::MessagesLost { error: UNKNOWN.to_owned() }),
+            Notice::Replaced => {
+                return self.handle_news(
+                    link,
+                    News::MessagesLost {
+                        error: UNKNOWN.to_owned(),
+                    },
+                );
+            }
             Notice::Status(status) => {
                 self.probe.note_status(status, link + 1 == self.links.len());
                 return self.scripts.set_threshold(self.probe.status().busy_millis);
@@ -368,15 +458,22 @@ impl FrontEnd {
             Notice::Peers(peers, changed_at) => {
                 let changes = self.sentinel.adopt(peers, changed_at);
                 if !changes.is_empty() {
-                    self.connections.change_all(|connection| connection.announce(&self.sentinel, &changes));
+                    self.connections
+                        .change_all(|connection| connection.announce(&self.sentinel, &changes));
                 }
                 return self.release_closed();
             }
             Notice::Node(node) => return self.probe.note_node(node),
             Notice::Totals(totals) => return self.probe.note_totals(totals, self.now),
-            Notice::Counted(count) => return self.connections.tally().add(&String::from_utf8_lossy(payload), count),
+            Notice::Counted(count) => {
+                return self
+                    .connections
+                    .tally()
+                    .add(&String::from_utf8_lossy(payload), count);
+            }
             Notice::Published(ids) => {
-                ids.into_iter().for_each(|id| self.connections.publish(id, payload));
+                ids.into_iter()
+                    .for_each(|id| self.connections.publish(id, payload));
                 return self.release_closed();
             }
             Notice::Missed(id) => {
@@ -389,7 +486,10 @@ impl FrontEnd {
             }
             Notice::Long(id) => (id, self.change(id, Connection::expect_long_reply)),
             Notice::Blocked(id) => (id, self.change(id, Connection::block)),
-            Notice::Subscribed(id, counts) => (id, self.change(id, |connection| connection.set_subscriptions(counts))),
+            Notice::Subscribed(id, counts) => (
+                id,
+                self.change(id, |connection| connection.set_subscriptions(counts)),
+            ),
         };
         // The end of the connection may have overtaken its last command.
         if !exists {
@@ -421,10 +521,20 @@ impl FrontEnd {
     fn answer_probe(&mut self, reply: &[u8]) {
         let is_cut_off = self.own_link().is_cut_off();
         if self.probe.answered(reply, is_cut_off, self.now) {
-            let error =
-                format!("{UNKNOWN} ({})", self.probe.refusal().unwrap_or_default().trim_start_matches("LOADING "));
-            self.connections
-                .change_all(|it| if it.is_waiting() || it.is_subscribed() { it.fail(&error) } else { it.close() });
+            let error = format!(
+                "{UNKNOWN} ({})",
+                self.probe
+                    .refusal()
+                    .unwrap_or_default()
+                    .trim_start_matches("LOADING ")
+            );
+            self.connections.change_all(|it| {
+                if it.is_waiting() || it.is_subscribed() {
+                    it.fail(&error)
+                } else {
+                    it.close()
+                }
+            });
             self.release_closed();
         }
     }
@@ -442,7 +552,9 @@ impl FrontEnd {
     /// reply with which that script has ended.
     fn end_script(&mut self, id: u64, output: &[u8]) {
         if let Some((killers, reply)) = self.scripts.end(id, output) {
-            killers.into_iter().for_each(|killer| self.complete(killer, 1, &reply));
+            killers
+                .into_iter()
+                .for_each(|killer| self.complete(killer, 1, &reply));
         }
     }
 

@@ -73,7 +73,10 @@ pub(super) struct Probe {
 
 impl Probe {
     pub(super) fn new(memory_max: Option<u64>) -> Self {
-        Self { memory_max, ..Self::default() }
+        Self {
+            memory_max,
+            ..Self::default()
+        }
     }
 
     /// Returns when the caller should next call [`ask`](Self::ask), which polls the service's
@@ -115,15 +118,23 @@ impl Probe {
     /// Returns the next request of the periodic status poll, if one is due: an `INFO` command, or a
     /// report of this process's statistics to the service. No further request is due until this one
     /// is answered.
-    pub(super) fn ask(&mut self, now: Instant, tally: &mut Tally, sentinel: &Sentinel) -> Option<Part> {
+    pub(super) fn ask(
+        &mut self,
+        now: Instant,
+        tally: &mut Tally,
+        sentinel: &Sentinel,
+    ) -> Option<Part> {
         let job = match std::mem::take(&mut self.phase) {
             Phase::Idle if now >= self.due || !self.askers[0].is_empty() => {
                 self.askers.swap(0, 1);
                 self.phase = Phase::Reading;
-                Job::Commands(Pipeline::One(Command::of(&[b"info", b"server", b"memory", b"stats", b"cpu"])))
+                Job::Commands(Pipeline::One(Command::of(&[
+                    b"info", b"server", b"memory", b"stats", b"cpu",
+                ])))
             }
             Phase::Read(mut report) => {
-                let is_needed = !sentinel.is_current(self.status.listings_changed_at) || !self.askers[1].is_empty();
+                let is_needed = !sentinel.is_current(self.status.listings_changed_at)
+                    || !self.askers[1].is_empty();
                 if is_needed || self.reported.is_some_and(|at| now >= at + REPORT_EVERY) {
                     report.counts = tally.take();
                 }
@@ -139,7 +150,12 @@ impl Probe {
                 return None;
             }
         };
-        Some(Part { connection: OWN, mode: Mode::default(), job, output_len: 0 })
+        Some(Part {
+            connection: OWN,
+            mode: Mode::default(),
+            job,
+            output_len: 0,
+        })
     }
 
     /// Handles `reply`, the cluster's answer to the status poll from [`ask`](Self::ask). It may be
@@ -151,25 +167,39 @@ impl Probe {
             if self.refusal.take().is_some() {
                 tracing::info!("this front end reaches its cluster");
             }
-            let number = |name| read::field(reply, name).and_then(|value| value.parse().ok()).unwrap_or(0);
+            let number = |name| {
+                read::field(reply, name)
+                    .and_then(|value| value.parse().ok())
+                    .unwrap_or(0)
+            };
             (self.version, self.used_memory) = (Some(version.to_owned()), number("used_memory"));
-            let (server, readings) = (self.node.wrapping_add(number("process_id")), info::readings(reply));
-            self.phase =
-                Phase::Read(Box::new(Report { server, index: self.status.index, readings, counts: Counts::default() }));
+            let server = self.node.wrapping_add(number("process_id"));
+            let readings = info::readings(reply);
+            self.phase = Phase::Read(Box::new(Report {
+                server,
+                index: self.status.index,
+                readings,
+                counts: Counts::default(),
+            }));
             return false;
         }
         let why = String::from_utf8_lossy(reply.trim_ascii()).replace("-ERR not executed: ", "");
         let is_lost = reply != write::OK && (is_cut_off || self.version.is_none());
         let is_new = is_lost && self.refusal.is_none();
         if is_new {
-            tracing::warn!("this front end does not reach its cluster, and refuses commands: {why}");
+            tracing::warn!(
+                "this front end does not reach its cluster, and refuses commands: {why}"
+            );
         } else if !self.has_result && !is_reading && reply != write::OK {
             tracing::warn!(
-                "the other front ends and the counters of INFO will lack this one, whose own key should permit writes: {why}"
+                "the other front ends and the counters of INFO will lack this one, whose own key \
+                 should permit writes: {why}"
             );
         }
         if is_lost {
-            self.refusal = Some(format!("LOADING this front end does not reach its cluster: {why}"));
+            self.refusal = Some(format!(
+                "LOADING this front end does not reach its cluster: {why}"
+            ));
         }
         self.end_round(now);
         is_new
@@ -179,7 +209,12 @@ impl Probe {
         let [_, present, ended] = &mut self.askers;
         ended.append(present);
         (self.phase, self.has_result, self.ended) = (Phase::Idle, true, now);
-        self.due = now + if self.memory_max().is_some() && self.refusal.is_none() { INTERVAL_MIN } else { INTERVAL };
+        self.due = now
+            + if self.memory_max().is_some() && self.refusal.is_none() {
+                INTERVAL_MIN
+            } else {
+                INTERVAL
+            };
     }
 
     /// Stores the `status` that the replicated service has reported, unless the stored status has a
@@ -202,7 +237,8 @@ impl Probe {
     }
 
     pub(super) fn note_totals(&mut self, totals: Counts, now: Instant) {
-        let (commands, (then, before, _)) = (info::commands(&totals), self.rate);
+        let commands = info::commands(&totals);
+        let (then, before, _) = self.rate;
         if now >= then + REPORT_EVERY {
             let rate = commands.saturating_sub(before) as f64 / now.since(then).as_secs_f64();
             self.rate = (now, commands, if before > 0 { rate as u64 } else { 0 });
@@ -244,13 +280,17 @@ impl Probe {
 
     /// Bytes of a server's memory above which commands that add data are refused.
     pub(super) fn memory_max(&self) -> Option<u64> {
-        self.memory_max.into_iter().chain(Some(self.status.memory_max).filter(|bytes| *bytes > 0)).min()
+        self.memory_max
+            .into_iter()
+            .chain(Some(self.status.memory_max).filter(|bytes| *bytes > 0))
+            .min()
     }
 
     /// Whether the Redis server that answered the latest status poll used more memory than its
     /// limit.
     pub(super) fn is_out_of_memory(&self) -> bool {
-        self.memory_max().is_some_and(|limit| self.used_memory > limit)
+        self.memory_max()
+            .is_some_and(|limit| self.used_memory > limit)
     }
 
     /// Checks an invariant: panics if a client's `INFO` command waits for the current poll of the
@@ -270,14 +310,24 @@ pub(super) mod tests {
 
     /// Completes a round in which a server uses so many bytes. Returns whether it had a report.
     pub(in crate::front_end) fn round(probe: &mut Probe, now: Instant, used: u64) -> bool {
-        let (tally, mut sentinel) = (&mut Tally::default(), sentinel());
+        let tally = &mut Tally::default();
+        let mut sentinel = sentinel();
         if probe.reported.is_some() {
             sentinel.adopt(Vec::new(), 0);
         }
-        assert!(probe.ask(now, tally, &sentinel).is_some() && probe.ask(now, tally, &sentinel).is_none());
-        probe.answered(format!("redis_version:7\r\nused_memory:{used}\r\n").as_bytes(), false, now);
-        let has_report =
-            probe.ask(now, tally, &sentinel).inspect(|_| _ = probe.answered(write::OK, false, now)).is_some();
+        assert!(
+            probe.ask(now, tally, &sentinel).is_some()
+                && probe.ask(now, tally, &sentinel).is_none()
+        );
+        probe.answered(
+            format!("redis_version:7\r\nused_memory:{used}\r\n").as_bytes(),
+            false,
+            now,
+        );
+        let has_report = probe
+            .ask(now, tally, &sentinel)
+            .inspect(|_| _ = probe.answered(write::OK, false, now))
+            .is_some();
         probe.check();
         has_report
     }
@@ -291,26 +341,48 @@ pub(super) mod tests {
     fn commands_are_refused_before_the_first_reply_and_without_a_majority_but_not_under_overload() {
         let mut probe = Probe::new(None);
         assert!(!probe.has_result() && fail(&mut probe, START, false));
-        assert_eq!(probe.refusal(), Some("LOADING this front end does not reach its cluster: no node answers"));
+        assert_eq!(
+            probe.refusal(),
+            Some("LOADING this front end does not reach its cluster: no node answers")
+        );
         round(&mut probe, START + INTERVAL, 5);
         assert!(!fail(&mut probe, START + 2 * INTERVAL, false) && probe.refusal().is_none());
-        assert!(fail(&mut probe, START + 3 * INTERVAL, true) && !fail(&mut probe, START + 4 * INTERVAL, true));
+        assert!(
+            fail(&mut probe, START + 3 * INTERVAL, true)
+                && !fail(&mut probe, START + 4 * INTERVAL, true)
+        );
         assert!(probe.refusal().is_some());
     }
 
     #[test]
     fn the_lower_of_two_memory_limits_counts() {
         let mut probe = Probe::new(Some(100));
-        for (at, set, used, is_above) in [(0, 0, 100, false), (1, 500, 101, true), (2, 6, 7, true), (3, 0, 7, false)] {
-            probe.note_status(Status { memory_max: set, ..Status::default() }, true);
-            assert_eq!(round(&mut probe, START + at * INTERVAL, used), at == 0, "an idle front end reports once");
+        for (at, set, used, is_above) in [
+            (0, 0, 100, false),
+            (1, 500, 101, true),
+            (2, 6, 7, true),
+            (3, 0, 7, false),
+        ] {
+            probe.note_status(
+                Status {
+                    memory_max: set,
+                    ..Status::default()
+                },
+                true,
+            );
+            assert_eq!(
+                round(&mut probe, START + at * INTERVAL, used),
+                at == 0,
+                "an idle front end reports once"
+            );
             assert_eq!(probe.is_out_of_memory(), is_above);
         }
     }
 
     #[test]
     fn info_waits_for_a_round_that_begins_after_it() {
-        let (mut probe, tally) = (Probe::new(None), &mut Tally::default());
+        let mut probe = Probe::new(None);
+        let tally = &mut Tally::default();
         let reading = probe.ask(START, tally, &sentinel()).unwrap();
         probe.hold(0, reading);
         probe.answered(ERROR, false, START);

@@ -90,17 +90,35 @@ impl Changes {
 impl Sentinel {
     /// Creates the Redis Sentinel emulation for a front end (the proxy to which Redis clients
     /// connect) that listens on `port` of `machine`.
-    pub(super) fn new(master: String, announced: Option<(String, u16)>, machine: u64, port: u16) -> Self {
+    pub(super) fn new(
+        master: String,
+        announced: Option<(String, u16)>,
+        machine: u64,
+        port: u16,
+    ) -> Self {
         let port = announced.as_ref().map_or(port, |(_, port)| *port);
-        let own = Listing { master, machine, port, ..Listing::default() };
-        Self { own, announced, peers: Vec::new(), listed_at: None }
+        let own = Listing {
+            master,
+            machine,
+            port,
+            ..Listing::default()
+        };
+        Self {
+            own,
+            announced,
+            peers: Vec::new(),
+            listed_at: None,
+        }
     }
 
     /// Returns a hash that identifies the host of the client at `ip`. A loopback address is the
     /// same on every machine, so in that case this machine's identity is hashed instead.
     pub(super) fn host(&self, ip: IpAddr) -> Host {
-        let name =
-            if ip.to_canonical().is_loopback() { self.own.machine.to_string() } else { ip.to_canonical().to_string() };
+        let name = if ip.to_canonical().is_loopback() {
+            self.own.machine.to_string()
+        } else {
+            ip.to_canonical().to_string()
+        };
         digest_of(&DigestKey::default(), [0; 3], name.as_bytes()).0 as Host
     }
 
@@ -108,11 +126,26 @@ impl Sentinel {
     /// address, and the hosts of the clients in `connections`. `reach` says where clients can reach
     /// this proxy, and is ignored if the configuration names an address to announce.
     pub(super) fn refresh(&mut self, reach: Reach, connections: impl Iterator<Item = Usage>) {
-        let reach = self.announced.as_ref().map_or(reach, |(host, _)| Reach::Everywhere(host.clone()));
-        let mut own = Listing { reach, users: BTreeSet::new(), listeners: BTreeSet::new(), ..self.own.clone() };
-        for Usage { host, is_user, is_listener } in connections {
-            own.users.extend((is_user && own.users.len() < HOSTS_MAX).then_some(host));
-            own.listeners.extend((is_listener && own.listeners.len() < HOSTS_MAX).then_some(host));
+        let reach = self
+            .announced
+            .as_ref()
+            .map_or(reach, |(host, _)| Reach::Everywhere(host.clone()));
+        let mut own = Listing {
+            reach,
+            users: BTreeSet::new(),
+            listeners: BTreeSet::new(),
+            ..self.own.clone()
+        };
+        for Usage {
+            host,
+            is_user,
+            is_listener,
+        } in connections
+        {
+            own.users
+                .extend((is_user && own.users.len() < HOSTS_MAX).then_some(host));
+            own.listeners
+                .extend((is_listener && own.listeners.len() < HOSTS_MAX).then_some(host));
         }
         if own != self.own {
             (self.own, self.listed_at) = (own, None);
@@ -127,8 +160,16 @@ impl Sentinel {
     /// the other proxies. With `is_user`, it must be among the hosts that access data, and with
     /// `is_listener` among those that subscribe to Sentinel events. A full list counts as
     /// containing every host.
-    pub(super) fn covers(&self, Usage { host, is_user, is_listener }: Usage) -> bool {
-        (!is_user || may_contain(&self.own.users, host)) && (!is_listener || may_contain(&self.own.listeners, host))
+    pub(super) fn covers(
+        &self,
+        Usage {
+            host,
+            is_user,
+            is_listener,
+        }: Usage,
+    ) -> bool {
+        (!is_user || may_contain(&self.own.users, host))
+            && (!is_listener || may_contain(&self.own.listeners, host))
     }
 
     /// Whether this Redis proxy (front end) is in sync with the cluster's list of proxies, which is
@@ -144,10 +185,20 @@ impl Sentinel {
     /// disappeared. One that has restarted at the same address counts as neither.
     pub(super) fn adopt(&mut self, peers: Vec<Listing>, changed_at: u64) -> Changes {
         let lacking_in = |all: &[Listing], other: &[Listing]| {
-            let is_in_other = |one: &Listing| other.iter().any(|it| (&it.reach, it.port) == (&one.reach, one.port));
-            all.iter().filter(|one| !is_in_other(one)).cloned().collect()
+            let is_in_other = |one: &Listing| {
+                other
+                    .iter()
+                    .any(|it| (&it.reach, it.port) == (&one.reach, one.port))
+            };
+            all.iter()
+                .filter(|one| !is_in_other(one))
+                .cloned()
+                .collect()
         };
-        let changes = Changes { came: lacking_in(&peers, &self.peers), gone: lacking_in(&self.peers, &peers) };
+        let changes = Changes {
+            came: lacking_in(&peers, &self.peers),
+            gone: lacking_in(&self.peers, &peers),
+        };
         (self.peers, self.listed_at) = (peers, Some(changed_at));
         changes
     }
@@ -158,9 +209,19 @@ impl Sentinel {
     /// The events depend on which proxy (front end) the client has used for its data. Client
     /// libraries use separate connections for events and for data, so the client is recognised by
     /// its host.
-    pub(super) fn events(&self, changes: &Changes, client: Client, by_pattern: bool) -> Vec<(&'static str, String)> {
-        let (name, master) = (&self.own.master, self.usual_master(client).join(" "));
-        let has_other = self.peers.iter().chain([&self.own]).any(|it| it.users.contains(&client.host));
+    pub(super) fn events(
+        &self,
+        changes: &Changes,
+        client: Client,
+        by_pattern: bool,
+    ) -> Vec<(&'static str, String)> {
+        let name = &self.own.master;
+        let master = self.usual_master(client).join(" ");
+        let has_other = self
+            .peers
+            .iter()
+            .chain([&self.own])
+            .any(|it| it.users.contains(&client.host));
         let has_lost = |gone: &&Listing| match client.has_asked {
             // Jedis asks and listens at each sentinel. Its pool may be empty, and it never asks
             // again.
@@ -170,19 +231,38 @@ impl Sentinel {
             false => may_contain(&gone.users, client.host) && (by_pattern || !has_other),
         };
         let switch = |gone| {
-            let old = self.address_of(gone, client).unwrap_or_else(|| self.address(client)).join(" ");
+            let old = self
+                .address_of(gone, client)
+                .unwrap_or_else(|| self.address(client))
+                .join(" ");
             (SWITCH, format!("{name} {old} {master}"))
         };
-        let introduce =
-            |new: Address| (NEW_SENTINEL, format!("sentinel {} {} @ {name} {master}", id(&new), new.join(" ")));
-        let came = changes.came.iter().filter_map(|peer| self.address_of(peer, client));
-        changes.gone.iter().filter(has_lost).map(switch).chain(came.map(introduce)).collect()
+        let introduce = |new: Address| {
+            (
+                NEW_SENTINEL,
+                format!("sentinel {} {} @ {name} {master}", id(&new), new.join(" ")),
+            )
+        };
+        let came = changes
+            .came
+            .iter()
+            .filter_map(|peer| self.address_of(peer, client));
+        changes
+            .gone
+            .iter()
+            .filter(has_lost)
+            .map(switch)
+            .chain(came.map(introduce))
+            .collect()
     }
 
     /// Returns the host and port that a Redis client is told to use for this proxy. That is the
     /// configured address to announce, or else the address to which the client has connected.
     fn address(&self, Client { at, .. }: Client) -> Address {
-        let (host, port) = self.announced.clone().unwrap_or_else(|| (at.ip().to_canonical().to_string(), at.port()));
+        let (host, port) = self
+            .announced
+            .clone()
+            .unwrap_or_else(|| (at.ip().to_canonical().to_string(), at.port()));
         [host, port.to_string()]
     }
 
@@ -203,7 +283,11 @@ impl Sentinel {
     /// once.
     fn others(&self, client: Client) -> Vec<Address> {
         let mut others = vec![self.address(client)];
-        for address in self.peers.iter().filter_map(|peer| self.address_of(peer, client)) {
+        for address in self
+            .peers
+            .iter()
+            .filter_map(|peer| self.address_of(peer, client))
+        {
             others.extend((!others.contains(&address)).then_some(address));
         }
         others.split_off(1)
@@ -213,13 +297,24 @@ impl Sentinel {
     /// cluster. If the client's host already uses another proxy and not this one, returns that
     /// proxy's address, and otherwise this proxy's.
     fn usual_master(&self, client: Client) -> Address {
-        let is_used = |it: &&Listing| it.users.contains(&client.host) && !self.own.users.contains(&client.host);
-        let used = self.peers.iter().filter(is_used).find_map(|peer| self.address_of(peer, client));
+        let is_used = |it: &&Listing| {
+            it.users.contains(&client.host) && !self.own.users.contains(&client.host)
+        };
+        let used = self
+            .peers
+            .iter()
+            .filter(is_used)
+            .find_map(|peer| self.address_of(peer, client));
         used.unwrap_or_else(|| self.address(client))
     }
 
     /// Executes `SENTINEL` with these arguments. Returns the reply, or the error for the client.
-    pub(super) fn execute(&self, arguments: &[&[u8]], client: Client, cluster: Cluster) -> Result<Vec<u8>, String> {
+    pub(super) fn execute(
+        &self,
+        arguments: &[&[u8]],
+        client: Client,
+        cluster: Cluster,
+    ) -> Result<Vec<u8>, String> {
         let name = String::from_utf8_lossy(arguments[0]).to_lowercase();
         let is_known = arguments.get(1) == Some(&self.own.master.as_bytes());
         Ok(match (&*name, arguments.len()) {
@@ -227,27 +322,44 @@ impl Sentinel {
                 write::null_array(client.resp3)
             }
             (_, 2) if asks_for_address(arguments[0]) => {
-                let master = if client.has_asked { self.usual_master(client) } else { self.address(client) };
+                let master = if client.has_asked {
+                    self.usual_master(client)
+                } else {
+                    self.address(client)
+                };
                 write::array(&master.each_ref().map(String::as_bytes))
             }
-            ("masters" | "primaries", 1) => [b"*1\r\n", &self.describe(client, cluster)[..]].concat(),
+            ("masters" | "primaries", 1) => {
+                [b"*1\r\n", &self.describe(client, cluster)[..]].concat()
+            }
             ("myid", 1) => write::bulk(id(&self.address(client)).as_bytes()),
-            ("master" | "primary" | "replicas" | "slaves" | "sentinels" | "ckquorum", 2) if !is_known => {
+            ("master" | "primary" | "replicas" | "slaves" | "sentinels" | "ckquorum", 2)
+                if !is_known =>
+            {
                 return Err("ERR No such master with that name".into());
             }
             ("master" | "primary", 2) => self.describe(client, cluster),
             ("replicas" | "slaves", 2) => write::array(&[]),
             ("sentinels", 2) => {
                 let others = self.others(client);
-                let entries = others.iter().flat_map(|other| entry(&id(other), other, "sentinel", &[], client.resp3));
-                format!("*{}\r\n", others.len()).bytes().chain(entries).collect()
+                let entries = others
+                    .iter()
+                    .flat_map(|other| entry(&id(other), other, "sentinel", &[], client.resp3));
+                format!("*{}\r\n", others.len())
+                    .bytes()
+                    .chain(entries)
+                    .collect()
             }
-            ("ckquorum", 2) if cluster.is_serving => b"+OK this front end reaches a majority of the nodes\r\n".into(),
-            ("ckquorum", 2) => return Err("NOQUORUM this front end reaches no majority of the nodes".into()),
+            ("ckquorum", 2) if cluster.is_serving => {
+                b"+OK this front end reaches a majority of the nodes\r\n".into()
+            }
+            ("ckquorum", 2) => {
+                return Err("NOQUORUM this front end reaches no majority of the nodes".into());
+            }
             _ => {
                 return Err(format!(
-                    "ERR 'sentinel|{name:.64}' is not supported with these arguments: a front end only answers \
-                     queries. `hovercraft cluster` operates the nodes"
+                    "ERR 'sentinel|{name:.64}' is not supported with these arguments: a front end \
+                     only answers queries. `hovercraft cluster` operates the nodes"
                 ));
             }
         })
@@ -256,7 +368,9 @@ impl Sentinel {
     /// Number of other sentinels to report: at least the number of nodes minus one. A real sentinel
     /// also counts dead sentinels, and clients may insist on that number.
     fn other_count(&self, client: Client, cluster: Cluster) -> usize {
-        self.others(client).len().max(cluster.nodes.saturating_sub(1))
+        self.others(client)
+            .len()
+            .max(cluster.nodes.saturating_sub(1))
     }
 
     fn describe(&self, client: Client, cluster: Cluster) -> Vec<u8> {
@@ -264,45 +378,85 @@ impl Sentinel {
             ("role-reported", "master"),
             ("config-epoch", "0"),
             ("num-slaves", "0"),
-            ("num-other-sentinels", &self.other_count(client, cluster).to_string()),
+            (
+                "num-other-sentinels",
+                &self.other_count(client, cluster).to_string(),
+            ),
             ("quorum", &(cluster.nodes / 2 + 1).to_string()),
         ];
-        let flags = if cluster.is_serving { "master" } else { "s_down,o_down,master" };
-        entry(&self.own.master, &self.address(client), flags, &fields, client.resp3)
+        let flags = if cluster.is_serving {
+            "master"
+        } else {
+            "s_down,o_down,master"
+        };
+        entry(
+            &self.own.master,
+            &self.address(client),
+            flags,
+            &fields,
+            client.resp3,
+        )
     }
 
     /// Builds the reply to the `INFO` command, as a Redis Sentinel would give it. `version` is the
     /// Redis version to report. The master is reported as down unless `cluster` is serving.
-    pub(super) fn info(&self, command: &Command, version: &str, client: Client, cluster: Cluster) -> Vec<u8> {
-        let (address, count) = (self.address(client), self.other_count(client, cluster) + 1);
-        let (id, name, [host, port]) = (id(&address), &self.own.master, address);
+    pub(super) fn info(
+        &self,
+        command: &Command,
+        version: &str,
+        client: Client,
+        cluster: Cluster,
+    ) -> Vec<u8> {
+        let address = self.address(client);
+        let count = self.other_count(client, cluster) + 1;
+        let id = id(&address);
+        let name = &self.own.master;
+        let [host, port] = address;
         let status = if cluster.is_serving { "ok" } else { "odown" };
         let sections = [
-            ("Server", format!("redis_version:{version}\r\nredis_mode:sentinel\r\nrun_id:{id}\r\ntcp_port:{port}")),
+            (
+                "Server",
+                format!(
+                    "redis_version:{version}\r\nredis_mode:sentinel\r\nrun_id:{id}\r\ntcp_port:\
+                     {port}"
+                ),
+            ),
             (
                 "Sentinel",
                 format!(
-                    "sentinel_masters:1\r\nsentinel_tilt:0\r\n\
-                     master0:name={name},status={status},address={host}:{port},slaves=0,sentinels={count}"
+                    "sentinel_masters:1\r\nsentinel_tilt:0\r\nmaster0:name={name},status={status},\
+                     address={host}:{port},slaves=0,sentinels={count}"
                 ),
             ),
         ];
-        let is_wanted =
-            |title| command.len() == 1 || [title, "all", "default", "everything"].iter().any(|it| command.has(1, it));
+        let is_wanted = |title| {
+            command.len() == 1
+                || [title, "all", "default", "everything"]
+                    .iter()
+                    .any(|it| command.has(1, it))
+        };
         let wanted = sections.iter().filter(|(title, _)| is_wanted(title));
-        let text = Vec::from_iter(wanted.map(|(title, fields)| format!("# {title}\r\n{fields}\r\n"))).join("\r\n");
+        let text =
+            Vec::from_iter(wanted.map(|(title, fields)| format!("# {title}\r\n{fields}\r\n")))
+                .join("\r\n");
         write::verbatim(&text, client.resp3)
     }
 
     /// The reply of a sentinel to `ROLE`.
     pub(super) fn role(&self) -> Vec<u8> {
-        [b"*2\r\n$8\r\nsentinel\r\n", &write::array(&[self.own.master.as_bytes()])[..]].concat()
+        [
+            b"*2\r\n$8\r\nsentinel\r\n",
+            &write::array(&[self.own.master.as_bytes()])[..],
+        ]
+        .concat()
     }
 }
 
 /// Whether this subcommand of `SENTINEL` asks for the address of the master.
 pub(super) fn asks_for_address(name: &[u8]) -> bool {
-    [&b"get-master-addr-by-name"[..], b"get-primary-addr-by-name"].iter().any(|it| name.eq_ignore_ascii_case(it))
+    [&b"get-master-addr-by-name"[..], b"get-primary-addr-by-name"]
+        .iter()
+        .any(|it| name.eq_ignore_ascii_case(it))
 }
 
 fn may_contain(hosts: &BTreeSet<Host>, host: Host) -> bool {
@@ -316,10 +470,24 @@ fn id(address: &Address) -> String {
 }
 
 /// Describes a master or a sentinel.
-fn entry(name: &str, address: &Address, flags: &str, more: &[(&str, &str)], resp3: bool) -> Vec<u8> {
-    let fields =
-        [("name", name), ("ip", &address[0]), ("port", &address[1]), ("runid", &id(address)), ("flags", flags)];
-    let fields = fields.iter().chain(more).map(|(name, value)| (*name, write::bulk(value.as_bytes())));
+fn entry(
+    name: &str,
+    address: &Address,
+    flags: &str,
+    more: &[(&str, &str)],
+    resp3: bool,
+) -> Vec<u8> {
+    let fields = [
+        ("name", name),
+        ("ip", &address[0]),
+        ("port", &address[1]),
+        ("runid", &id(address)),
+        ("flags", flags),
+    ];
+    let fields = fields
+        .iter()
+        .chain(more)
+        .map(|(name, value)| (*name, write::bulk(value.as_bytes())));
     write::map(&Vec::from_iter(fields), resp3)
 }
 
@@ -334,21 +502,48 @@ pub(super) mod tests {
     }
 
     fn client(ip: [u8; 4], has_asked: bool) -> Client {
-        Client { at: (ip, 1).into(), host: HOST, resp3: false, has_asked }
+        Client {
+            at: (ip, 1).into(),
+            host: HOST,
+            resp3: false,
+            has_asked,
+        }
     }
 
     fn peer(name: &str, users: &[Host], listeners: &[Host]) -> Listing {
         let [users, listeners] = [users, listeners].map(|hosts| hosts.iter().copied().collect());
-        Listing { reach: Reach::Everywhere(name.into()), port: 1, users, listeners, ..Listing::default() }
+        Listing {
+            reach: Reach::Everywhere(name.into()),
+            port: 1,
+            users,
+            listeners,
+            ..Listing::default()
+        }
     }
 
     #[test]
     fn an_address_on_loopback_is_listed_only_for_clients_on_loopback() {
         let mut sentinel = sentinel();
-        let reaches = [Reach::Loopback("::1".into()), Reach::AnyAddress, Reach::Everywhere("host".into())];
-        sentinel.adopt(reaches.map(|reach| Listing { reach, port: 7, ..Listing::default() }).into(), 1);
+        let reaches = [
+            Reach::Loopback("::1".into()),
+            Reach::AnyAddress,
+            Reach::Everywhere("host".into()),
+        ];
+        sentinel.adopt(
+            reaches
+                .map(|reach| Listing {
+                    reach,
+                    port: 7,
+                    ..Listing::default()
+                })
+                .into(),
+            1,
+        );
         let others = |ip| sentinel.others(client(ip, false)).concat().join(" ");
-        assert_eq!([others([127, 0, 0, 1]), others([10, 0, 0, 1])], ["::1 7 127.0.0.1 7", "10.0.0.1 7"]);
+        assert_eq!(
+            [others([127, 0, 0, 1]), others([10, 0, 0, 1])],
+            ["::1 7 127.0.0.1 7", "10.0.0.1 7"]
+        );
     }
 
     #[test]
@@ -359,16 +554,34 @@ pub(super) mod tests {
             sentinel.adopt(vec![gone, stays.clone()], 1);
             let changes = sentinel.adopt(vec![stays], 2);
             [(true, false), (false, true), (false, false)].map(|(has_asked, by_pattern)| {
-                let mut events = sentinel.events(&changes, client([10, 0, 0, 1], has_asked), by_pattern);
+                let mut events =
+                    sentinel.events(&changes, client([10, 0, 0, 1], has_asked), by_pattern);
                 events.pop().map(|(_, message)| message).unwrap_or_default()
             })
         };
-        let (to_self, to_other) = ("main old 1 host 7", "main old 1 other 1");
-        assert_eq!(told(peer("old", &[HOST + 1], &[]), peer("other", &[], &[])), ["", "", ""]);
-        assert_eq!(told(peer("old", &[HOST], &[]), peer("other", &[], &[])), ["", to_self, to_self]);
-        assert_eq!(told(peer("old", &[HOST], &[HOST]), peer("other", &[HOST], &[])), [to_other, to_other, ""]);
-        assert_eq!(told(peer("old", &[HOST], &[HOST]), peer("old", &[], &[])), ["", "", ""], "it has started again");
+        let to_self = "main old 1 host 7";
+        let to_other = "main old 1 other 1";
+        assert_eq!(
+            told(peer("old", &[HOST + 1], &[]), peer("other", &[], &[])),
+            ["", "", ""]
+        );
+        assert_eq!(
+            told(peer("old", &[HOST], &[]), peer("other", &[], &[])),
+            ["", to_self, to_self]
+        );
+        assert_eq!(
+            told(peer("old", &[HOST], &[HOST]), peer("other", &[HOST], &[])),
+            [to_other, to_other, ""]
+        );
+        assert_eq!(
+            told(peer("old", &[HOST], &[HOST]), peer("old", &[], &[])),
+            ["", "", ""],
+            "it has started again"
+        );
         let crowd = Vec::from_iter(100..100 + HOSTS_MAX as Host);
-        assert_eq!(told(peer("old", &crowd, &crowd), peer("other", &[], &[])), [to_self; 3]);
+        assert_eq!(
+            told(peer("old", &crowd, &crowd), peer("other", &[], &[])),
+            [to_self; 3]
+        );
     }
 }

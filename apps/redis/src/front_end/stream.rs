@@ -78,9 +78,10 @@ impl Stream {
             return false;
         }
         match self.socket.read(scratch) {
-            Ok(len @ 1..) => {
-                self.transferred(Transferred::Read { bytes: &scratch[..len], is_short: len < scratch.len() })
-            }
+            Ok(len @ 1..) => self.transferred(Transferred::Read {
+                bytes: &scratch[..len],
+                is_short: len < scratch.len(),
+            }),
             Err(error) if error.kind() == ErrorKind::WouldBlock => self.is_readable = false,
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             _ => return false,
@@ -95,7 +96,8 @@ impl Stream {
                 self.traffic[0] += bytes.len();
                 match &mut self.tls {
                     Some(tls) => {
-                        self.has_tls_ended = self.has_tls_ended || !tls.open(bytes, &mut self.input, &mut self.output)
+                        self.has_tls_ended = self.has_tls_ended
+                            || !tls.open(bytes, &mut self.input, &mut self.output)
                     }
                     None => self.input.extend_from_slice(bytes),
                 }
@@ -220,7 +222,10 @@ mod tests {
         for (len, is_kept) in [(KEPT_MAX, true), (KEPT_MAX + 1, false)] {
             let (socket, _client, _) = socket_pair();
             let mut stream = Stream::new(socket, None);
-            stream.transferred(Transferred::Read { bytes: &vec![0; len], is_short: true });
+            stream.transferred(Transferred::Read {
+                bytes: &vec![0; len],
+                is_short: true,
+            });
             stream.input_mut().clear();
             stream.shrink_input();
             stream.write(&vec![0; len]);

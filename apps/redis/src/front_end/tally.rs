@@ -34,7 +34,14 @@ impl Tally {
         self.traffic = [self.traffic[0] + input, self.traffic[1] + output];
     }
 
-    pub(super) fn add_command(&mut self, Answered { name, error, is_rejected }: Answered) {
+    pub(super) fn add_command(
+        &mut self,
+        Answered {
+            name,
+            error,
+            is_rejected,
+        }: Answered,
+    ) {
         match error {
             None if name == "config|resetstat" => *self = Self::default(),
             None => {}
@@ -42,7 +49,10 @@ impl Tally {
                 self.add("total_error_replies", 1);
                 self.add(&format!("{ERRORS}{kind}"), 1);
                 if !name.is_empty() {
-                    self.add(&format!("{}{name}", if is_rejected { REJECTED } else { FAILED }), 1);
+                    self.add(
+                        &format!("{}{name}", if is_rejected { REJECTED } else { FAILED }),
+                        1,
+                    );
                 }
             }
         }
@@ -53,10 +63,20 @@ impl Tally {
 
     /// Returns all counts, and begins again at 0.
     pub(super) fn take(&mut self) -> Counts {
-        let Self { calls, traffic, mut others } = std::mem::take(self);
-        calls.into_iter().for_each(|(name, count)| others.add(&format!("{CALLS}{name}"), count));
-        let traffic = ["total_net_input_bytes", "total_net_output_bytes"].into_iter().zip(traffic);
-        traffic.filter(|(_, bytes)| *bytes > 0).for_each(|(name, bytes)| others.add(name, bytes as u64));
+        let Self {
+            calls,
+            traffic,
+            mut others,
+        } = std::mem::take(self);
+        calls
+            .into_iter()
+            .for_each(|(name, count)| others.add(&format!("{CALLS}{name}"), count));
+        let traffic = ["total_net_input_bytes", "total_net_output_bytes"]
+            .into_iter()
+            .zip(traffic);
+        traffic
+            .filter(|(_, bytes)| *bytes > 0)
+            .for_each(|(name, bytes)| others.add(name, bytes as u64));
         others
     }
 }

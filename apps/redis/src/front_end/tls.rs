@@ -19,12 +19,15 @@ mod implementation {
 
     impl Certificate {
         pub(in crate::front_end) fn load(chain: &Path, key: &Path) -> io::Result<Self> {
-            hovercraft_tls::Tls::load(chain, key, &[]).map(Self).map_err(io::Error::other)
+            hovercraft_tls::Tls::load(chain, key, &[])
+                .map(Self)
+                .map_err(io::Error::other)
         }
 
         /// Begins the server side of a TLS session with the current certificate.
         pub(in crate::front_end) fn accept(&mut self) -> io::Result<Session> {
-            let mut connection = ServerConnection::new(self.0.present().config()).map_err(io::Error::other)?;
+            let mut connection =
+                ServerConnection::new(self.0.present().config()).map_err(io::Error::other)?;
             // The stream limits its output, which each call takes out of the session.
             connection.set_buffer_limit(None);
             Ok(Session(Box::new(connection)))
@@ -54,7 +57,8 @@ mod implementation {
 
         fn open_some(&mut self, bytes: &mut &[u8], input: &mut BytesMut) -> io::Result<bool> {
             self.0.read_tls(bytes)?;
-            let (state, before) = (self.0.process_new_packets().map_err(io::Error::other)?, input.len());
+            let state = self.0.process_new_packets().map_err(io::Error::other)?;
+            let before = input.len();
             input.resize(before + state.plaintext_bytes_to_read(), 0);
             self.0.reader().read_exact(&mut input[before..])?;
             Ok(!state.peer_has_closed())
@@ -92,7 +96,9 @@ mod implementation {
 
     impl Certificate {
         pub(in crate::front_end) fn load(_: &Path, _: &Path) -> io::Result<Self> {
-            Err(io::Error::other("this program was built without TLS; build it with the feature `tls`"))
+            Err(io::Error::other(
+                "this program was built without TLS; build it with the feature `tls`",
+            ))
         }
 
         pub(in crate::front_end) fn accept(&mut self) -> io::Result<Session> {
@@ -104,7 +110,12 @@ mod implementation {
     pub(in crate::front_end) enum Session {}
 
     impl Session {
-        pub(in crate::front_end) fn open(&mut self, _: &[u8], _: &mut BytesMut, _: &mut BytesMut) -> bool {
+        pub(in crate::front_end) fn open(
+            &mut self,
+            _: &[u8],
+            _: &mut BytesMut,
+            _: &mut BytesMut,
+        ) -> bool {
             match *self {}
         }
 

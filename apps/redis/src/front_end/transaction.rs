@@ -20,21 +20,32 @@ impl Transaction {
     /// Executes `MULTI`, `WATCH`, `EXEC` or `DISCARD`. Returns the job to send to the cluster, or
     /// `None` if the client can be answered with `OK` at once. `len_max` limits the size of the
     /// whole transaction in bytes.
-    pub(super) fn control(&mut self, command: &Command, len_max: usize) -> Result<Option<Job>, String> {
+    pub(super) fn control(
+        &mut self,
+        command: &Command,
+        len_max: usize,
+    ) -> Result<Option<Job>, String> {
         match (command.name, &self.commands) {
             ("multi", Some(_)) => return Err("ERR MULTI calls can not be nested".into()),
             ("watch", Some(_)) => return Err("ERR WATCH inside MULTI is not allowed".into()),
             ("multi", None) => self.commands = Some(Vec::new()),
             ("watch", None) => {
                 self.reserve(command.bytes.len() + 16 * command.len(), len_max)?;
-                return Ok(Some(Job::Watch(command.arguments().skip(1).map(Blob::from).collect())));
+                return Ok(Some(Job::Watch(
+                    command.arguments().skip(1).map(Blob::from).collect(),
+                )));
             }
             (name, None) => return Err(format!("ERR {} without MULTI", name.to_uppercase())),
             ("exec", _) if self.has_failed => {
                 *self = Self::default();
                 return Err("EXECABORT Transaction discarded because of previous errors.".into());
             }
-            ("exec", Some(commands)) => return Ok(Some(Job::Transaction(commands.clone(), self.watched.clone()))),
+            ("exec", Some(commands)) => {
+                return Ok(Some(Job::Transaction(
+                    commands.clone(),
+                    self.watched.clone(),
+                )));
+            }
             _ => *self = Self::default(),
         }
         Ok(None)
@@ -45,17 +56,28 @@ impl Transaction {
         let reserved = if command.is_transactional() {
             self.reserve(command.bytes.len() + 4, len_max)
         } else {
-            let subject = if command.kind == Kind::Setting { "the configuration" } else { "connections" };
-            Err(format!("ERR '{}' is not allowed inside a transaction: it concerns {subject}", command.name))
+            let subject = if command.kind == Kind::Setting {
+                "the configuration"
+            } else {
+                "connections"
+            };
+            Err(format!(
+                "ERR '{}' is not allowed inside a transaction: it concerns {subject}",
+                command.name
+            ))
         };
         reserved.inspect_err(|_| self.fail())?;
-        self.commands.get_or_insert_default().push(command.detached());
+        self.commands
+            .get_or_insert_default()
+            .push(command.detached());
         Ok(())
     }
 
     fn reserve(&mut self, len: usize, len_max: usize) -> Result<(), String> {
         if self.len + len > len_max {
-            return Err(format!("ERR the transaction is longer than {len_max} bytes; split it"));
+            return Err(format!(
+                "ERR the transaction is longer than {len_max} bytes; split it"
+            ));
         }
         self.len += len;
         Ok(())
@@ -95,7 +117,13 @@ impl Transaction {
     /// its queued commands exceed its recorded length in bytes.
     pub(super) fn check(&self) {
         assert!(self.is_open() || !self.has_failed);
-        assert!(self.commands().iter().map(|command| command.bytes.len()).sum::<usize>() <= self.len);
+        assert!(
+            self.commands()
+                .iter()
+                .map(|command| command.bytes.len())
+                .sum::<usize>()
+                <= self.len
+        );
     }
 }
 
@@ -105,15 +133,32 @@ mod tests {
 
     #[test]
     fn a_transaction_fills_its_limit_and_a_further_command_aborts_it() {
-        let [multi, exec, ping] = ["multi", "exec", "ping"].map(|name| Command::of(&[name.as_bytes()]));
+        let [multi, exec, ping] =
+            ["multi", "exec", "ping"].map(|name| Command::of(&[name.as_bytes()]));
         let len_max = 2 * (ping.bytes.len() + 4);
         let mut transaction = Transaction::default();
         assert!(transaction.control(&multi, len_max).unwrap().is_none());
         (0..2).for_each(|_| transaction.enqueue(&ping, len_max).unwrap());
-        assert_eq!(transaction.control(&exec, len_max).unwrap().unwrap().len(), len_max);
-        assert!(transaction.enqueue(&ping, len_max).unwrap_err().contains("longer than"));
+        assert_eq!(
+            transaction.control(&exec, len_max).unwrap().unwrap().len(),
+            len_max
+        );
+        assert!(
+            transaction
+                .enqueue(&ping, len_max)
+                .unwrap_err()
+                .contains("longer than")
+        );
         transaction.check();
-        assert!(transaction.control(&exec, len_max).unwrap_err().starts_with("EXECABORT"));
-        assert_eq!(transaction.control(&exec, len_max).unwrap_err(), "ERR EXEC without MULTI");
+        assert!(
+            transaction
+                .control(&exec, len_max)
+                .unwrap_err()
+                .starts_with("EXECABORT")
+        );
+        assert_eq!(
+            transaction.control(&exec, len_max).unwrap_err(),
+            "ERR EXEC without MULTI"
+        );
     }
 }

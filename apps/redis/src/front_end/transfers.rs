@@ -59,7 +59,8 @@ impl Transfers {
     pub(super) fn new() -> Option<Self> {
         let mut context: libc::c_ulong = 0;
         // SAFETY: the call writes only this number.
-        let is_offered = unsafe { libc::syscall(libc::SYS_io_setup, SOCKETS_MAX, &raw mut context) } == 0;
+        let is_offered =
+            unsafe { libc::syscall(libc::SYS_io_setup, SOCKETS_MAX, &raw mut context) } == 0;
         let transfers = is_offered.then(|| Self {
             context,
             slots: vec![0; SOCKETS_MAX * SLOT_LEN],
@@ -86,7 +87,9 @@ impl Transfers {
         for (id, stream, needs_commands) in streams.take(SOCKETS_MAX) {
             let slot = self.operations.len();
             let (code, len) = match stream.output().len() {
-                0 if stream.is_readable() && needs_commands && stream.input().is_empty() => (READ, SLOT_LEN),
+                0 if stream.is_readable() && needs_commands && stream.input().is_empty() => {
+                    (READ, SLOT_LEN)
+                }
                 len @ 1..=KEPT_MAX => (WRITE, len),
                 _ => continue,
             };
@@ -94,8 +97,20 @@ impl Transfers {
                 READ => self.slots.as_mut_ptr().wrapping_add(slot * SLOT_LEN) as u64,
                 _ => stream.output().as_ptr() as u64,
             };
-            let (slot, socket, len) = (slot as u64, stream.descriptor(), len as u64);
-            self.operations.push((id, Operation { slot, code, socket, buffer, len, ..Operation::default() }));
+            let slot = slot as u64;
+            let socket = stream.descriptor();
+            let len = len as u64;
+            self.operations.push((
+                id,
+                Operation {
+                    slot,
+                    code,
+                    socket,
+                    buffer,
+                    len,
+                    ..Operation::default()
+                },
+            ));
         }
         if self.operations.len() >= SOCKETS_MIN {
             // SAFETY: each buffer is a slot of its own, or the output of a stream that is borrowed.
@@ -105,18 +120,20 @@ impl Transfers {
 
     /// The reads and writes of the last [`run`](Self::run) that have succeeded, by connection.
     pub(super) fn results(&self) -> impl Iterator<Item = (u64, Transferred<'_>)> {
-        self.completions.iter().filter_map(|&Completion { slot, result, .. }| {
-            let (id, operation) = &self.operations[slot as usize];
-            let len = usize::try_from(result).ok().filter(|len| *len > 0)?;
-            let transferred = match operation.code {
-                READ => Transferred::Read {
-                    bytes: &self.slots[slot as usize * SLOT_LEN..][..len],
-                    is_short: len < SLOT_LEN,
-                },
-                _ => Transferred::Written(len),
-            };
-            Some((*id, transferred))
-        })
+        self.completions
+            .iter()
+            .filter_map(|&Completion { slot, result, .. }| {
+                let (id, operation) = &self.operations[slot as usize];
+                let len = usize::try_from(result).ok().filter(|len| *len > 0)?;
+                let transferred = match operation.code {
+                    READ => Transferred::Read {
+                        bytes: &self.slots[slot as usize * SLOT_LEN..][..len],
+                        is_short: len < SLOT_LEN,
+                    },
+                    _ => Transferred::Written(len),
+                };
+                Some((*id, transferred))
+            })
     }
 
     /// Submits the queued socket reads and writes to the kernel with one system call. Waits for
@@ -125,16 +142,40 @@ impl Transfers {
     /// # Safety
     /// The buffers of the queued operations must stay valid until this call returns.
     unsafe fn submit(&mut self) -> Vec<Completion> {
-        let pointers: Vec<_> = self.operations.iter_mut().map(|(_, operation)| &raw mut *operation).collect();
+        let pointers: Vec<_> = self
+            .operations
+            .iter_mut()
+            .map(|(_, operation)| &raw mut *operation)
+            .collect();
         // SAFETY: the loop below waits until the kernel has finished with the operations.
-        let accepted = unsafe { libc::syscall(libc::SYS_io_submit, self.context, pointers.len(), pointers.as_ptr()) };
-        let (mut completions, mut done) = (vec![Completion::default(); accepted.max(0) as usize], 0);
+        let accepted = unsafe {
+            libc::syscall(
+                libc::SYS_io_submit,
+                self.context,
+                pointers.len(),
+                pointers.as_ptr(),
+            )
+        };
+        let mut completions = vec![Completion::default(); accepted.max(0) as usize];
+        let mut done = 0;
         while let rest @ [_, ..] = &mut completions[done..] {
-            let (len, no_timeout) = (rest.len(), std::ptr::null::<libc::timespec>());
+            let len = rest.len();
+            let no_timeout = std::ptr::null::<libc::timespec>();
             // SAFETY: the call writes at most `len` completions.
-            let count =
-                unsafe { libc::syscall(libc::SYS_io_getevents, self.context, len, len, rest.as_mut_ptr(), no_timeout) };
-            assert!(count >= 0 || Error::last_os_error().kind() == ErrorKind::Interrupted, "the context is valid");
+            let count = unsafe {
+                libc::syscall(
+                    libc::SYS_io_getevents,
+                    self.context,
+                    len,
+                    len,
+                    rest.as_mut_ptr(),
+                    no_timeout,
+                )
+            };
+            assert!(
+                count >= 0 || Error::last_os_error().kind() == ErrorKind::Interrupted,
+                "the context is valid"
+            );
             done += count.max(0) as usize;
         }
         completions

@@ -18,7 +18,12 @@ const KEY_LOOK_EVERY: Duration = Duration::from_millis(100);
 /// # Errors
 /// The file cannot be read.
 pub fn password(key_file: &Path) -> io::Result<String> {
-    let explain = |error| io::Error::other(format!("cannot read the key file {}: {error}", key_file.display()));
+    let explain = |error| {
+        io::Error::other(format!(
+            "cannot read the key file {}: {error}",
+            key_file.display()
+        ))
+    };
     let text = trusted::read_to_string(key_file).map_err(explain)?;
     let tag = Secret::new([0; Secret::LEN]).tag(&[b"redis password", text.as_bytes()]);
     Ok(tag[..16].iter().map(|byte| format!("{byte:02x}")).collect())
@@ -42,13 +47,23 @@ enum Source {
 
 impl Password {
     fn of_key(file: &Path) -> io::Result<Self> {
-        let watch = KeyWatch::load(&KeySource::File(file.into())).map_err(io::Error::other)?.map(|(watch, _)| watch);
-        Ok(Self { text: password(file)?, source: Source::Key(file.into(), watch), next_look: Instant::ZERO })
+        let watch = KeyWatch::load(&KeySource::File(file.into()))
+            .map_err(io::Error::other)?
+            .map(|(watch, _)| watch);
+        Ok(Self {
+            text: password(file)?,
+            source: Source::Key(file.into(), watch),
+            next_look: Instant::ZERO,
+        })
     }
 
     fn chosen(file: &Path) -> io::Result<Self> {
         let source = Source::Chosen(FileWatch::new(file));
-        Ok(Self { text: read_password(file)?, source, next_look: Instant::ZERO })
+        Ok(Self {
+            text: read_password(file)?,
+            source,
+            next_look: Instant::ZERO,
+        })
     }
 
     fn follow(&mut self, now: Instant) {
@@ -57,9 +72,10 @@ impl Password {
         }
         self.next_look = now + KEY_LOOK_EVERY;
         let read = match &mut self.source {
-            Source::Key(file, watch) => {
-                watch.as_mut().and_then(|watch| watch.replaced(|keys| keys.client(None))).map(|_| password(file))
-            }
+            Source::Key(file, watch) => watch
+                .as_mut()
+                .and_then(|watch| watch.replaced(|keys| keys.client(None)))
+                .map(|_| password(file)),
             Source::Chosen(watch) => watch.has_changed().then(|| read_password(watch.path())),
         };
         match read {
@@ -82,8 +98,17 @@ impl Password {
 /// If the file cannot be read, other users can access it, or its first line is empty.
 pub fn read_password(file: &Path) -> io::Result<String> {
     let text = trusted::read_credentials(file, true).map_err(io::Error::other)?;
-    let line = text.lines().next().filter(|line| !line.is_empty()).map(str::to_owned);
-    line.ok_or_else(|| io::Error::other(format!("{} is empty; write the password into its first line", file.display())))
+    let line = text
+        .lines()
+        .next()
+        .filter(|line| !line.is_empty())
+        .map(str::to_owned);
+    line.ok_or_else(|| {
+        io::Error::other(format!(
+            "{} is empty; write the password into its first line",
+            file.display()
+        ))
+    })
 }
 
 #[derive(Debug)]
@@ -116,26 +141,44 @@ impl Users {
     ) -> io::Result<Self> {
         let mut users: Vec<User> = Vec::new();
         for (name, _) in keys.iter().chain(passwords) {
-            let [key_file, chosen] =
-                [keys, passwords].map(|files| files.iter().find(|it| it.0 == *name).map(|it| &*it.1));
+            let [key_file, chosen] = [keys, passwords]
+                .map(|files| files.iter().find(|it| it.0 == *name).map(|it| &*it.1));
             // A mistyped name must not give a password the rights of the front end.
             if key_file.is_none() && (name != "default" || !keys.is_empty()) {
-                return Err(io::Error::other(format!("`{name}` has a password, but no key; add --user {name}=FILE")));
+                return Err(io::Error::other(format!(
+                    "`{name}` has a password, but no key; add --user {name}=FILE"
+                )));
             }
-            let password = chosen.map(Password::chosen).or_else(|| key_file.map(Password::of_key)).transpose()?;
+            let password = chosen
+                .map(Password::chosen)
+                .or_else(|| key_file.map(Password::of_key))
+                .transpose()?;
             if users.iter().all(|user| user.name != *name) {
-                users.push(User { name: name.clone(), key_file: key_file.map(Path::to_owned), password });
+                users.push(User {
+                    name: name.clone(),
+                    key_file: key_file.map(Path::to_owned),
+                    password,
+                });
             }
         }
         if users.is_empty() {
-            users.push(User { name: "default".to_owned(), key_file: None, password: None });
+            users.push(User {
+                name: "default".to_owned(),
+                key_file: None,
+                password: None,
+            });
         }
-        Ok(Self { users, sentinel: sentinel.map(Password::chosen).transpose()? })
+        Ok(Self {
+            users,
+            sentinel: sentinel.map(Password::chosen).transpose()?,
+        })
     }
 
     /// The name of each user, and its key file if it has one.
     pub(super) fn key_files(&self) -> impl Iterator<Item = (&str, Option<&Path>)> {
-        self.users.iter().map(|user| (user.name.as_str(), user.key_file.as_deref()))
+        self.users
+            .iter()
+            .map(|user| (user.name.as_str(), user.key_file.as_deref()))
     }
 
     /// Returns the index of the user as whom a new connection is logged in automatically. `None` if
@@ -151,8 +194,14 @@ impl Users {
 
     /// Returns the user that has this name and password.
     pub(super) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<usize> {
-        let admits = |user: &User| user.password.as_ref().is_none_or(|own| own.matches(password));
-        self.users.iter().position(|user| user.name.as_bytes() == name && admits(user))
+        let admits = |user: &User| {
+            user.password
+                .as_ref()
+                .is_none_or(|own| own.matches(password))
+        };
+        self.users
+            .iter()
+            .position(|user| user.name.as_bytes() == name && admits(user))
     }
 
     /// Whether clients may use the emulated Redis Sentinel without a password.
@@ -161,13 +210,21 @@ impl Users {
     }
 
     pub(super) fn is_sentinel_password(&self, password: &[u8]) -> bool {
-        self.sentinel.as_ref().is_some_and(|own| own.matches(password))
+        self.sentinel
+            .as_ref()
+            .is_some_and(|own| own.matches(password))
     }
 
     /// Adopts the passwords of files that were replaced.
     pub(super) fn follow_files(&mut self, now: Instant) {
-        let passwords = self.users.iter_mut().map(|user| &mut user.password).chain([&mut self.sentinel]);
-        passwords.flatten().for_each(|password| password.follow(now));
+        let passwords = self
+            .users
+            .iter_mut()
+            .map(|user| &mut user.password)
+            .chain([&mut self.sentinel]);
+        passwords
+            .flatten()
+            .for_each(|password| password.follow(now));
     }
 
     /// Panics if there are several users and any of them has no password.
@@ -188,9 +245,16 @@ pub(super) mod tests {
                 source: Source::Key(name.into(), None),
                 next_look: Instant::ZERO,
             };
-            User { name: name.to_owned(), key_file: None, password: Some(password) }
+            User {
+                name: name.to_owned(),
+                key_file: None,
+                password: Some(password),
+            }
         };
-        Users { users: names.iter().map(user).collect(), sentinel: None }
+        Users {
+            users: names.iter().map(user).collect(),
+            sentinel: None,
+        }
     }
 
     #[test]
@@ -198,7 +262,10 @@ pub(super) mod tests {
         let users = Users::read(&[], &[], None).unwrap();
         users.check();
         assert_eq!(users.name(users.initial()), "default");
-        assert_eq!([&b"default"[..], b"other"].map(|name| users.authenticate(name, b"any")), [Some(0), None]);
+        assert_eq!(
+            [&b"default"[..], b"other"].map(|name| users.authenticate(name, b"any")),
+            [Some(0), None]
+        );
     }
 
     #[test]

@@ -19,7 +19,11 @@ const REDACTED: &str = "(redacted)";
 pub(super) fn request(request: &Bytes) -> Option<Value> {
     match &request[..] {
         [PIECE, piece @ ..] => {
-            let Piece { connection, offset, bytes } = decode(piece).ok()?;
+            let Piece {
+                connection,
+                offset,
+                bytes,
+            } = decode(piece).ok()?;
             Some(json!({ "connection": connection, "offset": offset, "piece": fragment(&bytes) }))
         }
         [STEP, ..] => {
@@ -27,7 +31,13 @@ pub(super) fn request(request: &Bytes) -> Option<Value> {
             Some(import_step(&step))
         }
         // An operator's view has the commands as they were sent. The reply shows which were denied.
-        _ => Some(Request::parse(request, true)?.parts.iter().map(part).collect()),
+        _ => Some(
+            Request::parse(request, true)?
+                .parts
+                .iter()
+                .map(part)
+                .collect(),
+        ),
     }
 }
 
@@ -53,10 +63,15 @@ fn part(part: &Part) -> Value {
     let mut shown = match &part.job {
         Job::Commands(_) => json!({ "db": part.mode.db, "commands": commands }),
         Job::Transaction(_, watched) => {
-            let watched: Value = watched.iter().map(|watched| value::string(&watched.key)).collect();
+            let watched: Value = watched
+                .iter()
+                .map(|watched| value::string(&watched.key))
+                .collect();
             json!({ "db": part.mode.db, "commands": commands, "transaction": true, "watched": watched })
         }
-        Job::Unblock { connection, .. } => json!({ "commands": [["CLIENT", "UNBLOCK", connection.to_string()]] }),
+        Job::Unblock { connection, .. } => {
+            json!({ "commands": [["CLIENT", "UNBLOCK", connection.to_string()]] })
+        }
         Job::Watch(_) => json!({ "internal": "watch" }),
         Job::Leave => json!({ "internal": "leave" }),
         Job::Collect => json!({ "internal": "collect" }),
@@ -85,7 +100,9 @@ fn import_step(step: &Step) -> Value {
     match step {
         Step::Begin { .. } => json!({ "import": "begin" }),
         Step::Resume => json!({ "import": "resume" }),
-        Step::Upload { offset, bytes } => json!({ "import": "upload", "offset": offset, "piece": fragment(bytes) }),
+        Step::Upload { offset, bytes } => {
+            json!({ "import": "upload", "offset": offset, "piece": fragment(bytes) })
+        }
         Step::Load(_) => json!({ "import": "load" }),
         Step::Stream { bytes, .. } => json!({ "import": "stream", "piece": fragment(bytes) }),
         Step::Finish => json!({ "import": "finish" }),
@@ -108,18 +125,42 @@ mod tests {
     use crate::resp::{Blob, Pipeline};
 
     fn shown(job: Job) -> Value {
-        let part = Part { connection: 5, mode: Mode { db: 2, ..Mode::default() }, job, output_len: 0 };
-        request(&encode(&Request { is_write: true, parts: vec![part], origin: None })).unwrap()
+        let part = Part {
+            connection: 5,
+            mode: Mode {
+                db: 2,
+                ..Mode::default()
+            },
+            job,
+            output_len: 0,
+        };
+        request(&encode(&Request {
+            is_write: true,
+            parts: vec![part],
+            origin: None,
+        }))
+        .unwrap()
     }
 
     #[test]
     fn commands_are_shown_as_words() {
-        let commands = vec![Command::of(&[b"SET", b"k", b"\xff"]), Command::of(&[b"FLUSHALL"])];
+        let commands = vec![
+            Command::of(&[b"SET", b"k", b"\xff"]),
+            Command::of(&[b"FLUSHALL"]),
+        ];
         let words = json!([["SET", "k", { "hex": "ff" }], ["FLUSHALL"]]);
         let pipeline = Job::Commands(Pipeline::Many(commands.clone()));
-        assert_eq!(shown(pipeline), json!([{ "connection": 5, "db": 2, "commands": words }]));
+        assert_eq!(
+            shown(pipeline),
+            json!([{ "connection": 5, "db": 2, "commands": words }])
+        );
 
-        let watched = Watched { db: 2, key: Blob(b"k".to_vec()), index: 1, existed: true };
+        let watched = Watched {
+            db: 2,
+            key: Blob(b"k".to_vec()),
+            index: 1,
+            existed: true,
+        };
         assert_eq!(
             shown(Job::Transaction(commands, vec![watched])),
             json!([{ "connection": 5, "db": 2, "commands": words, "transaction": true, "watched": ["k"] }])
@@ -128,19 +169,50 @@ mod tests {
 
     #[test]
     fn passwords_are_not_shown() {
-        let set = Command::of(&[b"config", b"set", b"RequirePass", b"a", b"maxmemory", b"1", b"masterauth", b"b"]);
+        let set = Command::of(&[
+            b"config",
+            b"set",
+            b"RequirePass",
+            b"a",
+            b"maxmemory",
+            b"1",
+            b"masterauth",
+            b"b",
+        ]);
         assert_eq!(
             shown(Job::Commands(Pipeline::One(set)))[0]["commands"],
-            json!([["config", "set", "RequirePass", REDACTED, "maxmemory", "1", "masterauth", REDACTED]])
+            json!([[
+                "config",
+                "set",
+                "RequirePass",
+                REDACTED,
+                "maxmemory",
+                "1",
+                "masterauth",
+                REDACTED
+            ]])
         );
     }
 
     #[test]
     fn pieces_stay_searchable() {
         let bytes = Blob(b"\xff$8\r\nFLUSHALL\r\n".to_vec());
-        let piece = encode(&(PIECE, Piece { connection: 5, offset: 7, bytes }));
-        assert_eq!(request(&piece), Some(json!({ "connection": 5, "offset": 7, "piece": r"\xff$8\r\nFLUSHALL\r\n" })));
-        assert_eq!(request(&encode(&(STEP, 9_u64, Step::Abort))), Some(json!({ "import": "abort" })));
+        let piece = encode(&(
+            PIECE,
+            Piece {
+                connection: 5,
+                offset: 7,
+                bytes,
+            },
+        ));
+        assert_eq!(
+            request(&piece),
+            Some(json!({ "connection": 5, "offset": 7, "piece": r"\xff$8\r\nFLUSHALL\r\n" }))
+        );
+        assert_eq!(
+            request(&encode(&(STEP, 9_u64, Step::Abort))),
+            Some(json!({ "import": "abort" }))
+        );
         assert_eq!(request(&Bytes::from_static(b"\x01\xff")), None);
     }
 
@@ -148,7 +220,14 @@ mod tests {
     fn a_reply_lists_the_results_of_each_connection() {
         let mut bytes = MAGIC.to_vec();
         Notice::Digest.emit(b"12345678", |part| bytes.extend_from_slice(part));
-        Notice::Done { connection: 5, answered: 2 }.emit(b"+OK\r\n-ERR no\r\n", |part| bytes.extend_from_slice(part));
-        assert_eq!(reply(&bytes), Some(json!([{ "connection": 5, "replies": ["OK", { "error": "ERR no" }] }])));
+        Notice::Done {
+            connection: 5,
+            answered: 2,
+        }
+        .emit(b"+OK\r\n-ERR no\r\n", |part| bytes.extend_from_slice(part));
+        assert_eq!(
+            reply(&bytes),
+            Some(json!([{ "connection": 5, "replies": ["OK", { "error": "ERR no" }] }]))
+        );
     }
 }

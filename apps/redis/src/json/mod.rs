@@ -42,26 +42,48 @@ impl JsonForm for Json {
 
     fn encode(request: Value) -> Result<Bytes, String> {
         let InDatabase { db, command } = match request {
-            Value::Object(_) => serde_json::from_value(request).map_err(|error| error.to_string())?,
+            Value::Object(_) => {
+                serde_json::from_value(request).map_err(|error| error.to_string())?
+            }
             command => InDatabase { db: 0, command },
         };
         if db >= DATABASES {
-            return Err(format!("there is no database {db}; the last one is {}", DATABASES - 1));
+            return Err(format!(
+                "there is no database {db}; the last one is {}",
+                DATABASES - 1
+            ));
         }
 
         // No front end collects the messages in which a long reply would otherwise arrive.
-        let mode = Mode { db, route: Route::Reply, ..Mode::default() };
+        let mode = Mode {
+            db,
+            route: Route::Reply,
+            ..Mode::default()
+        };
         let job = Job::Commands(Pipeline::One(parse_command(&command)?));
-        let part = Part { connection: CONNECTION, mode, job, output_len: 0 };
-        Ok(encode(&Request { is_write: part.writes(), parts: vec![part], origin: None }))
+        let part = Part {
+            connection: CONNECTION,
+            mode,
+            job,
+            output_len: 0,
+        };
+        Ok(encode(&Request {
+            is_write: part.writes(),
+            parts: vec![part],
+            origin: None,
+        }))
     }
 
     fn decode_reply(reply: &Bytes) -> Result<Value, String> {
-        let notices = reply.strip_prefix(MAGIC).ok_or("it is not a reply of Redis")?;
+        let notices = reply
+            .strip_prefix(MAGIC)
+            .ok_or("it is not a reply of Redis")?;
         let (_, output) = Notice::parse_all(notices)
             .find(|(notice, _)| matches!(notice, Notice::Done { answered: 1, .. }))
             .ok_or("it is too long; send this command through `hovercraft redis`")?;
-        value::replies(output).and_then(|mut replies| replies.pop()).ok_or_else(|| "it is nested too deeply".to_owned())
+        value::replies(output)
+            .and_then(|mut replies| replies.pop())
+            .ok_or_else(|| "it is nested too deeply".to_owned())
     }
 
     fn decode_event(event: &Bytes) -> Result<Value, String> {
@@ -80,7 +102,10 @@ impl JsonForm for Json {
 fn parse_command(command: &Value) -> Result<Command, String> {
     let words = match command {
         Value::String(line) => inline::split(line.as_bytes()).ok_or("its quotes are unbalanced")?,
-        Value::Array(words) => words.iter().map(value::argument).collect::<Result<_, _>>()?,
+        Value::Array(words) => words
+            .iter()
+            .map(value::argument)
+            .collect::<Result<_, _>>()?,
         _ => Vec::new(),
     };
     if words.is_empty() {
@@ -90,11 +115,18 @@ fn parse_command(command: &Value) -> Result<Command, String> {
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
     let command = Command::new(write::array(&words).into())?;
     match command.kind {
-        Kind::Read | Kind::Unordered | Kind::Process | Kind::Write | Kind::Grow | Kind::Script => Ok(command),
-        Kind::Refused(reason) => Err(format!("'{}' is not supported: {reason}", command.name)),
-        Kind::Blocking | Kind::Subscription | Kind::Setting | Kind::Connection | Kind::Container => {
-            Err(format!("'{}' needs a connection to `hovercraft redis`", command.name))
+        Kind::Read | Kind::Unordered | Kind::Process | Kind::Write | Kind::Grow | Kind::Script => {
+            Ok(command)
         }
+        Kind::Refused(reason) => Err(format!("'{}' is not supported: {reason}", command.name)),
+        Kind::Blocking
+        | Kind::Subscription
+        | Kind::Setting
+        | Kind::Connection
+        | Kind::Container => Err(format!(
+            "'{}' needs a connection to `hovercraft redis`",
+            command.name
+        )),
     }
 }
 
@@ -105,15 +137,22 @@ mod tests {
     use super::*;
 
     fn parse(request: Value) -> Request {
-        Request::parse(&Json::encode(request).unwrap(), false).expect("the service accepts the request")
+        Request::parse(&Json::encode(request).unwrap(), false)
+            .expect("the service accepts the request")
     }
 
     #[test]
     fn a_command_is_a_line_or_an_array() {
-        for request in [json!(r#"SETEX "a b" 7 "\xff""#), json!(["SETEX", "a b", 7, { "hex": "ff" }])] {
+        for request in [
+            json!(r#"SETEX "a b" 7 "\xff""#),
+            json!(["SETEX", "a b", 7, { "hex": "ff" }]),
+        ] {
             let request = parse(request);
             assert!(request.is_write);
-            assert_eq!(request.parts[0].job.commands()[0].bytes, write::array(&[b"SETEX", b"a b", b"7", b"\xff"]));
+            assert_eq!(
+                request.parts[0].job.commands()[0].bytes,
+                write::array(&[b"SETEX", b"a b", b"7", b"\xff"])
+            );
         }
 
         let read = parse(json!({ "db": 15, "command": "GET k" }));
@@ -130,7 +169,10 @@ mod tests {
             (json!(["GET", null]), "null"),
             (json!(["GET", { "hex": "f" }]), "hex"),
             (json!({ "db": 16, "command": "GET k" }), "no database 16"),
-            (json!({ "database": 1, "command": "GET k" }), "unknown field"),
+            (
+                json!({ "database": 1, "command": "GET k" }),
+                "unknown field",
+            ),
             (json!("BLPOP k 0"), "needs a connection"),
             (json!("AUTH secret"), "needs a connection"),
             (json!("SHUTDOWN"), "not supported"),
@@ -146,7 +188,10 @@ mod tests {
         Notice::Counted(1).emit(b"keyspace_hits", |bytes| reply.extend_from_slice(bytes));
         assert!(Json::decode_reply(&reply.clone().into()).is_err());
 
-        let done = Notice::Done { connection: CONNECTION, answered: 1 };
+        let done = Notice::Done {
+            connection: CONNECTION,
+            answered: 1,
+        };
         done.emit(b"$2\r\nhi\r\n", |bytes| reply.extend_from_slice(bytes));
         assert_eq!(Json::decode_reply(&reply.into()), Ok(json!("hi")));
     }

@@ -19,10 +19,14 @@ pub(super) fn argument(value: &Value) -> Result<Vec<u8>, String> {
     let bytes = match value {
         Value::String(text) => Some(text.clone().into_bytes()),
         Value::Number(number) => Some(number.to_string().into_bytes()),
-        Value::Object(fields) if fields.len() == 1 => value["hex"].as_str().and_then(|digits| from_hex(digits).ok()),
+        Value::Object(fields) if fields.len() == 1 => value["hex"]
+            .as_str()
+            .and_then(|digits| from_hex(digits).ok()),
         _ => None,
     };
-    bytes.ok_or_else(|| format!(r#"the argument {value} is not a string, a number, or like {{"hex": "00ff"}}"#))
+    bytes.ok_or_else(|| {
+        format!(r#"the argument {value} is not a string, a number, or like {{"hex": "00ff"}}"#)
+    })
 }
 
 /// Converts consecutive replies in RESP2 or RESP3. Returns `None` if one is malformed or too deep.
@@ -43,7 +47,9 @@ fn take_reply(rest: &mut &[u8], depth: usize) -> Option<Value> {
         return Some(Value::Null);
     }
 
-    let [tag, text @ .., b'\r', b'\n'] = line else { return None };
+    let [tag, text @ .., b'\r', b'\n'] = line else {
+        return None;
+    };
     let count = || usize::try_from(read::number(text)?).ok();
     Some(match tag {
         // Floats and big numbers stay strings, as in RESP2, so that no digit is lost.
@@ -52,9 +58,13 @@ fn take_reply(rest: &mut &[u8], depth: usize) -> Option<Value> {
         b':' => read::number(text)?.into(),
         b'#' => (text == b"t").into(),
         b'$' | b'=' => string(rest.split_off(..count()? + 2)?.strip_suffix(b"\r\n")?),
-        b'*' | b'~' | b'>' => (0..count()?).map(|_| take_reply(rest, depth + 1)).collect::<Option<_>>()?,
+        b'*' | b'~' | b'>' => (0..count()?)
+            .map(|_| take_reply(rest, depth + 1))
+            .collect::<Option<_>>()?,
         // The keys of a map need not be strings, so it becomes the flat array of RESP2.
-        b'%' => (0..count()?.checked_mul(2)?).map(|_| take_reply(rest, depth + 1)).collect::<Option<_>>()?,
+        b'%' => (0..count()?.checked_mul(2)?)
+            .map(|_| take_reply(rest, depth + 1))
+            .collect::<Option<_>>()?,
         _ => return None,
     })
 }
@@ -65,17 +75,24 @@ mod tests {
 
     #[test]
     fn replies_of_both_protocols_become_json() {
-        let output = b"+OK\r\n-ERR no\r\n:9223372036854775807\r\n$-1\r\n*2\r\n$3\r\na\r\n\r\n$1\r\n\xff\r\n\
+        let output =
+            b"+OK\r\n-ERR no\r\n:9223372036854775807\r\n$-1\r\n*2\r\n$3\r\na\r\n\r\n$1\r\n\xff\r\n\
                        %1\r\n+k\r\n,1.5\r\n#t\r\n_\r\n";
-        let expected =
-            json!(["OK", { "error": "ERR no" }, i64::MAX, null, ["a\r\n", { "hex": "ff" }], ["k", "1.5"], true, null]);
+        let expected = json!(["OK", { "error": "ERR no" }, i64::MAX, null, ["a\r\n", { "hex": "ff" }], ["k", "1.5"], true, null]);
         assert_eq!(Value::from(replies(output).unwrap()), expected);
     }
 
     #[test]
     fn a_malformed_or_deep_reply_has_no_json_form() {
         let deep = [b"*1\r\n".repeat(100_000), b":1\r\n".to_vec()].concat();
-        for output in [&b"+OK"[..], b"$5\r\nab\r\n", b"*9223372036854775807\r\n", b"$-2\r\n", b"\n", &deep] {
+        for output in [
+            &b"+OK"[..],
+            b"$5\r\nab\r\n",
+            b"*9223372036854775807\r\n",
+            b"$-2\r\n",
+            b"\n",
+            &deep,
+        ] {
             assert_eq!(replies(output), None);
         }
     }

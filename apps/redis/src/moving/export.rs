@@ -35,32 +35,58 @@ impl Export {
     /// # Errors
     /// Fails if the snapshot cannot be obtained or stored. The error message says what happened and
     /// what to do.
-    pub fn take(options: &ClientOptions, directory: &Path, progress: &mut dyn FnMut(u64, u64)) -> io::Result<Self> {
+    pub fn take(
+        options: &ClientOptions,
+        directory: &Path,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> io::Result<Self> {
         let no_room = |error| {
-            io::Error::other(format!("cannot use {}: {error}; free disk space, or set TMPDIR", directory.display()))
+            io::Error::other(format!(
+                "cannot use {}: {error}; free disk space, or set TMPDIR",
+                directory.display()
+            ))
         };
-        let mut snapshot_store = FileSnapshotStore::open(&files(), directory, Safety::Written).map_err(no_room)?;
+        let mut snapshot_store =
+            FileSnapshotStore::open(&files(), directory, Safety::Written).map_err(no_room)?;
         let in_bytes = |there, all| progress(there * CHUNK_LEN as u64, all * CHUNK_LEN as u64);
         let mut operator = Operator::connect(options).map_err(io::Error::other)?;
-        let copied = operator.backup(None, &mut snapshot_store, TIMEOUT, in_bytes).map_err(|error| match error {
-            BackupError::Storage(error) => no_room(error),
-            BackupError::NoLeader(why) => io::Error::other(format!("{why}; start the missing nodes")),
-            BackupError::NotTaken(node) => {
-                io::Error::other(format!("the node at {node} has not taken a snapshot; read its log"))
-            }
-            error => io::Error::other(error),
-        })?;
-        if let Some(reason) = copied.status.unready().filter(|_| copied.status.halted.is_some()) {
-            return Err(io::Error::other(format!("{} may lack acknowledged writes: {reason}", copied.from)));
+        let copied = operator
+            .backup(None, &mut snapshot_store, TIMEOUT, in_bytes)
+            .map_err(|error| match error {
+                BackupError::Storage(error) => no_room(error),
+                BackupError::NoLeader(why) => {
+                    io::Error::other(format!("{why}; start the missing nodes"))
+                }
+                BackupError::NotTaken(node) => io::Error::other(format!(
+                    "the node at {node} has not taken a snapshot; read its log"
+                )),
+                error => io::Error::other(error),
+            })?;
+        if let Some(reason) = copied
+            .status
+            .unready()
+            .filter(|_| copied.status.halted.is_some())
+        {
+            return Err(io::Error::other(format!(
+                "{} may lack acknowledged writes: {reason}",
+                copied.from
+            )));
         }
         let mut open = || {
-            let opened = snapshot_store.open(copied.info.id).map_err(no_room)?.ok_or(io::ErrorKind::NotFound)?;
+            let opened = snapshot_store
+                .open(copied.info.id)
+                .map_err(no_room)?
+                .ok_or(io::ErrorKind::NotFound)?;
             let mut file = ServicePart::new(opened.state)?;
             skip_to_rdb(&mut file).map(|()| file)
         };
         // A snapshot does not state the length of the file, and `SYNC` has to announce it.
         let size = io::copy(&mut open()?, &mut io::sink())?;
-        Ok(Self { index: copied.info.index, size, file: Box::new(open()?) })
+        Ok(Self {
+            index: copied.info.index,
+            size,
+            file: Box::new(open()?),
+        })
     }
 
     /// Index of the last log entry in the file.
@@ -95,7 +121,9 @@ impl<R: Read> ServicePart<R> {
 
     fn new(mut snapshot: R) -> io::Result<Self> {
         if u16::from_be_bytes(array(&mut snapshot)?) != Self::VERSION {
-            return Err(io::Error::other("the snapshot is of another service, or of another program"));
+            return Err(io::Error::other(
+                "the snapshot is of another service, or of another program",
+            ));
         }
         // The applied index, and the state hash with its flag.
         array::<17>(&mut snapshot)?;
@@ -103,7 +131,10 @@ impl<R: Read> ServicePart<R> {
             let len = u64::from_be_bytes(array(&mut snapshot)?);
             io::copy(&mut snapshot.by_ref().take(len), &mut io::sink())?;
         }
-        Ok(Self { block: snapshot.take(0), has_ended: false })
+        Ok(Self {
+            block: snapshot.take(0),
+            has_ended: false,
+        })
     }
 }
 

@@ -47,15 +47,29 @@ pub(super) struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    pub(super) fn new(session: &'a mut Session, source: &'a Source, observer: &'a mut dyn Observer) -> Self {
-        Self { session, source, observer, has_begun: false, is_finishing: false, replicas: BTreeSet::new() }
+    pub(super) fn new(
+        session: &'a mut Session,
+        source: &'a Source,
+        observer: &'a mut dyn Observer,
+    ) -> Self {
+        Self {
+            session,
+            source,
+            observer,
+            has_begun: false,
+            is_finishing: false,
+            replicas: BTreeSet::new(),
+        }
     }
 
     /// Follows the source until the user interrupts. Returns once the cluster has all writes that
     /// the source had at the interrupt.
     pub(super) fn run(mut self) -> Result<(), Error> {
         loop {
-            match self.synchronize().and_then(|(link, position)| self.stream(link, position)) {
+            match self
+                .synchronize()
+                .and_then(|(link, position)| self.stream(link, position))
+            {
                 Err(Error::Unavailable(why)) if self.has_begun && !self.is_finishing => {
                     self.observer.report(Progress::Retrying(why));
                 }
@@ -90,8 +104,13 @@ impl<'a> Follower<'a> {
     /// addresses of the source's replicas.
     fn sample(&mut self, connection: &mut Connection) -> Result<Position, Error> {
         let sample = connection.sample(&mut || self.idle())?;
-        let new: Vec<_> = connection.replicas().difference(&self.replicas).cloned().collect();
-        self.replicas.extend(new.into_iter().take(REPLICAS_MAX - self.replicas.len()));
+        let new: Vec<_> = connection
+            .replicas()
+            .difference(&self.replicas)
+            .cloned()
+            .collect();
+        self.replicas
+            .extend(new.into_iter().take(REPLICAS_MAX - self.replicas.len()));
         Ok(sample)
     }
 
@@ -99,7 +118,10 @@ impl<'a> Follower<'a> {
     /// as dead.
     fn expect_no_failover(&mut self, present: &BTreeSet<String>) -> Result<(), Error> {
         for address in &self.replicas - present {
-            let former = Source { address, ..self.source.clone() };
+            let former = Source {
+                address,
+                ..self.source.clone()
+            };
             let connection = Connection::open(&former, &mut || self.idle());
             match connection.and_then(|mut it| it.is_master(&mut || self.idle())) {
                 Ok(false) | Err(Error::Unavailable(_)) => {}
@@ -107,7 +129,8 @@ impl<'a> Follower<'a> {
                     let old = &self.source.address;
                     let new = &former.address;
                     return Err(Error::Failed(format!(
-                        "{new} was a replica of {old}, and is a master now. It may have writes that {old} lacks"
+                        "{new} was a replica of {old}, and is a master now. It may have writes \
+                         that {old} lacks"
                     )));
                 }
                 Err(error) => return Err(error),
@@ -122,32 +145,57 @@ impl<'a> Follower<'a> {
     fn synchronize(&mut self) -> Result<(Connection, Position), Error> {
         let mut link = Connection::open(self.source, &mut || self.idle())?;
         let before = self.sample(&mut link)?;
-        link.ask(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"], &mut || self.idle())?;
-        let copy = self.session.step(if self.has_begun { Step::Resume } else { Step::Begin { follows: true } })?;
+        link.ask(
+            &[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"],
+            &mut || self.idle(),
+        )?;
+        let copy = self.session.step(if self.has_begun {
+            Step::Resume
+        } else {
+            Step::Begin { follows: true }
+        })?;
         let is_retry = std::mem::replace(&mut self.has_begun, true);
         self.observer.report(Progress::Waiting);
-        let (history, next) = copy
-            .as_ref()
-            .map_or(("?", "-1".to_owned()), |at| (at.history.as_str(), at.offset.saturating_add(1).to_string()));
-        let reply = link.ask(&[b"PSYNC", history.as_bytes(), next.as_bytes()], &mut || self.idle())?;
+        let (history, next) = copy.as_ref().map_or(("?", "-1".to_owned()), |at| {
+            (at.history.as_str(), at.offset.saturating_add(1).to_string())
+        });
+        let reply = link.ask(
+            &[b"PSYNC", history.as_bytes(), next.as_bytes()],
+            &mut || self.idle(),
+        )?;
         let position = match (&reply.split(' ').collect::<Vec<_>>()[..], copy) {
             (["+CONTINUE"], Some(copy)) => copy,
             // After a failover, the new master continues the stream under another id.
-            (&["+CONTINUE", history], Some(copy)) => Position { history: history.to_owned(), ..copy },
+            (&["+CONTINUE", history], Some(copy)) => Position {
+                history: history.to_owned(),
+                ..copy
+            },
             (&["+FULLRESYNC", history, _], Some(copy)) if is_retry && history != copy.history => {
                 let address = &self.source.address;
                 return Err(Error::Failed(format!(
-                    "the source {address} has another replication id, so its data may be older than the copy"
+                    "the source {address} has another replication id, so its data may be older \
+                     than the copy"
                 )));
             }
             (&["+FULLRESYNC", history, offset], _) => {
                 let offset = offset.parse().map_err(|_| link.unexpected(&reply))?;
                 // The source may share a file that it has begun earlier for another replica.
-                let micros = if before.offset <= offset { before.micros } else { 0 };
-                let position = Position { history: history.to_owned(), offset, micros };
+                let micros = if before.offset <= offset {
+                    before.micros
+                } else {
+                    0
+                };
+                let position = Position {
+                    history: history.to_owned(),
+                    offset,
+                    micros,
+                };
                 self.upload(&mut link)?;
                 // An empty line keeps the source from dropping a replica that loads.
-                self.session.load(Some(position.clone()), self.observer, &mut || _ = link.send(b"\n"))?;
+                self.session
+                    .load(Some(position.clone()), self.observer, &mut || {
+                        _ = link.send(b"\n")
+                    })?;
                 position
             }
             _ => return Err(link.unexpected(&reply)),
@@ -160,21 +208,35 @@ impl<'a> Follower<'a> {
         let header = link.line(&mut || self.idle())?;
         let piece_len = self.session.piece_len();
         let mut sent = 0;
-        if let Some(mark) = header.strip_prefix("$EOF:").map(str::as_bytes).filter(|mark| mark.len() == MARK_LEN) {
+        if let Some(mark) = header
+            .strip_prefix("$EOF:")
+            .map(str::as_bytes)
+            .filter(|mark| mark.len() == MARK_LEN)
+        {
             // The source sends nothing behind the mark until the first acknowledgement.
-            let is_enough = |input: &[u8]| input.len() >= piece_len + MARK_LEN || input.ends_with(mark);
-            while let len @ 1.. = link.await_input(is_enough, &mut || self.idle())?.len() - MARK_LEN {
-                self.session.upload(&mut sent, None, link.take(len.min(piece_len)), self.observer)?;
+            let is_enough =
+                |input: &[u8]| input.len() >= piece_len + MARK_LEN || input.ends_with(mark);
+            while let len @ 1.. = link.await_input(is_enough, &mut || self.idle())?.len() - MARK_LEN
+            {
+                self.session.upload(
+                    &mut sent,
+                    None,
+                    link.take(len.min(piece_len)),
+                    self.observer,
+                )?;
             }
             link.take(MARK_LEN);
             return Ok(());
         }
-        let len: u64 =
-            header.strip_prefix('$').and_then(|len| len.parse().ok()).ok_or_else(|| link.unexpected(&header))?;
+        let len: u64 = header
+            .strip_prefix('$')
+            .and_then(|len| len.parse().ok())
+            .ok_or_else(|| link.unexpected(&header))?;
         while sent < len {
             let wanted = (len - sent).min(piece_len as u64) as usize;
             link.await_input(|input| input.len() >= wanted, &mut || self.idle())?;
-            self.session.upload(&mut sent, Some(len), link.take(wanted), self.observer)?;
+            self.session
+                .upload(&mut sent, Some(len), link.take(wanted), self.observer)?;
         }
         Ok(())
     }
@@ -189,7 +251,11 @@ impl<'a> Follower<'a> {
         let mut goal = None;
         loop {
             // This also answers `REPLCONF GETACK`, with which the source serves `WAIT`.
-            link.send(&write::array(&[b"REPLCONF", b"ACK", position.offset.to_string().as_bytes()]))?;
+            link.send(&write::array(&[
+                b"REPLCONF",
+                b"ACK",
+                position.offset.to_string().as_bytes(),
+            ]))?;
             if goal.is_some_and(|goal| position.offset >= goal) {
                 return self.expect_no_failover(probe.replicas());
             }
@@ -205,19 +271,32 @@ impl<'a> Follower<'a> {
                 ahead.truncate(SAMPLES_MAX - 1);
                 ahead.push_back((self.session.now(), sample));
             }
-            if ahead.back().is_none_or(|(_, newest)| newest.offset <= position.offset) {
+            if ahead
+                .back()
+                .is_none_or(|(_, newest)| newest.offset <= position.offset)
+            {
                 link.exempt_silence();
             }
 
             let bytes = link.next_bytes(self.session.piece_len())?;
             position.offset = position.offset.saturating_add(bytes.len() as u64);
-            while ahead.front().is_some_and(|(_, oldest)| oldest.offset <= position.offset) {
+            while ahead
+                .front()
+                .is_some_and(|(_, oldest)| oldest.offset <= position.offset)
+            {
                 position.micros = ahead.pop_front().map_or(0, |(_, reached)| reached.micros);
             }
-            self.session.step(Step::Stream { bytes: Blob(bytes), end: position.clone() })?;
+            self.session.step(Step::Stream {
+                bytes: Blob(bytes),
+                end: position.clone(),
+            })?;
             self.observer.report(Progress::Following {
-                bytes: ahead.back().map_or(0, |(_, newest)| newest.offset.saturating_sub(position.offset)),
-                delay: ahead.front().map_or(Duration::ZERO, |(taken, _)| self.session.now().since(*taken)),
+                bytes: ahead.back().map_or(0, |(_, newest)| {
+                    newest.offset.saturating_sub(position.offset)
+                }),
+                delay: ahead.front().map_or(Duration::ZERO, |(taken, _)| {
+                    self.session.now().since(*taken)
+                }),
             });
         }
     }

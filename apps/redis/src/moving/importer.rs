@@ -39,13 +39,19 @@ impl Importer {
     /// After an error, the cluster has none of the data, unless only a reply was lost; in that case
     /// it has all of the data.
     pub fn file(&mut self, file: &File, observer: &mut dyn Observer) -> Result<u64, Error> {
-        let len = file.metadata().ok().filter(|metadata| metadata.is_file()).map(|metadata| metadata.len());
+        let len = file
+            .metadata()
+            .ok()
+            .filter(|metadata| metadata.is_file())
+            .map(|metadata| metadata.len());
         let mut sent = 0;
         loop {
             let piece = self.read_piece(file, observer)?;
             if sent == 0 {
                 if !piece.starts_with(b"REDIS") && !piece.starts_with(b"VALKEY") {
-                    return Err(Error::Failed("the file is no RDB file: it does not begin with `REDIS`".to_owned()));
+                    return Err(Error::Failed(
+                        "the file is no RDB file: it does not begin with `REDIS`".to_owned(),
+                    ));
                 }
                 self.session.step(Step::Begin { follows: false })?;
             } else if piece.is_empty() {
@@ -57,16 +63,28 @@ impl Importer {
 
     /// Reads the next piece of the file to import. Keeps the session with the cluster alive while
     /// it waits for input, as it may if the file is a pipe.
-    fn read_piece(&mut self, mut file: &File, observer: &mut dyn Observer) -> Result<Vec<u8>, Error> {
+    fn read_piece(
+        &mut self,
+        mut file: &File,
+        observer: &mut dyn Observer,
+    ) -> Result<Vec<u8>, Error> {
         let mut piece = vec![0; self.session.piece_len()];
         let mut len = 0;
         while len < piece.len() {
-            let mut input = libc::pollfd { fd: file.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+            let mut input = libc::pollfd {
+                fd: file.as_raw_fd(),
+                events: libc::POLLIN,
+                revents: 0,
+            };
             // SAFETY: the call accesses only this structure.
             if unsafe { libc::poll(&raw mut input, 1, TICK.as_millis() as libc::c_int) } > 0 {
                 match file.read(&mut piece[len..]) {
                     Ok(0) => break,
-                    read => len += read.map_err(|error| Error::Failed(format!("cannot read the file: {error}")))?,
+                    read => {
+                        len += read.map_err(|error| {
+                            Error::Failed(format!("cannot read the file: {error}"))
+                        })?
+                    }
                 }
             }
             self.session.pause(Duration::ZERO)?;

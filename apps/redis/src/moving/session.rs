@@ -47,9 +47,13 @@ impl Session {
             ..options.clone()
         };
         Ok(Self {
-            client: PipelinedClient::connect(&options).map_err(|error| Error::Failed(error.to_string()))?,
+            client: PipelinedClient::connect(&options)
+                .map_err(|error| Error::Failed(error.to_string()))?,
             token: RandomState::new().hash_one(0),
-            piece_len: options.request_max.saturating_sub(OVERHEAD_MAX).clamp(256, PIECE_LEN),
+            piece_len: options
+                .request_max
+                .saturating_sub(OVERHEAD_MAX)
+                .clamp(256, PIECE_LEN),
             has_copy: false,
         })
     }
@@ -85,9 +89,16 @@ impl Session {
         observer: &mut dyn Observer,
     ) -> Result<(), Error> {
         let offset = std::mem::replace(sent, *sent + piece.len() as u64);
-        self.step(Step::Upload { offset, bytes: Blob(piece) })?;
+        self.step(Step::Upload {
+            offset,
+            bytes: Blob(piece),
+        })?;
         observer.report(Progress::Uploading { sent: *sent, len });
-        if observer.take_interrupt() { Err(Error::Interrupted) } else { Ok(()) }
+        if observer.take_interrupt() {
+            Err(Error::Interrupted)
+        } else {
+            Ok(())
+        }
     }
 
     /// Has the cluster validate and load the uploaded RDB file, and returns the number of keys in
@@ -99,8 +110,8 @@ impl Session {
         waiting: &mut dyn FnMut(),
     ) -> Result<u64, Error> {
         observer.report(Progress::Checking);
-        let keys =
-            decode(&self.call(Class::Read, &encode(&(CHECK, self.token)), waiting)?).map_err(|_| unreadable())?;
+        let keys = decode(&self.call(Class::Read, &encode(&(CHECK, self.token)), waiting)?)
+            .map_err(|_| unreadable())?;
         if observer.take_interrupt() {
             return Err(Error::Interrupted);
         }
@@ -114,21 +125,38 @@ impl Session {
         self.step_while(step, &mut || {})
     }
 
-    fn step_while(&mut self, step: Step, waiting: &mut dyn FnMut()) -> Result<Option<Position>, Error> {
+    fn step_while(
+        &mut self,
+        step: Step,
+        waiting: &mut dyn FnMut(),
+    ) -> Result<Option<Position>, Error> {
         let reply = self.call(Class::Write, &encode(&(STEP, self.token, step)), waiting)?;
         let mut notices = Notice::parse_all(reply.strip_prefix(MAGIC).ok_or_else(unreadable)?);
-        let (_, payload) = notices.find(|(notice, _)| matches!(notice, Notice::Done { .. })).ok_or_else(unreadable)?;
+        let (_, payload) = notices
+            .find(|(notice, _)| matches!(notice, Notice::Done { .. }))
+            .ok_or_else(unreadable)?;
         let position: Option<Position> = decode(payload).map_err(|_| unreadable())?;
         self.has_copy = position.is_some();
         Ok(position)
     }
 
-    fn call(&mut self, class: Class, request: &Bytes, waiting: &mut dyn FnMut()) -> Result<Bytes, Error> {
-        let ticket = self.client.submit_as(class, request).map_err(|error| Error::Failed(error.to_string()))?;
+    fn call(
+        &mut self,
+        class: Class,
+        request: &Bytes,
+        waiting: &mut dyn FnMut(),
+    ) -> Result<Bytes, Error> {
+        let ticket = self
+            .client
+            .submit_as(class, request)
+            .map_err(|error| Error::Failed(error.to_string()))?;
         let mut reached_at = self.now();
         let result = loop {
             let completed = self.client.wait(TICK).map_err(socket_failed)?;
-            if let Some(completion) = completed.into_iter().find(|completion| completion.ticket == ticket) {
+            if let Some(completion) = completed
+                .into_iter()
+                .find(|completion| completion.ticket == ticket)
+            {
                 break completion.result;
             }
             waiting();
@@ -145,17 +173,21 @@ impl Session {
                 self.has_copy &= class == Class::Read;
                 Error::Failed(error.reason().to_owned())
             }
-            CallErrorKind::RequestTooLarge => {
-                Error::Failed(format!("{}. The importer and the nodes must use the same limit", error.reason()))
+            CallErrorKind::RequestTooLarge => Error::Failed(format!(
+                "{}. The importer and the nodes must use the same limit",
+                error.reason()
+            )),
+            CallErrorKind::SessionExpired => {
+                Error::Unavailable("the session with the cluster has expired".to_owned())
             }
-            CallErrorKind::SessionExpired => Error::Unavailable("the session with the cluster has expired".to_owned()),
             CallErrorKind::Unavailable
             | CallErrorKind::Overloaded
             | CallErrorKind::Timeout
             | CallErrorKind::Cancelled
-            | CallErrorKind::ReplyLost => {
-                Error::Unavailable(format!("the cluster has not answered: {}", self.client.last_error()))
-            }
+            | CallErrorKind::ReplyLost => Error::Unavailable(format!(
+                "the cluster has not answered: {}",
+                self.client.last_error()
+            )),
             _ => Error::Failed(error.reason().to_owned()),
         })
     }
@@ -173,5 +205,7 @@ fn socket_failed(error: io::Error) -> Error {
 }
 
 fn unreadable() -> Error {
-    Error::Failed("the reply of the cluster cannot be read; use the same program as the nodes".to_owned())
+    Error::Failed(
+        "the reply of the cluster cannot be read; use the same program as the nodes".to_owned(),
+    )
 }

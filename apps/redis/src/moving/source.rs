@@ -56,10 +56,17 @@ impl Connection {
     pub(super) fn open(source: &Source, idle: Idle<'_>) -> Result<Self, Error> {
         let address = source.address.clone();
         let clock = Clock::new();
-        let socket = connect(&address)
-            .map_err(|error| Error::Unavailable(format!("cannot connect to the source {address}: {error}")))?;
-        let mut connection =
-            Self { address, socket, input: Vec::new(), clock, heard_at: clock.now(), replicas: BTreeSet::new() };
+        let socket = connect(&address).map_err(|error| {
+            Error::Unavailable(format!("cannot connect to the source {address}: {error}"))
+        })?;
+        let mut connection = Self {
+            address,
+            socket,
+            input: Vec::new(),
+            clock,
+            heard_at: clock.now(),
+            replicas: BTreeSet::new(),
+        };
         if let Some(password) = &source.password {
             match &source.user {
                 Some(user) => connection.ask(&[b"AUTH", user.as_bytes(), password], idle)?,
@@ -70,7 +77,9 @@ impl Connection {
     }
 
     pub(super) fn send(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.socket.write_all(bytes).map_err(|error| self.lost(error))
+        self.socket
+            .write_all(bytes)
+            .map_err(|error| self.lost(error))
     }
 
     /// Sends a command, and returns the first line of its reply.
@@ -78,12 +87,22 @@ impl Connection {
         self.send(&write::array(command))?;
         self.exempt_silence();
         let line = self.line(idle)?;
-        let Some(error) = line.strip_prefix('-') else { return Ok(line) };
-        let text = format!("the source {} has refused {}: {error:.200}", self.address, command[0].escape_ascii());
+        let Some(error) = line.strip_prefix('-') else {
+            return Ok(line);
+        };
+        let text = format!(
+            "the source {} has refused {}: {error:.200}",
+            self.address,
+            command[0].escape_ascii()
+        );
         Err(match error.split(' ').next() {
             Some("LOADING" | "BUSY" | "NOMASTERLINK") => Error::Unavailable(text),
-            Some("NOAUTH" | "WRONGPASS") => Error::Failed(format!("{text} Check --source-password and --source-user.")),
-            Some("NOPERM") => Error::Failed(format!("{text}; the user needs +psync +replconf +info +time")),
+            Some("NOAUTH" | "WRONGPASS") => {
+                Error::Failed(format!("{text} Check --source-password and --source-user."))
+            }
+            Some("NOPERM") => Error::Failed(format!(
+                "{text}; the user needs +psync +replconf +info +time"
+            )),
             _ => Error::Failed(text),
         })
     }
@@ -98,18 +117,32 @@ impl Connection {
             let line = self.line(idle)?;
             line.parse::<u64>().map_err(|_| self.unexpected(&line))
         };
-        let micros = number()?.saturating_mul(1_000_000).saturating_add(number()?);
+        let micros = number()?
+            .saturating_mul(1_000_000)
+            .saturating_add(number()?);
 
         let info = self.info(idle)?;
-        self.replicas = String::from_utf8_lossy(&info).lines().filter_map(replica).collect();
+        self.replicas = String::from_utf8_lossy(&info)
+            .lines()
+            .filter_map(replica)
+            .collect();
         let field = |name| read::field(&info, name);
         // A replica's clock says nothing about the commands that its master has yet to send.
         if let (Some(host), Some(port)) = (field("master_host"), field("master_port")) {
             let address = &self.address;
-            return Err(Error::Failed(format!("the source {address} is a replica; follow its master {host}:{port}")));
+            return Err(Error::Failed(format!(
+                "the source {address} is a replica; follow its master {host}:{port}"
+            )));
         }
-        match (field("master_replid"), field("master_repl_offset").and_then(|offset| offset.parse().ok())) {
-            (Some(history), Some(offset)) => Ok(Position { history: history.to_owned(), offset, micros }),
+        match (
+            field("master_replid"),
+            field("master_repl_offset").and_then(|offset| offset.parse().ok()),
+        ) {
+            (Some(history), Some(offset)) => Ok(Position {
+                history: history.to_owned(),
+                offset,
+                micros,
+            }),
             _ => Err(self.unexpected(&String::from_utf8_lossy(&info))),
         }
     }
@@ -125,7 +158,10 @@ impl Connection {
 
     fn info(&mut self, idle: Idle<'_>) -> Result<Vec<u8>, Error> {
         let line = self.ask(&[b"INFO", b"replication"], idle)?;
-        let len = line.strip_prefix('$').and_then(|len| len.parse::<usize>().ok()).filter(|len| *len <= REPLY_MAX);
+        let len = line
+            .strip_prefix('$')
+            .and_then(|len| len.parse::<usize>().ok())
+            .filter(|len| *len <= REPLY_MAX);
         let len = len.ok_or_else(|| self.unexpected(&line))? + 2;
         self.await_input(|input| input.len() >= len, idle)?;
         Ok(self.take(len))
@@ -134,7 +170,10 @@ impl Connection {
     /// Returns the next line. Skips the empty lines that a busy master sends as keep-alives.
     pub(super) fn line(&mut self, idle: Idle<'_>) -> Result<String, Error> {
         loop {
-            self.await_input(|input| input.contains(&b'\n') || input.len() > REPLY_MAX, idle)?;
+            self.await_input(
+                |input| input.contains(&b'\n') || input.len() > REPLY_MAX,
+                idle,
+            )?;
             let end = self.input.iter().position(|byte| *byte == b'\n');
             let end = end.ok_or_else(|| self.unexpected(&String::from_utf8_lossy(&self.input)))?;
             if let line @ [_, ..] = self.take(end + 1).trim_ascii() {
@@ -144,7 +183,11 @@ impl Connection {
     }
 
     /// Reads until the input satisfies `is_enough`, and returns the input.
-    pub(super) fn await_input(&mut self, is_enough: impl Fn(&[u8]) -> bool, idle: Idle<'_>) -> Result<&[u8], Error> {
+    pub(super) fn await_input(
+        &mut self,
+        is_enough: impl Fn(&[u8]) -> bool,
+        idle: Idle<'_>,
+    ) -> Result<&[u8], Error> {
         while !is_enough(&self.input) {
             if !self.fill()? {
                 idle()?;
@@ -177,14 +220,17 @@ impl Connection {
         let before = self.input.len();
         self.input.resize(before + PIECE_LEN, 0);
         let read = self.socket.read(&mut self.input[before..]);
-        self.input.truncate(before + read.as_ref().map_or(0, |len| *len));
+        self.input
+            .truncate(before + read.as_ref().map_or(0, |len| *len));
         match read {
             Ok(0) => Err(self.lost("it has closed the connection")),
             Ok(_) => {
                 self.heard_at = self.clock.now();
                 Ok(true)
             }
-            Err(error) if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+            Err(error)
+                if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) =>
+            {
                 Err(self.lost(error))
             }
             Err(_) if self.clock.now().since(self.heard_at) >= SILENCE_MAX => {
@@ -201,7 +247,9 @@ impl Connection {
     pub(super) fn unexpected(&self, reply: &str) -> Error {
         let address = &self.address;
         let reply = reply.escape_default().take(100).collect::<String>();
-        Error::Failed(format!("the source {address} does not answer as a Redis master without TLS does: \"{reply}\""))
+        Error::Failed(format!(
+            "the source {address} does not answer as a Redis master without TLS does: \"{reply}\""
+        ))
     }
 }
 
@@ -209,9 +257,22 @@ impl Connection {
 /// `None` for other lines, and for port 0, which an import process reports because it is no real
 /// replica.
 fn replica(line: &str) -> Option<String> {
-    let (host, rest) = line.strip_prefix("slave")?.split_once(":ip=")?.1.split_once(",port=")?;
-    let port = rest.split(',').next()?.parse::<u16>().ok().filter(|port| *port > 0)?;
-    Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
+    let (host, rest) = line
+        .strip_prefix("slave")?
+        .split_once(":ip=")?
+        .1
+        .split_once(",port=")?;
+    let port = rest
+        .split(',')
+        .next()?
+        .parse::<u16>()
+        .ok()
+        .filter(|port| *port > 0)?;
+    Some(if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    })
 }
 
 fn connect(address: &str) -> io::Result<TcpStream> {

@@ -23,23 +23,40 @@ impl Command {
     /// Creates a command from a RESP array of strings, by looking it up in the table of commands.
     /// The error is the message for the client.
     pub(crate) fn new(bytes: Bytes) -> Result<Self, String> {
-        let mut command = Self { bytes, name: "", kind: Kind::Read };
+        let mut command = Self {
+            bytes,
+            name: "",
+            kind: Kind::Read,
+        };
         let show = |word: &[u8]| String::from_utf8_lossy(&word[..word.len().min(128)]).into_owned();
         let (first, second) = {
             let mut arguments = command.arguments();
             (arguments.next().unwrap_or_default(), arguments.next())
         };
         let Some(spec @ &Spec { name, kind, .. }) = Spec::find(first, second) else {
-            let rest: String = command.arguments().skip(1).take(8).map(|word| format!("'{}' ", show(word))).collect();
-            return Err(format!("ERR unknown command '{}', with args beginning with: {rest}", show(first)));
+            let rest: String = command
+                .arguments()
+                .skip(1)
+                .take(8)
+                .map(|word| format!("'{}' ", show(word)))
+                .collect();
+            return Err(format!(
+                "ERR unknown command '{}', with args beginning with: {rest}",
+                show(first)
+            ));
         };
         if !spec.accepts(command.len()) {
-            return Err(format!("ERR wrong number of arguments for '{name}' command"));
+            return Err(format!(
+                "ERR wrong number of arguments for '{name}' command"
+            ));
         }
         let kind = match (kind, name) {
             (Kind::Container, _) => {
                 let second = show(second.unwrap_or_default());
-                return Err(format!("ERR unknown subcommand '{second}'. Try {} HELP.", name.to_uppercase()));
+                return Err(format!(
+                    "ERR unknown subcommand '{second}'. Try {} HELP.",
+                    name.to_uppercase()
+                ));
             }
             (_, "sort") if !command.has(2, "store") => Kind::Unordered,
             (_, "xread") if !command.has(1, "block") => Kind::Read,
@@ -68,7 +85,10 @@ impl Command {
 
     /// Returns a copy with its own memory, which does not keep the receive buffer alive.
     pub(crate) fn detached(&self) -> Self {
-        Self { bytes: Bytes::copy_from_slice(&self.bytes), ..*self }
+        Self {
+            bytes: Bytes::copy_from_slice(&self.bytes),
+            ..*self
+        }
     }
 
     /// Creates a command that this program itself issues. Panics if the table of commands does not
@@ -94,7 +114,9 @@ impl Command {
 
     /// Whether an argument from position `from` on is this keyword.
     pub(crate) fn has(&self, from: usize, keyword: &str) -> bool {
-        self.arguments().skip(from).any(|argument| is_keyword(argument, keyword))
+        self.arguments()
+            .skip(from)
+            .any(|argument| is_keyword(argument, keyword))
     }
 
     /// Whether the proxy in front of the Redis server rewrites this command's reply, to add values
@@ -109,7 +131,10 @@ impl Command {
     pub(crate) fn may_split_error(&self) -> bool {
         match self.kind {
             Kind::Script | Kind::Process => true,
-            _ => matches!(self.name, "evalsha_ro" | "fcall_ro" | "function|load" | "function|restore" | "script|load"),
+            _ => matches!(
+                self.name,
+                "evalsha_ro" | "fcall_ro" | "function|load" | "function|restore" | "script|load"
+            ),
         }
     }
 
@@ -121,7 +146,10 @@ impl Command {
 
     /// Whether the command can be a part of a transaction.
     pub(crate) fn is_transactional(&self) -> bool {
-        matches!(self.kind, Kind::Write | Kind::Grow | Kind::Script | Kind::Blocking) || !self.writes()
+        matches!(
+            self.kind,
+            Kind::Write | Kind::Grow | Kind::Script | Kind::Blocking
+        ) || !self.writes()
     }
 
     /// Whether a request that contains this command must be classified as a write.
@@ -131,7 +159,11 @@ impl Command {
 }
 
 fn is_fraction(number: &[u8]) -> bool {
-    str::from_utf8(number).is_ok_and(|number| number.parse().is_ok_and(|number: f64| (0.0..1.0).contains(&number)))
+    str::from_utf8(number).is_ok_and(|number| {
+        number
+            .parse()
+            .is_ok_and(|number: f64| (0.0..1.0).contains(&number))
+    })
 }
 
 /// A byte string that serde copies in one piece, rather than byte by byte.

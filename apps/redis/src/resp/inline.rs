@@ -7,18 +7,27 @@
 pub(super) fn is_of_browser(line: &[u8]) -> bool {
     let mut words = line.trim_ascii().splitn(3, |byte| *byte == b' ').skip(1);
     let is_http = words.next().is_some_and(|path| path.starts_with(b"/"))
-        && words.next().is_some_and(|rest| rest.starts_with(b"HTTP/1."));
-    is_http || line.first().is_some_and(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace())
+        && words
+            .next()
+            .is_some_and(|rest| rest.starts_with(b"HTTP/1."));
+    is_http
+        || line
+            .first()
+            .is_some_and(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace())
 }
 
 /// Splits a line into words. Returns `None` if its quotes are unbalanced.
 pub(crate) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (mut words, mut rest) = (Vec::new(), line.trim_ascii());
+    let mut words = Vec::new();
+    let mut rest = line.trim_ascii();
     while !rest.is_empty() {
-        let end = rest.iter().position(|byte| byte.is_ascii_whitespace() || b"\"'".contains(byte));
+        let end = rest
+            .iter()
+            .position(|byte| byte.is_ascii_whitespace() || b"\"'".contains(byte));
         let mut word = rest.split_off(..end.unwrap_or(rest.len()))?.to_vec();
         if let [quote @ (b'"' | b'\''), text @ ..] = rest {
-            rest = quoted(*quote, text, &mut word).filter(|rest| rest.first().is_none_or(u8::is_ascii_whitespace))?;
+            rest = quoted(*quote, text, &mut word)
+                .filter(|rest| rest.first().is_none_or(u8::is_ascii_whitespace))?;
         }
         words.push(word);
         rest = rest.trim_ascii_start();
@@ -36,9 +45,13 @@ fn quoted<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [
             (b'"', &[b'\\', b'x', high, low, ..]) if digit(high).and(digit(low)).is_some() => {
                 (digit(high)? << 4 | digit(low)?, 4)
             }
-            (b'"', &[b'\\', letter, ..]) => {
-                (b"nrtba".iter().position(|known| *known == letter).map_or(letter, |at| b"\n\r\t\x08\x07"[at]), 2)
-            }
+            (b'"', &[b'\\', letter, ..]) => (
+                b"nrtba"
+                    .iter()
+                    .position(|known| *known == letter)
+                    .map_or(letter, |at| b"\n\r\t\x08\x07"[at]),
+                2,
+            ),
             (_, [b'\\', b'\'', ..]) => (b'\'', 2),
             (_, &[byte, ..]) => (byte, 1),
         };

@@ -23,13 +23,21 @@ pub(crate) struct Parser {
 impl Parser {
     /// Takes the next complete command of at most `len_max` bytes, as an array of at least one
     /// string.
-    pub(crate) fn next(&mut self, input: &mut BytesMut, len_max: usize) -> Result<Option<Bytes>, String> {
+    pub(crate) fn next(
+        &mut self,
+        input: &mut BytesMut,
+        len_max: usize,
+    ) -> Result<Option<Bytes>, String> {
         while let Some(&first) = input.first() {
             let command = if first == b'*' {
-                let Some(len) = self.array(input, len_max)? else { break };
+                let Some(len) = self.array(input, len_max)? else {
+                    break;
+                };
                 input.split_to(len).freeze()
             } else {
-                let Some(end) = find(input, b'\n', "inline request", len_max)? else { break };
+                let Some(end) = find(input, b'\n', "inline request", len_max)? else {
+                    break;
+                };
                 let line = input.split_to(end + 1);
                 if inline::is_of_browser(&line) {
                     return Err("this port does not speak HTTP or TLS".to_owned());
@@ -47,18 +55,28 @@ impl Parser {
     /// Returns the length of the array at the start of `input`, once it is complete.
     pub(super) fn array(&mut self, input: &[u8], len_max: usize) -> Result<Option<usize>, String> {
         if self.examined == 0 {
-            let Some(end) = line(input, "mbulk count string")? else { return Ok(None) };
-            let count = read::header(input).filter(|(count, _)| input[0] == b'*' && *count <= i32::MAX.into());
-            *self = Self { examined: end, arguments_missing: count.ok_or("invalid multibulk length")?.0 };
+            let Some(end) = line(input, "mbulk count string")? else {
+                return Ok(None);
+            };
+            let count = read::header(input)
+                .filter(|(count, _)| input[0] == b'*' && *count <= i32::MAX.into());
+            *self = Self {
+                examined: end,
+                arguments_missing: count.ok_or("invalid multibulk length")?.0,
+            };
         }
         while self.arguments_missing > 0 {
             let rest = &input[self.examined..];
-            let Some(start) = line(rest, "bulk count string")? else { return Ok(None) };
+            let Some(start) = line(rest, "bulk count string")? else {
+                return Ok(None);
+            };
             if rest[0] != b'$' {
                 return Err(format!("expected '$', got '{}'", char::from(rest[0])));
             }
             let len = read::header(rest).and_then(|(len, _)| usize::try_from(len).ok());
-            let end = len.map(|len| len.saturating_add(self.examined + start + 2)).filter(|end| *end <= len_max);
+            let end = len
+                .map(|len| len.saturating_add(self.examined + start + 2))
+                .filter(|end| *end <= len_max);
             let end = end.ok_or("invalid bulk length")?;
             if end > input.len() {
                 return Ok(None);
@@ -66,7 +84,10 @@ impl Parser {
             if input[end - 2..end] != *b"\r\n" {
                 return Err(BAD_LINE_END.to_owned());
             }
-            *self = Self { examined: end, arguments_missing: self.arguments_missing - 1 };
+            *self = Self {
+                examined: end,
+                arguments_missing: self.arguments_missing - 1,
+            };
         }
         Ok(Some(std::mem::take(self).examined))
     }
@@ -83,7 +104,10 @@ fn line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
 }
 
 fn any_line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
-    match find(input, b'\r', name, LINE_MAX)?.map(|end| end + 2).filter(|len| *len <= input.len()) {
+    match find(input, b'\r', name, LINE_MAX)?
+        .map(|end| end + 2)
+        .filter(|len| *len <= input.len())
+    {
         Some(len) if input[len - 1] != b'\n' => Err(BAD_LINE_END.to_owned()),
         len => Ok(len),
     }
@@ -111,9 +135,13 @@ mod tests {
     /// Feeds a parser with pieces of these lengths, repeated until the stream or the parser ends.
     /// Asserts that the input left over after each piece is bounded.
     fn parse(mut stream: &[u8], piece_lens: &[usize], len_max: usize) -> Parsed {
-        let (mut parser, mut input, mut commands) = (Parser::default(), BytesMut::new(), Vec::new());
+        let mut parser = Parser::default();
+        let mut input = BytesMut::new();
+        let mut commands = Vec::new();
         for len in piece_lens.iter().cycle() {
-            let Some(piece @ [_, ..]) = stream.split_off(..stream.len().min(*len)) else { break };
+            let Some(piece @ [_, ..]) = stream.split_off(..stream.len().min(*len)) else {
+                break;
+            };
             input.extend_from_slice(piece);
             let capacity = input.capacity();
             loop {
@@ -123,8 +151,15 @@ mod tests {
                     Err(error) => return (commands, Some(error)),
                 }
             }
-            assert!(input.len() <= len_max + LINE_MAX, "{} bytes wait", input.len());
-            assert!(input.capacity() <= capacity, "an announced length reserves no memory");
+            assert!(
+                input.len() <= len_max + LINE_MAX,
+                "{} bytes wait",
+                input.len()
+            );
+            assert!(
+                input.capacity() <= capacity,
+                "an announced length reserves no memory"
+            );
         }
         (commands, None)
     }
@@ -135,7 +170,10 @@ mod tests {
 
     /// The arguments of a command. Their lengths have one to three digits.
     fn words() -> impl Strategy<Value = Vec<Vec<u8>>> {
-        vec(prop_oneof![vec(any::<u8>(), 0..12), vec(any::<u8>(), 90..110)], 1..12)
+        vec(
+            prop_oneof![vec(any::<u8>(), 0..12), vec(any::<u8>(), 90..110)],
+            1..12,
+        )
     }
 
     /// Bytes that get far into the parser: commands, fragments of the syntax, and noise.

@@ -6,7 +6,11 @@ use std::io::{self, BufRead};
 /// through to the Redis server, which would then close the connection.
 pub(crate) fn number(text: &[u8]) -> Option<i64> {
     let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    str::from_utf8(text).ok().filter(|_| is_canonical)?.parse().ok()
+    str::from_utf8(text)
+        .ok()
+        .filter(|_| is_canonical)?
+        .parse()
+        .ok()
 }
 
 /// Splits off the first line of a RESP value. Returns the count or length in that line, and the
@@ -15,10 +19,17 @@ pub(crate) fn number(text: &[u8]) -> Option<i64> {
 pub(crate) fn header(value: &[u8]) -> Option<(i64, &[u8])> {
     // Nearly all counts and lengths have one or two digits.
     match *value {
-        [b'$' | b'*', ones @ b'0'..=b'9', b'\r', _, ref rest @ ..] => Some(((ones - b'0').into(), rest)),
-        [b'$' | b'*', tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', _, ref rest @ ..] => {
-            Some(((10 * (tens - b'0') + (ones - b'0')).into(), rest))
+        [b'$' | b'*', ones @ b'0'..=b'9', b'\r', _, ref rest @ ..] => {
+            Some(((ones - b'0').into(), rest))
         }
+        [
+            b'$' | b'*',
+            tens @ b'1'..=b'9',
+            ones @ b'0'..=b'9',
+            b'\r',
+            _,
+            ref rest @ ..,
+        ] => Some(((10 * (tens - b'0') + (ones - b'0')).into(), rest)),
         _ => any_header(value),
     }
 }
@@ -53,7 +64,10 @@ pub(crate) fn is_null(value: &[u8]) -> bool {
 
 /// Returns a field of a reply to `INFO`.
 pub(crate) fn field<'a>(info: &'a [u8], name: &str) -> Option<&'a str> {
-    str::from_utf8(info).ok()?.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+    str::from_utf8(info)
+        .ok()?
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
 /// Reads one RESP reply from `from`, and appends it to `reply`. Discards the reply and returns
@@ -61,17 +75,36 @@ pub(crate) fn field<'a>(info: &'a [u8], name: &str) -> Option<&'a str> {
 ///
 /// # Errors
 /// Any error of `from`, and `InvalidData` if the reply is malformed or incomplete.
-pub(crate) fn reply(from: &mut impl BufRead, reply: &mut Vec<u8>, len_max: usize) -> io::Result<bool> {
+pub(crate) fn reply(
+    from: &mut impl BufRead,
+    reply: &mut Vec<u8>,
+    len_max: usize,
+) -> io::Result<bool> {
     let malformed = || Err(io::ErrorKind::InvalidData.into());
-    let (before, mut fits, mut missing) = (reply.len(), true, 1_usize);
+    let before = reply.len();
+    let mut fits = true;
+    let mut missing = 1_usize;
     let len_max = len_max.saturating_add(before);
     while missing > 0 {
         let start = reply.len();
         from.read_until(b'\n', reply)?;
-        let line @ [tag, text @ .., b'\r', b'\n'] = &reply[start..] else { return malformed() };
+        let line @ [tag, text @ .., b'\r', b'\n'] = &reply[start..] else {
+            return malformed();
+        };
         missing -= 1;
-        let count = || header(line).filter(|(_, rest)| rest.is_empty()).and_then(|(it, _)| u32::try_from(it).ok());
-        match (tag, if b"+-:_#,(".contains(tag) { None } else { count().map(|count| count as usize) }) {
+        let count = || {
+            header(line)
+                .filter(|(_, rest)| rest.is_empty())
+                .and_then(|(it, _)| u32::try_from(it).ok())
+        };
+        match (
+            tag,
+            if b"+-:_#,(".contains(tag) {
+                None
+            } else {
+                count().map(|count| count as usize)
+            },
+        ) {
             (b'+' | b'-' | b':' | b'_' | b'#' | b',' | b'(', _) if !text.contains(&b'\r') => {}
             (b'*' | b'$', None) if text == b"-1" => {}
             (b'*' | b'~' | b'>', Some(count)) => missing += count,
@@ -82,7 +115,9 @@ pub(crate) fn reply(from: &mut impl BufRead, reply: &mut Vec<u8>, len_max: usize
                 fits &= reply.len() + len <= len_max;
                 let mut left = len + 2;
                 while left > 0 {
-                    let buffered @ [_, ..] = from.fill_buf()? else { return malformed() };
+                    let buffered @ [_, ..] = from.fill_buf()? else {
+                        return malformed();
+                    };
                     let taken = buffered.len().min(left);
                     reply.extend_from_slice(if fits { &buffered[..taken] } else { &[] });
                     from.consume(taken);

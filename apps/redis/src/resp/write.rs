@@ -3,9 +3,10 @@
 use std::fmt::Display;
 
 pub(crate) const OK: &[u8] = b"+OK\r\n";
-pub(crate) const DEBUG_DENIED: &str =
-    "ERR DEBUG command not allowed. It needs a front end with --enable-debug-command, and a key that may operate";
-pub(crate) const TOO_LONG: &str = "ERR not executed: the reply would be too long; request less at a time";
+pub(crate) const DEBUG_DENIED: &str = "ERR DEBUG command not allowed. It needs a front end with \
+                                       --enable-debug-command, and a key that may operate";
+pub(crate) const TOO_LONG: &str =
+    "ERR not executed: the reply would be too long; request less at a time";
 
 pub(crate) fn error(message: impl Display) -> Vec<u8> {
     format!("-{}\r\n", message.to_string().replace(['\r', '\n'], " ")).into_bytes()
@@ -21,7 +22,11 @@ pub(crate) fn bulk(string: &[u8]) -> Vec<u8> {
 
 /// Encodes human-readable text: as a verbatim string in RESP3, and as a bulk string in RESP2.
 pub(crate) fn verbatim(text: &str, resp3: bool) -> Vec<u8> {
-    if resp3 { format!("={}\r\ntxt:{text}\r\n", text.len() + 4).into_bytes() } else { bulk(text.as_bytes()) }
+    if resp3 {
+        format!("={}\r\ntxt:{text}\r\n", text.len() + 4).into_bytes()
+    } else {
+        bulk(text.as_bytes())
+    }
 }
 
 pub(crate) fn null(resp3: bool) -> Vec<u8> {
@@ -39,8 +44,14 @@ pub(crate) fn push_tag(resp3: bool) -> u8 {
 
 /// Encodes a map with encoded values. RESP2 has an array of names and values instead.
 pub(crate) fn map(fields: &[(&str, Vec<u8>)], resp3: bool) -> Vec<u8> {
-    let head = if resp3 { format!("%{}\r\n", fields.len()) } else { format!("*{}\r\n", 2 * fields.len()) };
-    let pairs = fields.iter().flat_map(|(name, value)| [&bulk(name.as_bytes())[..], value].concat());
+    let head = if resp3 {
+        format!("%{}\r\n", fields.len())
+    } else {
+        format!("*{}\r\n", 2 * fields.len())
+    };
+    let pairs = fields
+        .iter()
+        .flat_map(|(name, value)| [&bulk(name.as_bytes())[..], value].concat());
     head.bytes().chain(pairs).collect()
 }
 

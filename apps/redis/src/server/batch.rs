@@ -69,7 +69,17 @@ impl Batch {
             u8::from(is_write)
         );
         let (segments, resp3, is_out_of_memory) = Default::default();
-        Self { bytes, is_write, micros, len: 1, cut: usize::MAX, segments, db: Some(0), resp3, is_out_of_memory }
+        Self {
+            bytes,
+            is_write,
+            micros,
+            len: 1,
+            cut: usize::MAX,
+            segments,
+            db: Some(0),
+            resp3,
+            is_out_of_memory,
+        }
     }
 
     /// Adds a command, and returns the position of its reply.
@@ -92,7 +102,11 @@ impl Batch {
     fn end_segment(&mut self, client_start: usize, has_inner_marks: bool) {
         if self.segments.last().is_none_or(|last| last.end < self.len) {
             self.bytes.extend_from_slice(OUTER.command());
-            self.segments.push(Segment { client_start, end: self.len, has_inner_marks });
+            self.segments.push(Segment {
+                client_start,
+                end: self.len,
+                has_inner_marks,
+            });
         }
     }
 
@@ -112,7 +126,12 @@ impl Batch {
     /// differs between replicas, so `maxmemory` is set to either one byte or unlimited.
     fn limit_memory(&mut self, is_reached: bool) {
         if std::mem::replace(&mut self.is_out_of_memory, is_reached) != is_reached {
-            self.push(&[b"config", b"set", b"maxmemory", if is_reached { b"1" } else { b"0" }]);
+            self.push(&[
+                b"config",
+                b"set",
+                b"maxmemory",
+                if is_reached { b"1" } else { b"0" },
+            ]);
             // The first command ever beyond the limit reads the clock, which would count as work of
             // a script on only some replicas.
             self.push(&[b"ping"]);
@@ -131,8 +150,12 @@ impl Batch {
         self.enter(mode);
         // A script also begins its segment, so one that crashes the server takes no other command
         // with it.
-        for segment in commands.chunk_by(|one, next| !one.may_split_error() && !next.may_split_error()) {
-            segment.iter().for_each(|command| _ = self.push_encoded(&command.bytes));
+        for segment in
+            commands.chunk_by(|one, next| !one.may_split_error() && !next.may_split_error())
+        {
+            segment
+                .iter()
+                .for_each(|command| _ = self.push_encoded(&command.bytes));
             self.end_segment(self.len - segment.len(), false);
         }
         self.len - commands.len()..self.len
@@ -168,7 +191,8 @@ impl Batch {
     /// Splits the batch into its RESP-encoded commands, in order. Leaves out the `OUTER` marker
     /// commands, which only delimit replies.
     fn split(&self) -> Vec<Bytes> {
-        let (mut input, mut parser) = (BytesMut::from(&self.bytes[..]), Parser::default());
+        let mut input = BytesMut::from(&self.bytes[..]);
+        let mut parser = Parser::default();
         let all = std::iter::from_fn(|| parser.next(&mut input, usize::MAX).ok()?);
         all.filter(|command| command != OUTER.command()).collect()
     }
@@ -178,7 +202,10 @@ impl Batch {
     /// returns them.
     fn refuse_from(&mut self, from: usize, mut all: Vec<Bytes>, refusal: &[u8]) {
         // The batch still has to end in RESP2, without a memory limit, and with `hc.leave`.
-        let resets = [write::array(&[b"hello", b"2"]), write::array(&[b"config", b"set", b"maxmemory", b"0"])];
+        let resets = [
+            write::array(&[b"hello", b"2"]),
+            write::array(&[b"config", b"set", b"maxmemory", b"0"]),
+        ];
         let refusal = Bytes::from(write::array(&[refusal]));
         all[from..self.len - 1]
             .iter_mut()
@@ -195,8 +222,16 @@ impl Batch {
     /// Returns false if there is no such segment, if it has only the service's own commands, or if
     /// it was already refused or deferred.
     pub(super) fn refuse_crashing(&mut self, segment: usize) -> bool {
-        let crashing = self.segments.get(segment).filter(|it| it.client_start < it.end && it.end < self.cut);
-        let Some(&Segment { client_start, end, .. }) = crashing else { return false };
+        let crashing = self
+            .segments
+            .get(segment)
+            .filter(|it| it.client_start < it.end && it.end < self.cut);
+        let Some(&Segment {
+            client_start, end, ..
+        }) = crashing
+        else {
+            return false;
+        };
         self.refuse_from(client_start, self.split(), b"hc.crashed");
         self.cut = end;
         true
@@ -211,33 +246,61 @@ impl Batch {
             return false;
         }
         let all = self.split();
-        let has_script_written = replies.events().any(|event| matches!(event, Event::ScriptWrote));
+        let has_script_written = replies
+            .events()
+            .any(|event| matches!(event, Event::ScriptWrote));
         let has_effect = |bytes: &Bytes| {
             Command::new(bytes.clone()).is_ok_and(|command| match command.kind {
                 Kind::Script => has_script_written,
-                kind => matches!(kind, Kind::Write | Kind::Grow | Kind::Blocking) && command.name != "xread",
+                kind => {
+                    matches!(kind, Kind::Write | Kind::Grow | Kind::Blocking)
+                        && command.name != "xread"
+                }
             })
         };
         let [multi, exec] = ["multi", "exec"].map(|name| write::array(&[name.as_bytes()]));
         let with_transaction = |&last: &usize| {
-            let first = if all[last] == exec { all[..last].iter().rposition(|it| *it == multi) } else { None };
+            let first = if all[last] == exec {
+                all[..last].iter().rposition(|it| *it == multi)
+            } else {
+                None
+            };
             first.unwrap_or(last)..last + 1
         };
-        let Some(unanswered) =
-            replies.dropped.iter().map(with_transaction).find(|it| all[it.clone()].iter().any(has_effect))
+        let Some(unanswered) = replies
+            .dropped
+            .iter()
+            .map(with_transaction)
+            .find(|it| all[it.clone()].iter().any(has_effect))
         else {
             return false;
         };
-        self.cut = if replies.join(0..unanswered.start).len() > CROWDED { unanswered.start } else { unanswered.end };
+        self.cut = if replies.join(0..unanswered.start).len() > CROWDED {
+            unanswered.start
+        } else {
+            unanswered.end
+        };
         self.refuse_from(unanswered.start, all, b"hc.refuse");
         true
     }
 
     /// Reads the replies to a finished batch, as far as they fit into `room` bytes. `capacity` is
     /// an estimate of their length.
-    pub(super) fn receive(&self, from: &mut Reader<impl Read>, room: usize, capacity: usize) -> io::Result<Replies> {
-        let (bytes, starts) = (Vec::with_capacity(capacity), Vec::with_capacity(self.len));
-        let mut replies = Replies { bytes, starts, dropped: Vec::new(), cut: self.cut, room };
+    pub(super) fn receive(
+        &self,
+        from: &mut Reader<impl Read>,
+        room: usize,
+        capacity: usize,
+    ) -> io::Result<Replies> {
+        let bytes = Vec::with_capacity(capacity);
+        let starts = Vec::with_capacity(self.len);
+        let mut replies = Replies {
+            bytes,
+            starts,
+            dropped: Vec::new(),
+            cut: self.cut,
+            room,
+        };
         for segment in &self.segments {
             replies.read_segment(from, *segment)?;
         }
@@ -246,7 +309,9 @@ impl Batch {
         }
         replies.starts.push(replies.bytes.len());
         read::reply(from, &mut replies.bytes, usize::MAX)?;
-        replies.encoded_events().ok_or_else(|| io::Error::other("the server has reported no events"))?;
+        replies
+            .encoded_events()
+            .ok_or_else(|| io::Error::other("the server has reported no events"))?;
         Ok(replies)
     }
 }
@@ -271,7 +336,8 @@ pub(crate) struct Replies {
 
 impl Replies {
     fn read_segment(&mut self, from: &mut Reader<impl Read>, segment: Segment) -> io::Result<()> {
-        let (first, len) = (self.starts.len(), self.bytes.len());
+        let first = self.starts.len();
+        let len = self.bytes.len();
         from.begin_segment();
         let result = (first..segment.end).try_for_each(|at| {
             self.add(|to, len_max| match from.fill_buf()? {
@@ -291,7 +357,10 @@ impl Replies {
         if from.end_segment()? && is_well_formed {
             return Ok(());
         }
-        tracing::warn!("the Redis server has sent malformed replies to one connection, which gets errors instead");
+        tracing::warn!(
+            "the Redis server has sent malformed replies to one connection, which gets errors \
+             instead"
+        );
         self.bytes.truncate(len);
         self.starts.truncate(first);
         self.dropped.retain(|at| *at < first);
@@ -304,7 +373,10 @@ impl Replies {
 
     /// Adds a reply. `read` gets the buffer and the limit in bytes, and returns whether the reply
     /// fits.
-    fn add(&mut self, read: impl FnOnce(&mut Vec<u8>, usize) -> io::Result<bool>) -> io::Result<()> {
+    fn add(
+        &mut self,
+        read: impl FnOnce(&mut Vec<u8>, usize) -> io::Result<bool>,
+    ) -> io::Result<()> {
         let start = self.bytes.len();
         self.starts.push(start);
         if !read(&mut self.bytes, self.room.max(SHORT))? {
@@ -313,7 +385,11 @@ impl Replies {
         }
         // Short replies are free. That of `HELLO` differs between replicas, and must decide
         // nothing.
-        self.room = self.room.saturating_sub(Some(self.bytes.len() - start).filter(|len| *len > SHORT).unwrap_or(0));
+        self.room = self.room.saturating_sub(
+            Some(self.bytes.len() - start)
+                .filter(|len| *len > SHORT)
+                .unwrap_or(0),
+        );
         Ok(())
     }
 
@@ -340,7 +416,10 @@ impl Replies {
     /// Length in bytes of the reply at position `at`. `None` if the reply was dropped because it
     /// did not fit.
     pub(crate) fn len_of(&self, at: usize) -> Option<usize> {
-        self.dropped.binary_search(&at).is_err().then(|| self.get(at).len())
+        self.dropped
+            .binary_search(&at)
+            .is_err()
+            .then(|| self.get(at).len())
     }
 
     pub(crate) fn events(&self) -> impl Iterator<Item = Event<'_>> {
@@ -370,23 +449,41 @@ mod tests {
 
     /// Returns the replies at the positions that `fill` returns, if the server answers its commands
     /// with `output`. Asserts that the next connection gets its own reply.
-    fn replies(fill: impl Fn(&mut Batch) -> Range<usize>, output: &[u8], piece_len: usize) -> String {
+    fn replies(
+        fill: impl Fn(&mut Batch) -> Range<usize>,
+        output: &[u8],
+        piece_len: usize,
+    ) -> String {
         let mut batch = Batch::new(0, 0, true);
         let positions = fill(&mut batch);
-        let victim = batch.commands(Mode::default(), &[Command::of(&[b"get", b"a"])]).start;
+        let victim = batch
+            .commands(Mode::default(), &[Command::of(&[b"get", b"a"])])
+            .start;
         let selected = write::OK.repeat(victim - positions.end);
         let output = marked(&[b"$-1\r\n", output, b"|", &selected, b":7\r\n|$0\r\n\r\n"].concat());
-        let replies = batch.finish().receive(&mut Reader::new(Pieces(&output, piece_len)), 0, 0).unwrap();
+        let replies = batch
+            .finish()
+            .receive(&mut Reader::new(Pieces(&output, piece_len)), 0, 0)
+            .unwrap();
         assert_eq!(replies.get(victim), b":7\r\n");
         for mut reply in positions.clone().map(|at| replies.get(at)) {
-            assert!(read::reply(&mut reply, &mut Vec::new(), usize::MAX).unwrap() && reply.is_empty());
+            assert!(
+                read::reply(&mut reply, &mut Vec::new(), usize::MAX).unwrap() && reply.is_empty()
+            );
         }
-        String::from_utf8_lossy(replies.join(positions)).replace(OUT_OF_STEP, "STEP").replace("\r\n", ";")
+        String::from_utf8_lossy(replies.join(positions))
+            .replace(OUT_OF_STEP, "STEP")
+            .replace("\r\n", ";")
     }
 
     fn commands(names: &str) -> Vec<Command> {
-        let command =
-            |name| if name == "get" { Command::of(&[b"get", b"a"]) } else { Command::of(&[b"eval", b"", b"0"]) };
+        let command = |name| {
+            if name == "get" {
+                Command::of(&[b"get", b"a"])
+            } else {
+                Command::of(&[b"eval", b"", b"0"])
+            }
+        };
         names.split(' ').map(command).collect()
     }
 
@@ -401,11 +498,23 @@ mod tests {
     #[test]
     fn an_error_with_line_breaks_becomes_one_line_and_other_damage_a_fixed_error() {
         for len in [1, 7, 1000] {
-            assert_eq!(replies(pipeline("eval get"), b"-a\r\n$9\nb\r\n|:1\r\n", len), "-a  $9 b;:1;");
-            assert_eq!(replies(pipeline("get get"), b"-a\r\n:1\r\n:2\r\n", len), "-STEP;-STEP;");
+            assert_eq!(
+                replies(pipeline("eval get"), b"-a\r\n$9\nb\r\n|:1\r\n", len),
+                "-a  $9 b;:1;"
+            );
+            assert_eq!(
+                replies(pipeline("get get"), b"-a\r\n:1\r\n:2\r\n", len),
+                "-STEP;-STEP;"
+            );
             assert_eq!(replies(pipeline("get"), b"$99\r\nshort\r\n", len), "-STEP;");
             assert_eq!(replies(pipeline("get"), b"", len), "-STEP;");
-            let exec = |output: &str| replies(transaction("eval get"), ("+OK\r\n".repeat(5) + output).as_bytes(), len);
+            let exec = |output: &str| {
+                replies(
+                    transaction("eval get"),
+                    ("+OK\r\n".repeat(5) + output).as_bytes(),
+                    len,
+                )
+            };
             assert_eq!(exec("*4\r\n-a\r\n:1\r\n^:2\r\n^"), "*2;-a  :1;:2;");
             assert_eq!(exec("*4\r\n+a\r\n:1\r\n^:2\r\n^"), "*2;-STEP;:2;");
             assert_eq!(exec("-EXECABORT\r\n"), "-EXECABORT;");
@@ -416,7 +525,8 @@ mod tests {
     proptest! {
         #[test]
         fn no_output_for_one_connection_reaches_the_next(output in "([-+:$*%_]|-?[0-9]{1,20}|\r\n|\r\n|\r|\n|\\^){0,20}", len in 1..99_usize) {
-            let (whole, queued) = (|fill| replies(fill, output.as_bytes(), 1000), "+OK\r\n".repeat(5) + &output);
+            let whole = |fill| replies(fill, output.as_bytes(), 1000);
+            let queued = "+OK\r\n".repeat(5) + &output;
             prop_assert_eq!(replies(pipeline("get get"), output.as_bytes(), len), whole(pipeline("get get")));
             replies(transaction("eval get"), queued.as_bytes(), len);
         }

@@ -72,12 +72,15 @@ pub(super) struct Installation {
 impl Installation {
     pub(super) fn new(seed: u128) -> io::Result<Self> {
         let paths = env::var_os("PATH").unwrap_or_default();
-        let mut programs =
-            env::split_paths(&paths).flat_map(|path| [path.join("redis-server"), path.join("valkey-server")]);
-        let missing = "neither redis-server nor valkey-server is in PATH; install version 7 or newer, for example with \
-                       `apt install redis-server` or `dnf install valkey`";
-        let program =
-            std::path::absolute(programs.find(|path| path.is_file()).ok_or_else(|| io::Error::other(missing))?)?;
+        let mut programs = env::split_paths(&paths)
+            .flat_map(|path| [path.join("redis-server"), path.join("valkey-server")]);
+        let missing = "neither redis-server nor valkey-server is in PATH; install version 7 or \
+                       newer, for example with `apt install redis-server` or `dnf install valkey`";
+        let program = std::path::absolute(
+            programs
+                .find(|path| path.is_file())
+                .ok_or_else(|| io::Error::other(missing))?,
+        )?;
         trusted::check(&program)?;
         let directory = Directory::of_node(&std::path::absolute(env::temp_dir())?)?;
         let dumps = files::private_directory(directory.path())?;
@@ -87,8 +90,17 @@ impl Installation {
                 Err(missing) => tracing::warn!("{missing}"),
             }
         }
-        let (module, filter) = (sealed_module()?, sandbox::filter()?);
-        Ok(Self { program, directory, dumps, module, filter, seed, engine: OnceLock::new() })
+        let module = sealed_module()?;
+        let filter = sandbox::filter()?;
+        Ok(Self {
+            program,
+            directory,
+            dumps,
+            module,
+            filter,
+            seed,
+            engine: OnceLock::new(),
+        })
     }
 
     pub(super) fn program(&self) -> &Path {
@@ -113,12 +125,14 @@ impl Installation {
     /// Checks that a new server process has the same flavour and version as the first process. A
     /// package manager can replace the program while the node runs.
     pub(super) fn admit(&self, engine: &str) -> io::Result<()> {
-        let (first, program) = (self.engine.get_or_init(|| engine.to_owned()), self.program.display());
+        let first = self.engine.get_or_init(|| engine.to_owned());
+        let program = self.program.display();
         if first == engine {
             return Ok(());
         }
         Err(io::Error::other(format!(
-            "{program} is now {engine}, but the node has started with {first}; install that version again"
+            "{program} is now {engine}, but the node has started with {first}; install that \
+             version again"
         )))
     }
 
@@ -131,13 +145,21 @@ impl Installation {
         let module = files::path_of(&self.module);
         let fill = || {
             fs::write(directory.entry("seed"), self.seed.to_le_bytes().repeat(8))?;
-            fs::write(directory.entry("redis.conf"), format!("{CONFIGURATION}loadmodule {}\n", module.display()))?;
+            fs::write(
+                directory.entry("redis.conf"),
+                format!("{CONFIGURATION}loadmodule {}\n", module.display()),
+            )?;
             fs::write(directory.entry(FILTER_FILE), &self.filter)?;
-            data.map_or(Ok(()), |data| data.copy(&mut File::create_new(directory.entry(dump::NAME))?))
+            data.map_or(Ok(()), |data| {
+                data.copy(&mut File::create_new(directory.entry(dump::NAME))?)
+            })
         };
         fill().map_err(|error| {
             let path = directory.path().display();
-            io::Error::new(error.kind(), format!("cannot write the files of the server into {path}: {error}"))
+            io::Error::new(
+                error.kind(),
+                format!("cannot write the files of the server into {path}: {error}"),
+            )
         })?;
         Ok(directory)
     }
@@ -149,7 +171,10 @@ impl Installation {
 fn sealed_module() -> io::Result<File> {
     // SAFETY: the name is a C string, and the new descriptor has no other owner.
     let mut module = unsafe {
-        match libc::memfd_create(c"hovercraft-redis".as_ptr(), libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING) {
+        match libc::memfd_create(
+            c"hovercraft-redis".as_ptr(),
+            libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING,
+        ) {
             -1 => return Err(io::Error::last_os_error()),
             descriptor => File::from_raw_fd(descriptor),
         }
@@ -167,12 +192,24 @@ fn sealed_module() -> io::Result<File> {
 /// left it further descriptors.
 fn pass_only(command: &mut Command, passed: Vec<RawFd>) -> io::Result<()> {
     let number = |entry: fs::DirEntry| entry.file_name().to_str()?.parse().ok();
-    let open: Vec<RawFd> = fs::read_dir("/proc/self/fd")?.flatten().filter_map(number).filter(|it| *it > 2).collect();
+    let open: Vec<RawFd> = fs::read_dir("/proc/self/fd")?
+        .flatten()
+        .filter_map(number)
+        .filter(|it| *it > 2)
+        .collect();
     // SAFETY: `fcntl` may be called between fork and exec. It fails only for a closed descriptor.
     unsafe {
         command.pre_exec(move || {
             for descriptor in &open {
-                libc::fcntl(*descriptor, libc::F_SETFD, if passed.contains(descriptor) { 0 } else { libc::FD_CLOEXEC });
+                libc::fcntl(
+                    *descriptor,
+                    libc::F_SETFD,
+                    if passed.contains(descriptor) {
+                        0
+                    } else {
+                        libc::FD_CLOEXEC
+                    },
+                );
             }
             Ok(())
         })
@@ -193,17 +230,33 @@ pub(super) struct Child {
 
 impl Child {
     /// Starts the Redis server as a child process, and connects to it once it has loaded `data`.
-    pub(super) fn start(installation: &Installation, data: Option<&Dump>) -> io::Result<(Self, UnixStream)> {
+    pub(super) fn start(
+        installation: &Installation,
+        data: Option<&Dump>,
+    ) -> io::Result<(Self, UnixStream)> {
         let mut child = Self::spawn(installation, installation.prepare(data)?)?;
         let loading = Duration::from_secs(data.map_or(Ok(0), Dump::len)? / LOADED_PER_SECOND);
-        child.lifeline.set_read_timeout(Some(SILENCE_MAX + loading))?;
+        child
+            .lifeline
+            .set_read_timeout(Some(SILENCE_MAX + loading))?;
         if let Err(error) = child.lifeline.read_exact(&mut [0]) {
-            let (program, ending) = (installation.program.display(), child.ending(&error));
+            let program = installation.program.display();
+            let ending = child.ending(&error);
             let lines = child.output.last_lines();
-            let kind = if ending.is_local() { io::ErrorKind::Other } else { io::ErrorKind::InvalidData };
-            let quote =
-                if lines.is_empty() { String::new() } else { format!(" (its last lines: {})", lines.join(" | ")) };
-            return Err(io::Error::new(kind, format!("{program} did not start: it {ending}{quote}")));
+            let kind = if ending.is_local() {
+                io::ErrorKind::Other
+            } else {
+                io::ErrorKind::InvalidData
+            };
+            let quote = if lines.is_empty() {
+                String::new()
+            } else {
+                format!(" (its last lines: {})", lines.join(" | "))
+            };
+            return Err(io::Error::new(
+                kind,
+                format!("{program} did not start: it {ending}{quote}"),
+            ));
         }
         _ = fs::remove_file(child.directory.entry(dump::NAME));
         let socket = files::open(&child.directory.entry("socket"), libc::O_PATH)?;
@@ -211,21 +264,50 @@ impl Child {
     }
 
     fn spawn(installation: &Installation, directory: Directory) -> io::Result<Self> {
-        let ruleset = sandbox::ruleset([directory.path(), &installation.dumps], installation.directory())?;
+        let ruleset = sandbox::ruleset(
+            [directory.path(), &installation.dumps],
+            installation.directory(),
+        )?;
         let ruleset = ruleset.as_ref().map(OwnedFd::as_raw_fd);
-        let ((lifeline, other_end), (output, pipe)) = (UnixStream::pair()?, Output::start()?);
+        let (lifeline, other_end) = UnixStream::pair()?;
+        let (output, pipe) = Output::start()?;
         let mut command = Command::new(&installation.program);
-        command.arg("redis.conf").current_dir(directory.path()).process_group(0);
-        command.env_clear().envs(INHERITED.iter().filter_map(|name| Some((name, env::var_os(name)?))));
+        command
+            .arg("redis.conf")
+            .current_dir(directory.path())
+            .process_group(0);
+        command.env_clear().envs(
+            INHERITED
+                .iter()
+                .filter_map(|name| Some((name, env::var_os(name)?))),
+        );
         // `SORT` and Lua compare strings by the locale.
-        command.env("LC_ALL", "C").env("LD_PRELOAD", files::path_of(&installation.module));
+        command
+            .env("LC_ALL", "C")
+            .env("LD_PRELOAD", files::path_of(&installation.module));
         command.env(DIRECTORY_VARIABLE, installation.directory());
         command.envs(ruleset.map(|descriptor| (RULESET_VARIABLE, descriptor.to_string())));
-        command.stdin(OwnedFd::from(other_end)).stdout(pipe.try_clone()?).stderr(pipe);
-        pass_only(&mut command, ruleset.into_iter().chain([installation.module.as_raw_fd()]).collect())?;
+        command
+            .stdin(OwnedFd::from(other_end))
+            .stdout(pipe.try_clone()?)
+            .stderr(pipe);
+        pass_only(
+            &mut command,
+            ruleset
+                .into_iter()
+                .chain([installation.module.as_raw_fd()])
+                .collect(),
+        )?;
         let program = installation.program.display();
-        let process = command.spawn().map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
-        Ok(Self { process, lifeline, output, directory })
+        let process = command
+            .spawn()
+            .map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
+        Ok(Self {
+            process,
+            lifeline,
+            output,
+            directory,
+        })
     }
 
     pub(super) fn id(&self) -> u32 {
@@ -233,10 +315,16 @@ impl Child {
     }
 
     /// Finds out why the communication with the server has failed with `error`.
-    #[expect(clippy::disallowed_methods, reason = "std cannot wait for a child with a timeout")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "std cannot wait for a child with a timeout"
+    )]
     pub(super) fn ending(&mut self, error: &io::Error) -> Ending {
         const STEP: Duration = Duration::from_millis(2);
-        if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock) {
+        if matches!(
+            error.kind(),
+            io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock
+        ) {
             return Ending::Silent;
         }
         for _ in 0..EXIT_TIMEOUT.as_millis() / STEP.as_millis() {
@@ -277,18 +365,29 @@ impl Ending {
     /// command cannot make the server receive `SIGKILL` or shut down cleanly, except by exhausting
     /// the memory.
     pub(super) fn is_local(&self) -> bool {
-        const FAULTS: [i32; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGABRT];
-        let Self::Ended(status) = self else { return false };
+        const FAULTS: [i32; 5] = [
+            libc::SIGSEGV,
+            libc::SIGBUS,
+            libc::SIGILL,
+            libc::SIGFPE,
+            libc::SIGABRT,
+        ];
+        let Self::Ended(status) = self else {
+            return false;
+        };
         // A shell around the server reports a signal as 128 plus its number.
         let signal = status.signal().or(status.code().map(|code| code - 128));
-        status.code() != Some(1) && !signal.is_some_and(|signal| FAULTS.contains(&signal) || signal == libc::SIGTRAP)
+        status.code() != Some(1)
+            && !signal.is_some_and(|signal| FAULTS.contains(&signal) || signal == libc::SIGTRAP)
     }
 }
 
 impl fmt::Display for Ending {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Ended(status) if status.code() == Some(OUT_OF_MEMORY) => f.write_str("could not allocate memory"),
+            Self::Ended(status) if status.code() == Some(OUT_OF_MEMORY) => {
+                f.write_str("could not allocate memory")
+            }
             Self::Ended(status) => write!(f, "ended with {status}"),
             Self::Silent => write!(f, "was silent for {} s", SILENCE_MAX.as_secs()),
             Self::Disconnected(error) => write!(f, "lost its connection ({error})"),
@@ -304,7 +403,21 @@ mod tests {
     fn only_an_end_that_no_command_causes_is_local() {
         let is_local = |status| Ending::Ended(ExitStatus::from_raw(status)).is_local();
         let code = |code: i32| code << 8;
-        assert!([libc::SIGKILL, libc::SIGTERM, code(0), code(OUT_OF_MEMORY), code(137)].into_iter().all(is_local));
-        assert!(![libc::SIGSEGV, libc::SIGABRT, code(1), code(134)].into_iter().any(is_local));
+        assert!(
+            [
+                libc::SIGKILL,
+                libc::SIGTERM,
+                code(0),
+                code(OUT_OF_MEMORY),
+                code(137)
+            ]
+            .into_iter()
+            .all(is_local)
+        );
+        assert!(
+            ![libc::SIGSEGV, libc::SIGABRT, code(1), code(134)]
+                .into_iter()
+                .any(is_local)
+        );
     }
 }

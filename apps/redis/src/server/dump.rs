@@ -22,7 +22,10 @@ pub(crate) struct Dump {
 
 impl Dump {
     pub(super) fn new(directory: PathBuf) -> Self {
-        Self { directory, file: OnceLock::new() }
+        Self {
+            directory,
+            file: OnceLock::new(),
+        }
     }
 
     pub(super) fn directory(&self) -> &Path {
@@ -31,12 +34,18 @@ impl Dump {
 
     pub(super) fn fill(&self, from: &mut dyn Read) -> io::Result<()> {
         let directory = files::open_directory(&self.directory)?;
-        io::copy(from, &mut File::create_new(files::path_of(&directory).join(NAME))?).map(drop)
+        io::copy(
+            from,
+            &mut File::create_new(files::path_of(&directory).join(NAME))?,
+        )
+        .map(drop)
     }
 
     /// Whether the writer has ended, with or without success.
     pub(super) fn has_ended(&self) -> bool {
-        !self.lock(libc::LOCK_NB).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        !self
+            .lock(libc::LOCK_NB)
+            .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
     /// Waits for the writer, and returns the length of the file in bytes.
@@ -48,10 +57,12 @@ impl Dump {
     /// to `to`.
     pub(crate) fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
         const STEP: usize = 64 << 10;
-        let ((file, len), mut buffer) = (self.wait()?, vec![0; STEP]);
+        let (file, len) = self.wait()?;
+        let mut buffer = vec![0; STEP];
         (0..*len).step_by(STEP).try_for_each(|at| {
             let piece = &mut buffer[..(len - at).min(STEP as u64) as usize];
-            file.read_exact_at(piece, at).and_then(|()| to.write_all(piece))
+            file.read_exact_at(piece, at)
+                .and_then(|()| to.write_all(piece))
         })
     }
 
@@ -64,7 +75,9 @@ impl Dump {
         };
         self.file.get_or_init(open).as_ref().map_err(|error| {
             let directory = self.directory.display();
-            let message = format!("Redis wrote no RDB file into {directory}: {error}; free disk space, or set TMPDIR");
+            let message = format!(
+                "Redis wrote no RDB file into {directory}: {error}; free disk space, or set TMPDIR"
+            );
             io::Error::new(io::ErrorKind::StorageFull, message)
         })
     }

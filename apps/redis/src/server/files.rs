@@ -33,7 +33,10 @@ impl Directory {
 
     pub(super) fn new(parent: &Path) -> io::Result<Self> {
         let path = private_directory(parent)?;
-        Ok(Self { handle: open_directory(&path)?, path })
+        Ok(Self {
+            handle: open_directory(&path)?,
+            path,
+        })
     }
 
     /// Creates the directory of a node, and removes those that killed nodes have left in `parent`.
@@ -41,10 +44,16 @@ impl Directory {
     /// A lock marks the directory as used, also for programs that clean the temporary directory.
     pub(super) fn of_node(parent: &Path) -> io::Result<Self> {
         for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
-            let is_of_node = entry.file_name().to_str().and_then(|name| name.strip_prefix(PREFIX)).is_some_and(is_id);
+            let is_of_node = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.strip_prefix(PREFIX))
+                .is_some_and(is_id);
             if is_of_node
                 && let Ok(handle) = open_directory(&entry.path())
-                && handle.metadata().is_ok_and(|metadata| metadata.uid() == trusted::own_uid())
+                && handle
+                    .metadata()
+                    .is_ok_and(|metadata| metadata.uid() == trusted::own_uid())
                 && lock(&handle, libc::LOCK_EX | libc::LOCK_NB).is_ok()
             {
                 _ = fs::remove_dir_all(entry.path());
@@ -95,17 +104,27 @@ fn is_id(text: &str) -> bool {
 pub(super) fn private_directory(parent: &Path) -> io::Result<PathBuf> {
     let path = parent.join(format!("redis-{}", new_id()));
     let explain = |error: io::Error| {
-        io::Error::new(error.kind(), format!("cannot create {}: {error}; set TMPDIR", path.display()))
+        io::Error::new(
+            error.kind(),
+            format!("cannot create {}: {error}; set TMPDIR", path.display()),
+        )
     };
     trusted::check(&path).map_err(explain)?;
-    DirBuilder::new().mode(0o700).create(&path).map_err(explain)?;
+    DirBuilder::new()
+        .mode(0o700)
+        .create(&path)
+        .map_err(explain)?;
     Ok(path)
 }
 
 /// Creates a file that has no name, so that no crash leaves it behind. Writes go to its end.
 pub(super) fn unnamed(directory: &Path) -> io::Result<File> {
     let path = directory.join(new_id());
-    let file = File::options().read(true).append(true).create_new(true).open(&path)?;
+    let file = File::options()
+        .read(true)
+        .append(true)
+        .create_new(true)
+        .open(&path)?;
     fs::remove_file(path).map(|()| file)
 }
 
@@ -116,7 +135,10 @@ pub(super) fn path_of(file: &File) -> PathBuf {
 
 /// Opens a path for reading with these flags of `open`, unless its last component is a link.
 pub(super) fn open(path: &Path, flags: libc::c_int) -> io::Result<File> {
-    File::options().read(true).custom_flags(libc::O_NOFOLLOW | flags).open(path)
+    File::options()
+        .read(true)
+        .custom_flags(libc::O_NOFOLLOW | flags)
+        .open(path)
 }
 
 pub(super) fn open_directory(path: &Path) -> io::Result<File> {
@@ -144,10 +166,16 @@ mod tests {
     fn only_the_directories_of_ended_nodes_are_removed() {
         let parent = Directory::temporary().unwrap();
         let running = Directory::of_node(parent.path()).unwrap();
-        let [left, other] = [new_id(), "notes".to_owned()].map(|name| parent.path().join(format!("{PREFIX}{name}")));
-        [&left, &other].iter().for_each(|path| fs::create_dir_all(path.join("files")).unwrap());
+        let [left, other] = [new_id(), "notes".to_owned()]
+            .map(|name| parent.path().join(format!("{PREFIX}{name}")));
+        [&left, &other]
+            .iter()
+            .for_each(|path| fs::create_dir_all(path.join("files")).unwrap());
         Directory::of_node(parent.path()).unwrap();
-        assert_eq!([running.path(), &left, &other].map(Path::exists), [true, false, true]);
+        assert_eq!(
+            [running.path(), &left, &other].map(Path::exists),
+            [true, false, true]
+        );
     }
 
     #[test]
@@ -155,7 +183,8 @@ mod tests {
         let parent = Directory::temporary().unwrap();
         let secret = parent.path().join(NAME);
         fs::write(&secret, "key").unwrap();
-        let (with_link, linked) = (private_directory(parent.path()).unwrap(), parent.path().join("link"));
+        let with_link = private_directory(parent.path()).unwrap();
+        let linked = parent.path().join("link");
         std::os::unix::fs::symlink(&secret, with_link.join(NAME)).unwrap();
         std::os::unix::fs::symlink(parent.path(), &linked).unwrap();
         for dump in [with_link, linked].map(Dump::new) {

@@ -26,7 +26,12 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn new(directory: PathBuf) -> Self {
-        Self { directory, parts: Vec::new(), is_open: false, buffer: Vec::with_capacity(BUFFER_LEN) }
+        Self {
+            directory,
+            parts: Vec::new(),
+            is_open: false,
+            buffer: Vec::with_capacity(BUFFER_LEN),
+        }
     }
 
     pub(super) fn append(&mut self, commands: &[u8]) {
@@ -46,7 +51,9 @@ impl Journal {
         }
         if let Some(part) = self.parts.last_mut().filter(|part| is_new || part.is_ok()) {
             if let Ok(file) = part
-                && let Err(error) = file.write_all(&self.buffer).and_then(|()| file.write_all(more))
+                && let Err(error) = file
+                    .write_all(&self.buffer)
+                    .and_then(|()| file.write_all(more))
             {
                 *part = Err(error);
             }
@@ -54,8 +61,8 @@ impl Journal {
                 tracing::warn!(
                     %error,
                     directory = %self.directory.display(),
-                    "cannot store the writes to the Redis server; if it ends before its next checkpoint, so does the \
-                     node. Free disk space, or set TMPDIR"
+                    "cannot store the writes to the Redis server; if it ends before its next \
+                     checkpoint, so does the node. Free disk space, or set TMPDIR"
                 );
             }
         }
@@ -82,8 +89,13 @@ impl Journal {
 
     /// Fails if a write to the Redis server could not be stored in this journal.
     pub(super) fn check(&self) -> io::Result<()> {
-        let Some(error) = self.parts.iter().find_map(|part| part.as_ref().err()) else { return Ok(()) };
-        Err(io::Error::other(format!("the recent writes could not be stored in {}: {error}", self.directory.display())))
+        let Some(error) = self.parts.iter().find_map(|part| part.as_ref().err()) else {
+            return Ok(());
+        };
+        Err(io::Error::other(format!(
+            "the recent writes could not be stored in {}: {error}",
+            self.directory.display()
+        )))
     }
 
     /// Copies the journal to `to`: all writes that were sent to the Redis server since its last
@@ -109,7 +121,8 @@ mod tests {
 
     #[test]
     fn writes_return_in_order_also_after_a_copy_that_broke_off() {
-        let (mut journal, mut expected) = (Journal::new(std::env::temp_dir()), Vec::new());
+        let mut journal = Journal::new(std::env::temp_dir());
+        let mut expected = Vec::new();
         journal.append(b"forgotten");
         let mark = journal.mark();
         for (byte, len) in (0..).zip([BUFFER_LEN, 1, 7, 3 * BUFFER_LEN, 5]) {
@@ -126,11 +139,17 @@ mod tests {
     #[test]
     fn a_lost_part_fails_each_copy_until_a_checkpoint_contains_it() {
         let mut journal = Journal::new(std::env::temp_dir());
-        (journal.parts, journal.is_open) = (vec![File::options().write(true).open("/dev/full")], true);
+        (journal.parts, journal.is_open) =
+            (vec![File::options().write(true).open("/dev/full")], true);
         journal.append(&vec![0; BUFFER_LEN + 1]);
         let mark = journal.mark();
         journal.append(b"kept");
-        assert!(contents(&journal).unwrap_err().to_string().contains("No space left"));
+        assert!(
+            contents(&journal)
+                .unwrap_err()
+                .to_string()
+                .contains("No space left")
+        );
         journal.forget_until(mark);
         assert_eq!(contents(&journal).unwrap(), b"kept");
     }

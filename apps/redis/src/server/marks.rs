@@ -23,8 +23,8 @@ use memchr::memmem::{self, Finder};
 
 use crate::resp::{read, write};
 
-pub(super) const OUT_OF_STEP: &str =
-    "ERR the outcome is unknown: the server's reply is malformed; read the state before you repeat a write";
+pub(super) const OUT_OF_STEP: &str = "ERR the outcome is unknown: the server's reply is \
+                                      malformed; read the state before you repeat a write";
 
 const BUFFER_LEN: usize = 64 << 10;
 
@@ -39,7 +39,10 @@ pub(super) struct Mark {
 impl Mark {
     fn draw() -> Self {
         let secret: [u8; 16] = random_bytes();
-        Self { command: write::array(&[b"echo", &secret]), reply: Finder::new(&write::bulk(&secret)).into_owned() }
+        Self {
+            command: write::array(&[b"echo", &secret]),
+            reply: Finder::new(&write::bulk(&secret)).into_owned(),
+        }
     }
 
     /// The encoded `ECHO` command that makes the Redis server output this mark, a secret string
@@ -52,7 +55,9 @@ impl Mark {
     /// mark. The mark is a secret string whose echo separates one client connection's replies from
     /// the next connection's.
     pub(super) fn split<'a>(&self, mut commands: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
-        std::iter::from_fn(move || commands.split_off(..memmem::find(commands, &self.command)? + self.command.len()))
+        std::iter::from_fn(move || {
+            commands.split_off(..memmem::find(commands, &self.command)? + self.command.len())
+        })
     }
 
     fn len(&self) -> usize {
@@ -82,7 +87,15 @@ pub(super) struct Reader<R> {
 impl<R: Read> Reader<R> {
     pub(super) fn new(source: R) -> Self {
         let buffer = vec![0; BUFFER_LEN].into();
-        Self { source, buffer, start: 0, searched: 0, end: 0, is_in_segment: false, has_found: false }
+        Self {
+            source,
+            buffer,
+            start: 0,
+            searched: 0,
+            end: 0,
+            is_in_segment: false,
+            has_found: false,
+        }
     }
 
     pub(super) fn source(&self) -> &R {
@@ -111,7 +124,12 @@ impl<R: Read> Reader<R> {
     /// it to `to`. Like [`read::reply`], returns `false` if the reply is longer than `len_max`
     /// bytes. `has_inner_marks` says that the command is an `EXEC`, and that `ECHO` delimiters
     /// separate the elements of its reply.
-    pub(super) fn read_last(&mut self, to: &mut Vec<u8>, len_max: usize, has_inner_marks: bool) -> io::Result<bool> {
+    pub(super) fn read_last(
+        &mut self,
+        to: &mut Vec<u8>,
+        len_max: usize,
+        has_inner_marks: bool,
+    ) -> io::Result<bool> {
         if !has_inner_marks && !self.fill_buf()?.starts_with(b"-") {
             return read::reply(self, to, len_max);
         }
@@ -119,7 +137,9 @@ impl<R: Read> Reader<R> {
         if !self.read_rest(&mut rest, len_max)? {
             return Ok(false);
         }
-        match read::header(&rest).filter(|_| rest.starts_with(b"*") && rest.ends_with(INNER.reply.needle())) {
+        match read::header(&rest)
+            .filter(|_| rest.starts_with(b"*") && rest.ends_with(INNER.reply.needle()))
+        {
             Some((_, mut elements)) => {
                 to.extend(format!("*{}\r\n", INNER.reply.find_iter(elements).count()).bytes());
                 while let Some(len) = INNER.reply.find(elements) {
@@ -152,7 +172,11 @@ impl<R: Read> Reader<R> {
     #[inline(never)]
     fn search(&mut self) -> io::Result<()> {
         // The last bytes may be the beginning of a mark.
-        let held = if self.is_in_segment { OUTER.len() - 1 } else { 0 };
+        let held = if self.is_in_segment {
+            OUTER.len() - 1
+        } else {
+            0
+        };
         while self.end - self.start <= held {
             self.buffer.copy_within(self.start..self.end, 0);
             (self.start, self.searched, self.end) = (0, 0, self.end - self.start);
@@ -162,8 +186,14 @@ impl<R: Read> Reader<R> {
                 len => self.end += len?,
             }
         }
-        let found = self.is_in_segment.then(|| OUTER.reply.find(&self.buffer[self.start..self.end])).flatten();
-        (self.has_found, self.searched) = (found.is_some(), found.map_or(self.end - held, |at| self.start + at));
+        let found = self
+            .is_in_segment
+            .then(|| OUTER.reply.find(&self.buffer[self.start..self.end]))
+            .flatten();
+        (self.has_found, self.searched) = (
+            found.is_some(),
+            found.map_or(self.end - held, |at| self.start + at),
+        );
         Ok(())
     }
 }
@@ -192,7 +222,9 @@ impl<R: Read> BufRead for Reader<R> {
 fn append_one(mut bytes: &[u8], to: &mut Vec<u8>) {
     let before = to.len();
     if let [b'-', text @ .., b'\r', b'\n'] = bytes {
-        let line = text.iter().map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte });
+        let line = text
+            .iter()
+            .map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte });
         to.extend([b'-'].into_iter().chain(line).chain(*b"\r\n"));
     } else if read::reply(&mut bytes, to, usize::MAX).is_err() || !bytes.is_empty() {
         to.truncate(before);

@@ -97,8 +97,18 @@ impl Server {
                 "{error}; the server must be version 7 or newer, and linked dynamically with glibc"
             ))
         })?);
-        let (journal, in_flight) = (Journal::new(installation.directory().to_owned()), VecDeque::new());
-        Ok(Self { process, checkpoint: None, next: None, journal, written: 0, in_flight, sent: 0, installation })
+        let journal = Journal::new(installation.directory().to_owned());
+        let in_flight = VecDeque::new();
+        Ok(Self {
+            process,
+            checkpoint: None,
+            next: None,
+            journal,
+            written: 0,
+            in_flight,
+            sent: 0,
+            installation,
+        })
     }
 
     /// The flavour of the server with its major and minor version, such as `Redis 7.0`.
@@ -124,14 +134,24 @@ impl Server {
     pub(crate) fn receive(&mut self, room: usize) -> io::Result<Replies> {
         let replies = loop {
             let replies = self.supervise(room);
-            if !replies.as_ref().is_ok_and(|replies| self.in_flight[0].refuse_unanswered(replies)) {
+            if !replies
+                .as_ref()
+                .is_ok_and(|replies| self.in_flight[0].refuse_unanswered(replies))
+            {
                 break replies;
             }
-            tracing::warn!(room, "the reply to a write is too long; undoing the write from the checkpoint");
+            tracing::warn!(
+                room,
+                "the reply to a write is too long; undoing the write from the checkpoint"
+            );
             (self.process, self.sent) = (None, 0);
         };
         self.sent = self.sent.saturating_sub(1);
-        if let Some(batch) = self.in_flight.pop_front().filter(|batch| batch.is_write && replies.is_ok()) {
+        if let Some(batch) = self
+            .in_flight
+            .pop_front()
+            .filter(|batch| batch.is_write && replies.is_ok())
+        {
             self.written += batch.bytes.len() as u64;
             self.journal.append(&batch.bytes);
         }
@@ -142,7 +162,8 @@ impl Server {
     /// they fit into `room` bytes. Restarts the server process as often as necessary.
     fn supervise(&mut self, room: usize) -> io::Result<Replies> {
         let is_write = self.in_flight[0].is_write;
-        let (mut count, mut pauses) = (self.in_flight.len(), PAUSES_MS.iter());
+        let mut count = self.in_flight.len();
+        let mut pauses = PAUSES_MS.iter();
         loop {
             // An old process may have been damaged before, and a later batch may be the cause.
             let is_trial = self.process.is_none() && count == 1;
@@ -153,10 +174,15 @@ impl Server {
                     return Err(io::Error::other(format!("it {ending}")));
                 }
                 Err(Failure::Batch(first)) if is_trial && !first.is_local() => {
-                    match self.recover().map(|process| process.find_crash(&self.in_flight[0])) {
+                    match self
+                        .recover()
+                        .map(|process| process.find_crash(&self.in_flight[0]))
+                    {
                         Ok(Some((segment, ending))) if !ending.is_local() => {
                             // Replicas would not agree on whether a command takes too long.
-                            if matches!(ending, Ending::Silent) || !self.in_flight[0].refuse_crashing(segment) {
+                            if matches!(ending, Ending::Silent)
+                                || !self.in_flight[0].refuse_crashing(segment)
+                            {
                                 return Err(io::Error::other(format!("it {ending}")));
                             }
                             tracing::warn!(%ending, "a write has crashed two new Redis servers; its client gets an error");
@@ -179,7 +205,11 @@ impl Server {
     /// process. Then receives and returns the replies to the oldest batch.
     fn exchange(&mut self, count: usize, room: usize) -> Result<Replies, Failure> {
         let sent = std::mem::take(&mut self.sent);
-        let mut process = self.process.take().map_or_else(|| self.recover(), Ok).map_err(Failure::Recovery)?;
+        let mut process = self
+            .process
+            .take()
+            .map_or_else(|| self.recover(), Ok)
+            .map_err(Failure::Recovery)?;
         let replies = process
             .send(self.in_flight.range(sent..count).map(|batch| &batch.bytes))
             .and_then(|()| process.receive(&self.in_flight[0], room))
@@ -190,10 +220,18 @@ impl Server {
 
     fn recover(&self) -> io::Result<Process> {
         self.journal.check()?;
-        let mut process = Process::start(&self.installation, self.checkpoint.as_ref().map(|it| &*it.dump))?;
-        process.replay(self.checkpoint.as_ref().map(|it| &it.setup), &self.journal).map_err(|error| {
-            io::Error::other(format!("the new server {} while it repeated the recent writes", process.ending(&error)))
-        })?;
+        let mut process = Process::start(
+            &self.installation,
+            self.checkpoint.as_ref().map(|it| &*it.dump),
+        )?;
+        process
+            .replay(self.checkpoint.as_ref().map(|it| &it.setup), &self.journal)
+            .map_err(|error| {
+                io::Error::other(format!(
+                    "the new server {} while it repeated the recent writes",
+                    process.ending(&error)
+                ))
+            })?;
         Ok(process)
     }
 
@@ -204,9 +242,10 @@ impl Server {
         let at = read.push(&[b"hc.save", dump.directory().as_os_str().as_encoded_bytes()]);
         self.send(read);
         match self.receive(0)?.get(at) {
-            [b'-', why @ ..] => {
-                Err(io::Error::other(format!("Redis cannot fork: {}", why.trim_ascii().escape_ascii())))
-            }
+            [b'-', why @ ..] => Err(io::Error::other(format!(
+                "Redis cannot fork: {}",
+                why.trim_ascii().escape_ascii()
+            ))),
             _ => Ok(Arc::new(dump)),
         }
     }
@@ -226,23 +265,40 @@ impl Server {
                 Err(error) => warn(error),
             }
         }
-        let last_len = self.checkpoint.as_ref().and_then(|checkpoint| checkpoint.dump.len().ok());
-        if self.written > last_len.unwrap_or(0).max(JOURNAL_LEN) && self.next.is_none() && self.in_flight.is_empty() {
+        let last_len = self
+            .checkpoint
+            .as_ref()
+            .and_then(|checkpoint| checkpoint.dump.len().ok());
+        if self.written > last_len.unwrap_or(0).max(JOURNAL_LEN)
+            && self.next.is_none()
+            && self.in_flight.is_empty()
+        {
             self.written = 0;
             let setup = setup().finish();
             let dump = self.save(Batch::new(setup.micros, 0, false)).map_err(warn);
-            self.next = dump.ok().map(|dump| (Checkpoint { dump, setup }, self.journal.mark()));
+            self.next = dump
+                .ok()
+                .map(|dump| (Checkpoint { dump, setup }, self.journal.mark()));
         }
     }
 
     /// Replaces the Redis server process with a new one that loads the RDB file `rdb`. Drops all
     /// batches of commands that are in flight.
     pub(crate) fn restore(&mut self, rdb: &mut dyn Read, setup: Batch) -> io::Result<()> {
-        (self.process, self.next, self.written, self.in_flight, self.sent) = Default::default();
+        (
+            self.process,
+            self.next,
+            self.written,
+            self.in_flight,
+            self.sent,
+        ) = Default::default();
         self.journal.clear();
         let dump = Dump::new(self.installation.new_directory()?);
         dump.fill(rdb)?;
-        self.checkpoint = Some(Checkpoint { dump: Arc::new(dump), setup: setup.finish() });
+        self.checkpoint = Some(Checkpoint {
+            dump: Arc::new(dump),
+            setup: setup.finish(),
+        });
         let mut pauses = PAUSES_MS.iter();
         self.process = loop {
             match self.recover() {
@@ -259,10 +315,18 @@ impl Server {
 
 /// Logs a failure of the Redis server, and sleeps for `pause_ms` before the next attempt. Returns
 /// false if `pause_ms` is `None`, because the attempts are used up.
-#[expect(clippy::disallowed_methods, reason = "no event tells that memory or disk space has become free")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "no event tells that memory or disk space has become free"
+)]
 fn await_attempt(pause_ms: Option<&u64>, cause: &str) -> bool {
-    let Some(&pause_ms) = pause_ms else { return false };
-    tracing::warn!(cause, "the Redis server has failed; starting a new one from the checkpoint");
+    let Some(&pause_ms) = pause_ms else {
+        return false;
+    };
+    tracing::warn!(
+        cause,
+        "the Redis server has failed; starting a new one from the checkpoint"
+    );
     std::thread::sleep(Duration::from_millis(pause_ms));
     true
 }
@@ -270,8 +334,9 @@ fn await_attempt(pause_ms: Option<&u64>, cause: &str) -> bool {
 /// Stops the node because its Redis server keeps failing.
 fn give_up(cause: &str, is_write: bool) -> ! {
     let reason = format!(
-        "the Redis server has failed {} times in a row, the last time because {cause}. Check the memory of this \
-         machine, the space in TMPDIR and the installation of the server, and start the node again",
+        "the Redis server has failed {} times in a row, the last time because {cause}. Check the \
+         memory of this machine, the space in TMPDIR and the installation of the server, and \
+         start the node again",
         PAUSES_MS.len() + 1
     );
     if is_write {

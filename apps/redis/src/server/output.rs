@@ -59,30 +59,46 @@ pub(super) struct Output {
 impl Output {
     /// Starts the thread, and returns the server's end of the pipe.
     pub(super) fn start() -> io::Result<(Self, PipeWriter)> {
-        let ((reader, writer), (sender, last_lines)) = (io::pipe()?, mpsc::channel());
+        let (reader, writer) = io::pipe()?;
+        let (sender, last_lines) = mpsc::channel();
         let forward = move || {
             let clock = Clock::new();
             let log = |line: &str| tracing::warn!(target: "redis_server", "{line}");
             _ = sender.send(forward(BufReader::new(reader), || clock.now(), log));
         };
-        thread::Builder::new().name("redis-log".to_owned()).spawn(forward)?;
+        thread::Builder::new()
+            .name("redis-log".to_owned())
+            .spawn(forward)?;
         Ok((Self { last_lines }, writer))
     }
 
     /// Returns the last lines of a server that has ended.
     pub(super) fn last_lines(&self) -> Vec<String> {
-        self.last_lines.recv_timeout(END_TIMEOUT).unwrap_or_default().into()
+        self.last_lines
+            .recv_timeout(END_TIMEOUT)
+            .unwrap_or_default()
+            .into()
     }
 }
 
 /// Logs lines until the input ends, and returns the last ones.
-fn forward(mut from: impl BufRead, mut now: impl FnMut() -> Instant, mut log: impl FnMut(&str)) -> VecDeque<String> {
-    let (mut last, mut began, mut count) = (VecDeque::new(), now(), 0_usize);
+fn forward(
+    mut from: impl BufRead,
+    mut now: impl FnMut() -> Instant,
+    mut log: impl FnMut(&str),
+) -> VecDeque<String> {
+    let mut last = VecDeque::new();
+    let mut began = now();
+    let mut count = 0_usize;
     loop {
-        let (line, now) = (next_line(&mut from), now());
+        let line = next_line(&mut from);
+        let now = now();
         if line.is_none() || now.since(began) >= PERIOD {
             if count > LINES_MAX {
-                log(&format!("dropped {} lines of the Redis server", count - LINES_MAX));
+                log(&format!(
+                    "dropped {} lines of the Redis server",
+                    count - LINES_MAX
+                ));
             }
             (began, count) = (now, 0);
         }
@@ -97,7 +113,10 @@ fn forward(mut from: impl BufRead, mut now: impl FnMut() -> Instant, mut log: im
         if count <= LINES_MAX {
             log(&line);
         } else if count == LINES_MAX + 1 {
-            log(&format!("the Redis server has written {LINES_MAX} lines within {PERIOD:?}; dropping further ones"));
+            log(&format!(
+                "the Redis server has written {LINES_MAX} lines within {PERIOD:?}; dropping \
+                 further ones"
+            ));
         }
         last.push_back(line);
         last.drain(..last.len().saturating_sub(LAST_LINES));
@@ -106,7 +125,11 @@ fn forward(mut from: impl BufRead, mut now: impl FnMut() -> Instant, mut log: im
 
 fn next_line(from: &mut impl BufRead) -> Option<String> {
     let mut line = Vec::new();
-    from.by_ref().take(LINE_LEN_MAX).read_until(b'\n', &mut line).ok().filter(|len| *len > 0)?;
+    from.by_ref()
+        .take(LINE_LEN_MAX)
+        .read_until(b'\n', &mut line)
+        .ok()
+        .filter(|len| *len > 0)?;
     let is_cut = !line.ends_with(b"\n") && from.skip_until(b'\n').ok()? > 1;
     let mut text = String::with_capacity(line.len());
     for byte in line.trim_ascii_end() {
@@ -124,7 +147,8 @@ mod tests {
 
     /// Returns the log for an input whose lines come at this interval.
     fn logged(input: &str, interval: Duration) -> Vec<String> {
-        let (mut lines, mut time) = (Vec::new(), Instant::ZERO);
+        let mut lines = Vec::new();
+        let mut time = Instant::ZERO;
         let now = || {
             time += interval;
             time
@@ -137,8 +161,14 @@ mod tests {
     #[test]
     fn lines_are_cut_and_escaped() {
         let longest = "x".repeat(LINE_LEN_MAX as usize);
-        let input = format!("{longest}\n{longest}y\n\n# WARNING: the new maxmemory value set\n'a'\r\x1b[2J\u{9b}");
-        let expected = [&longest, &format!("{longest} [cut]"), r"'a'\r\x1b[2J\xc2\x9b"];
+        let input = format!(
+            "{longest}\n{longest}y\n\n# WARNING: the new maxmemory value set\n'a'\r\x1b[2J\u{9b}"
+        );
+        let expected = [
+            &longest,
+            &format!("{longest} [cut]"),
+            r"'a'\r\x1b[2J\xc2\x9b",
+        ];
         assert_eq!(logged(&input, Duration::ZERO), expected);
     }
 
@@ -152,12 +182,24 @@ mod tests {
 
     #[test]
     fn lines_beyond_the_limit_of_a_period_are_counted() {
-        assert_eq!(logged(&"a\n".repeat(LINES_MAX), Duration::ZERO), ["a"; LINES_MAX]);
+        assert_eq!(
+            logged(&"a\n".repeat(LINES_MAX), Duration::ZERO),
+            ["a"; LINES_MAX]
+        );
         let lines = logged(&"a\n".repeat(LINES_MAX + 1), Duration::ZERO);
         assert!(lines[LINES_MAX].ends_with("dropping further ones"));
-        assert_eq!(lines[LINES_MAX + 1..], ["dropped 1 lines of the Redis server"]);
+        assert_eq!(
+            lines[LINES_MAX + 1..],
+            ["dropped 1 lines of the Redis server"]
+        );
 
         let lines = logged(&"a\n".repeat(1000), PERIOD / 1000);
-        assert_eq!(lines[LINES_MAX + 1..], [&format!("dropped {} lines of the Redis server", 999 - LINES_MAX), "a"]);
+        assert_eq!(
+            lines[LINES_MAX + 1..],
+            [
+                &format!("dropped {} lines of the Redis server", 999 - LINES_MAX),
+                "a"
+            ]
+        );
     }
 }

@@ -17,13 +17,13 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use landlock::{
-    ABI, Access as _, AccessFs, AccessNet, PathBeneath, PathFd, Ruleset, RulesetAttr as _, RulesetCreatedAttr as _,
-    Scope, make_bitflags,
+    ABI, Access as _, AccessFs, AccessNet, PathBeneath, PathFd, Ruleset, RulesetAttr as _,
+    RulesetCreatedAttr as _, Scope, make_bitflags,
 };
 use libc::{c_int, c_long};
 use seccompiler::{
-    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
-    SeccompRule,
+    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition,
+    SeccompFilter, SeccompRule,
 };
 
 use super::handover::OWN_PID;
@@ -63,7 +63,17 @@ const PERMITTED: &[c_long] = {
 #[cfg(target_arch = "x86_64")]
 const OLDER: &[c_long] = {
     use libc::*;
-    &[SYS_stat, SYS_lstat, SYS_access, SYS_rename, SYS_unlink, SYS_rmdir, SYS_epoll_wait, SYS_poll, SYS_time]
+    &[
+        SYS_stat,
+        SYS_lstat,
+        SYS_access,
+        SYS_rename,
+        SYS_unlink,
+        SYS_rmdir,
+        SYS_epoll_wait,
+        SYS_poll,
+        SYS_time,
+    ]
 };
 #[cfg(not(target_arch = "x86_64"))]
 const OLDER: &[c_long] = &[];
@@ -72,19 +82,26 @@ const OLDER: &[c_long] = &[];
 /// that the kernel does not enforce that part for this process.
 pub fn sandbox() -> [Result<String, String>; 2] {
     let files = landlock_version()
-        .map(|version| format!("Landlock (version {version}) confines the Redis server to its own files"))
+        .map(|version| {
+            format!("Landlock (version {version}) confines the Redis server to its own files")
+        })
         .map_err(|error| {
             format!(
-                "Landlock is not available ({error}), so an escape from Lua can read the node's key and data; \
-                 it needs Linux 5.13 with `landlock` in the boot option `lsm`, and the system calls `landlock_*`"
+                "Landlock is not available ({error}), so an escape from Lua can read the node's \
+                 key and data; it needs Linux 5.13 with `landlock` in the boot option `lsm`, and \
+                 the system calls `landlock_*`"
             )
         });
     let calls = check_seccomp()
-        .map(|()| "seccomp denies the Redis server new sockets, signals to other processes and tracing".to_owned())
+        .map(|()| {
+            "seccomp denies the Redis server new sockets, signals to other processes and tracing"
+                .to_owned()
+        })
         .map_err(|error| {
             format!(
-                "seccomp is not available ({error}), so an escape from Lua can open sockets and signal other \
-                 processes; it needs a kernel with CONFIG_SECCOMP_FILTER, and the system call `seccomp`"
+                "seccomp is not available ({error}), so an escape from Lua can open sockets and \
+                 signal other processes; it needs a kernel with CONFIG_SECCOMP_FILTER, and the \
+                 system call `seccomp`"
             )
         });
     [files, calls]
@@ -93,7 +110,14 @@ pub fn sandbox() -> [Result<String, String>; 2] {
 fn landlock_version() -> io::Result<c_long> {
     const ASK_VERSION: c_long = 1;
     // SAFETY: with this flag, the call accesses no memory.
-    match unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, 0_usize, 0_usize, ASK_VERSION) } {
+    match unsafe {
+        libc::syscall(
+            libc::SYS_landlock_create_ruleset,
+            0_usize,
+            0_usize,
+            ASK_VERSION,
+        )
+    } {
         -1 => Err(io::Error::last_os_error()),
         version => Ok(version),
     }
@@ -102,7 +126,14 @@ fn landlock_version() -> io::Result<c_long> {
 fn check_seccomp() -> io::Result<()> {
     let action = libc::SECCOMP_RET_ERRNO;
     // SAFETY: the call only reads the action.
-    match unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_GET_ACTION_AVAIL, 0, &raw const action) } {
+    match unsafe {
+        libc::syscall(
+            libc::SYS_seccomp,
+            libc::SECCOMP_GET_ACTION_AVAIL,
+            0,
+            &raw const action,
+        )
+    } {
         -1 => Err(io::Error::last_os_error()),
         _ => Ok(()),
     }
@@ -128,15 +159,30 @@ pub(super) fn ruleset(writable: [&Path; 2], removable: &Path) -> io::Result<Opti
         }
         Ok(rules.into())
     };
-    create().map_err(|error| io::Error::other(format!("cannot create the Landlock rules of the server: {error}")))
+    create().map_err(|error| {
+        io::Error::other(format!(
+            "cannot create the Landlock rules of the server: {error}"
+        ))
+    })
 }
 
 /// Returns the contents of the [file](super::handover::FILTER_FILE) with the seccomp program.
 pub(super) fn filter() -> io::Result<Vec<u8>> {
-    let program = if check_seccomp().is_ok() { compile() } else { Ok(Vec::new()) };
-    let program = program.map_err(|error| io::Error::other(format!("cannot compile the seccomp filter: {error}")))?;
-    let encode =
-        |it: &seccompiler::sock_filter| [&it.code.to_ne_bytes()[..], &[it.jt, it.jf], &it.k.to_ne_bytes()].concat();
+    let program = if check_seccomp().is_ok() {
+        compile()
+    } else {
+        Ok(Vec::new())
+    };
+    let program = program
+        .map_err(|error| io::Error::other(format!("cannot compile the seccomp filter: {error}")))?;
+    let encode = |it: &seccompiler::sock_filter| {
+        [
+            &it.code.to_ne_bytes()[..],
+            &[it.jt, it.jf],
+            &it.k.to_ne_bytes(),
+        ]
+        .concat()
+    };
     Ok(program.iter().flat_map(encode).collect())
 }
 
@@ -146,13 +192,26 @@ fn compile() -> Result<BpfProgram, BackendError> {
         let rule = |&(mask, value): &(c_int, c_int)| {
             let compare = SeccompCmpOp::MaskedEq(mask.cast_unsigned().into());
             let value = value.cast_unsigned().into();
-            SeccompRule::new(vec![SeccompCondition::new(argument, SeccompCmpArgLen::Dword, compare, value)?])
+            SeccompRule::new(vec![SeccompCondition::new(
+                argument,
+                SeccompCmpArgLen::Dword,
+                compare,
+                value,
+            )?])
         };
         choices.iter().map(rule).collect::<Result<Vec<_>, _>>()
     };
-    let one_of = |argument, values: &[c_int]| masked(argument, &Vec::from_iter(values.iter().map(|it| (!0, *it))));
-    let (mut rules, own) = (BTreeMap::new(), OWN_PID.cast_signed());
-    rules.extend(PERMITTED.iter().chain(OLDER).map(|call| (*call, Vec::new())));
+    let one_of = |argument, values: &[c_int]| {
+        masked(argument, &Vec::from_iter(values.iter().map(|it| (!0, *it))))
+    };
+    let mut rules = BTreeMap::new();
+    let own = OWN_PID.cast_signed();
+    rules.extend(
+        PERMITTED
+            .iter()
+            .chain(OLDER)
+            .map(|call| (*call, Vec::new())),
+    );
     // Before Linux 6.2, Landlock does not notice a truncation by an `open` that does not write.
     let opens = [
         (libc::O_ACCMODE | libc::O_TRUNC, libc::O_RDONLY),
@@ -168,7 +227,13 @@ fn compile() -> Result<BpfProgram, BackendError> {
         | libc::CLONE_NEWCGROUP
         | libc::CLONE_PARENT;
     // `F_SETOWN` and its `ioctl` would make the kernel send signals to another process.
-    let controls = [libc::F_GETFD, libc::F_SETFD, libc::F_GETFL, libc::F_SETFL, libc::F_DUPFD_CLOEXEC];
+    let controls = [
+        libc::F_GETFD,
+        libc::F_SETFD,
+        libc::F_GETFL,
+        libc::F_SETFL,
+        libc::F_DUPFD_CLOEXEC,
+    ];
     rules.extend([
         (libc::SYS_openat, masked(2, &opens)?),
         #[cfg(target_arch = "x86_64")]
@@ -178,9 +243,18 @@ fn compile() -> Result<BpfProgram, BackendError> {
         (libc::SYS_kill, one_of(0, &[own])?),
         (libc::SYS_tgkill, one_of(0, &[own])?),
         (libc::SYS_prlimit64, one_of(0, &[0])?),
-        (libc::SYS_prctl, one_of(0, &[libc::PR_SET_NAME, libc::PR_GET_NAME])?),
+        (
+            libc::SYS_prctl,
+            one_of(0, &[libc::PR_SET_NAME, libc::PR_GET_NAME])?,
+        ),
     ]);
     // With this error, glibc falls back from `clone3`, whose flags no filter can read, to `clone`.
     let denied = SeccompAction::Errno(libc::ENOSYS.cast_unsigned());
-    SeccompFilter::new(rules, denied, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?.try_into()
+    SeccompFilter::new(
+        rules,
+        denied,
+        SeccompAction::Allow,
+        std::env::consts::ARCH.try_into()?,
+    )?
+    .try_into()
 }

@@ -44,11 +44,23 @@ impl Changes {
     /// Expired and flushed keys are not detected here: the caller finds them by their absence.
     pub(super) fn affect(&self, watched: &[Watched]) -> bool {
         // If a key was watched twice, the first time counts.
-        let since: BTreeMap<_, _> = watched.iter().rev().map(|it| (hash(it.db, &it.key), it.index)).collect();
-        let Some(&oldest) = since.values().min() else { return false };
-        let mut newer = self.recent.iter().rev().take_while(|(index, _)| *index > oldest);
+        let since: BTreeMap<_, _> = watched
+            .iter()
+            .rev()
+            .map(|it| (hash(it.db, &it.key), it.index))
+            .collect();
+        let Some(&oldest) = since.values().min() else {
+            return false;
+        };
+        let mut newer = self
+            .recent
+            .iter()
+            .rev()
+            .take_while(|(index, _)| *index > oldest);
         oldest < self.forgotten
-            || watched.iter().any(|it| it.existed && self.swapped[usize::from(it.db)] > it.index)
+            || watched
+                .iter()
+                .any(|it| it.existed && self.swapped[usize::from(it.db)] > it.index)
             || newer.any(|(index, hash)| since.get(hash).is_some_and(|since| index > since))
     }
 }

@@ -45,15 +45,38 @@ impl FrontEnds {
     /// If the session is new, returns all sessions of the predecessors of `origin`, including those
     /// that they opened for their Redis users. A predecessor is an earlier proxy process at the
     /// same address that used the same credential to announce itself to the other proxies.
-    pub(super) fn note(&mut self, client: ClientId, origin: Origin, key: Option<u32>) -> Vec<ClientId> {
+    pub(super) fn note(
+        &mut self,
+        client: ClientId,
+        origin: Origin,
+        key: Option<u32>,
+    ) -> Vec<ClientId> {
         if self.by_session.contains_key(&client) {
             return Vec::new();
         }
-        let listed = self.by_session.values().filter(|it| it.key == key && it.listing.is_some()).map(|it| it.origin);
-        let earlier: Vec<_> = listed.filter(|it| it.place == origin.place && it.started < origin.started).collect();
-        let has_ended = |it: &Session| earlier.contains(&it.origin) && (it.key == key || it.listing.is_none());
-        self.by_session.insert(client, Session { origin, key, listing: None });
-        self.by_session.iter().filter(|(_, it)| has_ended(it)).map(|(client, _)| *client).collect()
+        let listed = self
+            .by_session
+            .values()
+            .filter(|it| it.key == key && it.listing.is_some())
+            .map(|it| it.origin);
+        let earlier: Vec<_> = listed
+            .filter(|it| it.place == origin.place && it.started < origin.started)
+            .collect();
+        let has_ended =
+            |it: &Session| earlier.contains(&it.origin) && (it.key == key || it.listing.is_none());
+        self.by_session.insert(
+            client,
+            Session {
+                origin,
+                key,
+                listing: None,
+            },
+        );
+        self.by_session
+            .iter()
+            .filter(|(_, it)| has_ended(it))
+            .map(|(client, _)| *client)
+            .collect()
     }
 
     /// Stores `listing`, in which a Redis proxy publishes its address and the hosts of its clients.
@@ -61,17 +84,32 @@ impl FrontEnds {
     /// of up to `PEERS_MAX` other proxies with the same key, to which this proxy's clients can fail
     /// over.
     pub(super) fn list(&mut self, client: ClientId, listing: &Listing, index: u64) -> Vec<Listing> {
-        let Some(own) = self.by_session.get_mut(&client) else { return Vec::new() };
+        let Some(own) = self.by_session.get_mut(&client) else {
+            return Vec::new();
+        };
         if own.listing.as_ref() != Some(listing) {
             (own.listing, self.changed_at) = (Some(listing.clone()), index);
         }
-        let (origin, key) = (own.origin, own.key);
-        let others = self.by_session.values().filter(|it| it.key == key && it.origin != origin);
-        others.flat_map(|it| &it.listing).filter(|it| it.is_peer_of(listing)).take(PEERS_MAX).cloned().collect()
+        let origin = own.origin;
+        let key = own.key;
+        let others = self
+            .by_session
+            .values()
+            .filter(|it| it.key == key && it.origin != origin);
+        others
+            .flat_map(|it| &it.listing)
+            .filter(|it| it.is_peer_of(listing))
+            .take(PEERS_MAX)
+            .cloned()
+            .collect()
     }
 
     pub(super) fn remove(&mut self, client: ClientId, index: u64) {
-        if self.by_session.remove(&client).is_some_and(|session| session.listing.is_some()) {
+        if self
+            .by_session
+            .remove(&client)
+            .is_some_and(|session| session.listing.is_some())
+        {
             self.changed_at = index;
         }
     }
@@ -89,10 +127,24 @@ mod tests {
     fn another_key_neither_adds_nor_removes_a_front_end() {
         let mut front_ends = FrontEnds::default();
         // The session of a user of the first front end.
-        front_ends.note(ClientId(9), Origin { place: 100, started: 1 }, Some(8));
+        front_ends.note(
+            ClientId(9),
+            Origin {
+                place: 100,
+                started: 1,
+            },
+            Some(8),
+        );
         let mut start = |id, place, key| {
             let ended = front_ends.note(ClientId(id), Origin { place, started: id }, Some(key));
-            let peers = front_ends.list(ClientId(id), &Listing { port: id as u16, ..Listing::default() }, id);
+            let peers = front_ends.list(
+                ClientId(id),
+                &Listing {
+                    port: id as u16,
+                    ..Listing::default()
+                },
+                id,
+            );
             (ended, Vec::from_iter(peers.iter().map(|peer| peer.port)))
         };
         assert_eq!(start(1, 100, 7), (vec![], vec![]));

@@ -54,15 +54,23 @@ impl Lengths {
         self.note(reply_len);
         self.commands += 1;
         if self.commands == PERIOD {
-            *self = Self { longest: self.recent, ..Self::default() };
+            *self = Self {
+                longest: self.recent,
+                ..Self::default()
+            };
         }
     }
 }
 
 fn returns_values(command: &Command) -> bool {
     match command.kind {
-        Kind::Grow => matches!(command.name, "lmove" | "rpoplpush" | "georadius" | "georadiusbymember"),
-        Kind::Write => ["get", "pop", "claim", "xread"].iter().any(|word| command.name.contains(word)),
+        Kind::Grow => matches!(
+            command.name,
+            "lmove" | "rpoplpush" | "georadius" | "georadiusbymember"
+        ),
+        Kind::Write => ["get", "pop", "claim", "xread"]
+            .iter()
+            .any(|word| command.name.contains(word)),
         _ => true,
     }
 }
@@ -76,8 +84,16 @@ mod tests {
     #[test]
     fn a_long_value_is_forgotten_only_after_a_whole_period_without_one() {
         let twenty = |name: &str| {
-            let job = Job::Commands(Pipeline::Many(vec![Command::of(&[name.as_bytes(), b"key"]); 20]));
-            [Part { connection: 1, mode: Mode::default(), job, output_len: 0 }]
+            let job = Job::Commands(Pipeline::Many(vec![
+                Command::of(&[name.as_bytes(), b"key"]);
+                20
+            ]));
+            [Part {
+                connection: 1,
+                mode: Mode::default(),
+                job,
+                output_len: 0,
+            }]
         };
         let mut lengths = Lengths::default();
         lengths.note(1 << 20);

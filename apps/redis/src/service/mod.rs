@@ -48,7 +48,8 @@ const FORMAT: [u8; 8] = *b"redis/3\n";
 /// First bytes of a snapshot with a [`StateV2`].
 const FORMAT_V2: [u8; 8] = *b"redis/2\n";
 
-const MALFORMED: &str = "this service takes requests only from `hovercraft redis` of the same version";
+const MALFORMED: &str =
+    "this service takes requests only from `hovercraft redis` of the same version";
 const STARTED: &str = "`Redis::start` comes before any other call";
 
 /// A replicated service that executes commands on a Redis server process. Call
@@ -80,7 +81,10 @@ impl Redis {
         };
         self.node = RandomState::new().hash_one(0);
         // With a secret seed, no client can construct keys that collide.
-        let keys = config.key_source().load().map_err(|error| error.to_string())?;
+        let keys = config
+            .key_source()
+            .load()
+            .map_err(|error| error.to_string())?;
         let key = keys.map(|keys| keys.digest_key()).unwrap_or_default();
         let server = Server::start(r2p2::digest_of(&key, [u64::MAX; 3], b"redis hash tables").0);
         self.server = Some(server.map_err(|error| error.to_string())?.into());
@@ -92,14 +96,22 @@ impl Redis {
     }
 
     fn send(&self, context: &QueryContext, request: &Request) -> Plan {
-        let mut batch = Batch::new(self.state.import.clock(turn::micros(context)), context.seed(), request.is_write);
+        let mut batch = Batch::new(
+            self.state.import.clock(turn::micros(context)),
+            context.seed(),
+            request.is_write,
+        );
         let plan = Plan::new(&request.parts, &self.state.scripts, &mut batch);
         self.server().borrow_mut().send(batch);
         plan
     }
 
     fn turn<'a>(&'a mut self, context: &'a mut Context<'_>) -> Turn<'a> {
-        Turn::new(self.server.as_mut().expect(STARTED).get_mut(), &mut self.state, context.with_events())
+        Turn::new(
+            self.server.as_mut().expect(STARTED).get_mut(),
+            &mut self.state,
+            context.with_events(),
+        )
     }
 }
 
@@ -109,19 +121,26 @@ impl StateMachine for Redis {
     /// Classifies a request as a read or a write by its first byte. An unknown first byte counts as
     /// a write, so that the rejection is cached like the reply to any write.
     fn classify(request: &[u8]) -> Class {
-        if matches!(request, [0 | CHECK, ..]) { Class::Read } else { Class::Write }
+        if matches!(request, [0 | CHECK, ..]) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn engine(&self) -> String {
-        self.server.as_ref().map(|server| server.borrow().engine().to_owned()).unwrap_or_default()
+        self.server
+            .as_ref()
+            .map(|server| server.borrow().engine().to_owned())
+            .unwrap_or_default()
     }
 
     fn begin(&mut self, request: &Bytes, context: &QueryContext, class: Class) -> bool {
         if class == Class::Write && self.state.import.is_running() {
             return false;
         }
-        let Some(request) =
-            Request::parse(request, context.is_operator()).filter(|request| self.state.is_plain(request))
+        let Some(request) = Request::parse(request, context.is_operator())
+            .filter(|request| self.state.is_plain(request))
         else {
             return false;
         };
@@ -140,7 +159,9 @@ impl StateMachine for Redis {
         if let [PIECE, piece @ ..] = &request[..] {
             return match self.state.uploads.add(context.client(), piece) {
                 Ok(None) => (),
-                Ok(Some(whole)) if whole.first() == Some(&1) => self.apply(&whole.0.into(), context, reply),
+                Ok(Some(whole)) if whole.first() == Some(&1) => {
+                    self.apply(&whole.0.into(), context, reply)
+                }
                 Ok(Some(_)) => reply.refuse(MALFORMED),
                 Err(error) => reply.refuse(error),
             };
@@ -151,7 +172,10 @@ impl StateMachine for Redis {
         let plan = self.in_flight.get_mut().pop_front();
         let is_operator = context.is_operator();
         let mut turn = self.turn(context);
-        turn.reply_room = reply.remaining().saturating_sub(OVERHEAD_MAX).min(BURST_MAX);
+        turn.reply_room = reply
+            .remaining()
+            .saturating_sub(OVERHEAD_MAX)
+            .min(BURST_MAX);
         if let Some(plan) = plan {
             turn.complete(&plan);
         } else if let Some(mut request) = Request::parse(request, is_operator) {
@@ -168,13 +192,25 @@ impl StateMachine for Redis {
             return self.state.import.check(context, request, reply);
         }
         let begun = self.in_flight.borrow_mut().pop_front();
-        let plan = begun
-            .or_else(|| Request::parse(request, context.is_operator()).map(|request| self.send(context, &request)));
-        let Some(plan) = plan else { return reply.refuse(MALFORMED) };
+        let plan = begun.or_else(|| {
+            Request::parse(request, context.is_operator())
+                .map(|request| self.send(context, &request))
+        });
+        let Some(plan) = plan else {
+            return reply.refuse(MALFORMED);
+        };
         let room = reply.remaining().saturating_sub(OVERHEAD_MAX);
         match self.server().borrow_mut().receive(room) {
-            Ok(replies) => plan.answer_reads(self.state.status(context.index()), self.node, &replies, room, reply),
-            Err(error) => reply.fail(&format!("the Redis server ended twice during this read: {error}")),
+            Ok(replies) => plan.answer_reads(
+                self.state.status(context.index()),
+                self.node,
+                &replies,
+                room,
+                reply,
+            ),
+            Err(error) => reply.fail(&format!(
+                "the Redis server ended twice during this read: {error}"
+            )),
         }
     }
 
@@ -196,7 +232,9 @@ impl StateMachine for Redis {
 
     fn snapshot(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        self.view().write(&mut bytes).expect("the Redis server writes its data");
+        self.view()
+            .write(&mut bytes)
+            .expect("the Redis server writes its data");
         bytes
     }
 
@@ -205,17 +243,31 @@ impl StateMachine for Redis {
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {
-        let dump = self.server().borrow_mut().save(Batch::new(self.state.micros, 0, false));
-        Box::new(View { state: self.state.clone(), dump })
+        let dump = self
+            .server()
+            .borrow_mut()
+            .save(Batch::new(self.state.micros, 0, false));
+        Box::new(View {
+            state: self.state.clone(),
+            dump,
+        })
     }
 
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
-        let ((format, [state_len, _]), mut state) = (read_head(from)?, Vec::new());
+        let (format, [state_len, _]) = read_head(from)?;
+        let mut state = Vec::new();
         from.take(state_len).read_to_end(&mut state)?;
-        self.state = if format == FORMAT { decode(&state)? } else { decode::<StateV2>(&state)?.into() };
+        self.state = if format == FORMAT {
+            decode(&state)?
+        } else {
+            decode::<StateV2>(&state)?.into()
+        };
         self.state.import.staged_mut().restore(from)?;
         self.in_flight.get_mut().clear();
-        Ok(self.server().borrow_mut().restore(from, self.state.setup())?)
+        Ok(self
+            .server()
+            .borrow_mut()
+            .restore(from, self.state.setup())?)
     }
 }
 
@@ -225,7 +277,9 @@ fn read_head(from: &mut dyn Read) -> io::Result<([u8; 8], [u64; 2])> {
     let mut head = [[0; 8]; 3];
     from.read_exact(head.as_flattened_mut())?;
     let [format @ (FORMAT | FORMAT_V2), lengths @ ..] = head else {
-        return Err(io::Error::other("the snapshot is of another service, or of another version of this program"));
+        return Err(io::Error::other(
+            "the snapshot is of another service, or of another version of this program",
+        ));
     };
     Ok((format, lengths.map(u64::from_be_bytes)))
 }
@@ -233,7 +287,10 @@ fn read_head(from: &mut dyn Read) -> io::Result<([u8; 8], [u64; 2])> {
 /// Skips the start of a snapshot of this service, so that `from` is positioned at the embedded RDB
 /// file.
 pub(crate) fn skip_to_rdb(from: &mut dyn Read) -> io::Result<()> {
-    read_head(from)?.1.into_iter().try_for_each(|len| io::copy(&mut from.take(len), &mut io::sink()).map(drop))
+    read_head(from)?
+        .1
+        .into_iter()
+        .try_for_each(|len| io::copy(&mut from.take(len), &mut io::sink()).map(drop))
 }
 
 struct View {
@@ -243,8 +300,16 @@ struct View {
 
 impl SnapshotView for View {
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
-        let (state, staged) = (encode(&self.state), self.state.import.staged());
-        to.write_all([FORMAT, (state.len() as u64).to_be_bytes(), staged.len().to_be_bytes()].as_flattened())?;
+        let state = encode(&self.state);
+        let staged = self.state.import.staged();
+        to.write_all(
+            [
+                FORMAT,
+                (state.len() as u64).to_be_bytes(),
+                staged.len().to_be_bytes(),
+            ]
+            .as_flattened(),
+        )?;
         to.write_all(&state)?;
         io::copy(&mut staged.reader(), to)?;
         self.dump?.copy(to)

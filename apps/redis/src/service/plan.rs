@@ -38,16 +38,26 @@ impl Plan {
                 Job::Transaction(..) => batch.transaction(part.mode, commands)..batch.len,
                 Job::Watch(keys) => {
                     batch.select(part.mode.db);
-                    keys.iter().for_each(|key| _ = batch.push(&[b"exists", key]));
+                    keys.iter()
+                        .for_each(|key| _ = batch.push(&[b"exists", key]));
                     batch.mark();
                     batch.len - keys.len()..batch.len
                 }
                 _ => batch.commands(part.mode, commands),
             };
             // Inside a write, these would be refused or return all keys.
-            let needs_read = part.job.commands().iter().any(|it| it.kind == Kind::Process || it.name.ends_with("scan"));
+            let needs_read = part
+                .job
+                .commands()
+                .iter()
+                .any(|it| it.kind == Kind::Process || it.name.ends_with("scan"));
             let may_reroute = part.mode.route == Route::Undecided && !needs_read;
-            Span { connection: part.connection, replies, may_reroute, is_watch: matches!(part.job, Job::Watch(_)) }
+            Span {
+                connection: part.connection,
+                replies,
+                may_reroute,
+                is_watch: matches!(part.job, Job::Watch(_)),
+            }
         };
         Self(parts.iter().map(span).collect())
     }
@@ -55,11 +65,21 @@ impl Plan {
     /// Writes the results of read commands to `reply`, as many as fit into `room` bytes. If one of
     /// the reads comes from the Redis proxy itself rather than from a client, also writes the
     /// service's `status` and this node's number, `node`.
-    pub(super) fn answer_reads(self, status: Status, node: u64, replies: &Replies, room: usize, reply: &mut Reply) {
+    pub(super) fn answer_reads(
+        self,
+        status: Status,
+        node: u64,
+        replies: &Replies,
+        room: usize,
+        reply: &mut Reply,
+    ) {
         reply.write(MAGIC);
-        let mut emit = |notice: Notice, payload: &[u8]| notice.emit(payload, |bytes| reply.write(bytes));
+        let mut emit =
+            |notice: Notice, payload: &[u8]| notice.emit(payload, |bytes| reply.write(bytes));
         if self.0.iter().any(|span| span.connection == OWN) {
-            [Notice::Status(status), Notice::Node(node)].into_iter().for_each(|notice| emit(notice, b""));
+            [Notice::Status(status), Notice::Node(node)]
+                .into_iter()
+                .for_each(|notice| emit(notice, b""));
         }
         for event in replies.events().take(COUNTED_MAX) {
             if let Event::Counted(name, count) = event {
@@ -72,9 +92,23 @@ impl Plan {
             used += if fits { len } else { 0 };
             fits
         };
-        for Span { connection, replies: positions, is_watch, may_reroute } in self.0 {
-            let (first, done) = (positions.start, |answered| Notice::Done { connection, answered });
-            match positions.clone().next().map_or(Some(0), |first| replies.len_of(first)) {
+        for Span {
+            connection,
+            replies: positions,
+            is_watch,
+            may_reroute,
+        } in self.0
+        {
+            let first = positions.start;
+            let done = |answered| Notice::Done {
+                connection,
+                answered,
+            };
+            match positions
+                .clone()
+                .next()
+                .map_or(Some(0), |first| replies.len_of(first))
+            {
                 _ if is_watch && take(positions.len()) => {
                     let exist = positions.map(|at| replies.get(at) == b":1\r\n").collect();
                     emit(Notice::Watching(connection, status.index, exist), b"");
@@ -87,11 +121,15 @@ impl Plan {
                 }
                 // Behind other replies, this one may only have lacked room.
                 None if replies.join(0..first).len() <= OVERHEAD_MAX && take(room) => {
-                    let error = format!("ERR the reply is longer than {room} bytes; request less at a time");
+                    let error = format!(
+                        "ERR the reply is longer than {room} bytes; request less at a time"
+                    );
                     emit(done(1), &write::error(error));
                 }
                 _ => {
-                    let answered = positions.take_while(|at| replies.len_of(*at).is_some_and(&mut take)).count();
+                    let answered = positions
+                        .take_while(|at| replies.len_of(*at).is_some_and(&mut take))
+                        .count();
                     emit(done(answered), replies.join(first..first + answered));
                 }
             }

@@ -18,17 +18,33 @@ pub(super) fn probes(command: &Command) -> Vec<Command> {
         "lmpop" | "zmpop" | "blmpop" | "bzmpop" => {
             let first = 2 + usize::from(command.name.starts_with('b'));
             let end = first + number(first - 1).map_or(0, |keys| command.len().min(keys as usize));
-            (first..end, number(end + 2), command.has(end, "right") || command.has(end, "max"))
+            (
+                first..end,
+                number(end + 2),
+                command.has(end, "right") || command.has(end, "max"),
+            )
         }
         _ => return Vec::new(),
     };
-    let Some(count) = count.filter(|count| *count > 1) else { return Vec::new() };
-    let [start, stop] = if from_end { [-count, -1] } else { [0, count - 1] }.map(|at| at.to_string().into_bytes());
+    let Some(count) = count.filter(|count| *count > 1) else {
+        return Vec::new();
+    };
+    let [start, stop] = if from_end {
+        [-count, -1]
+    } else {
+        [0, count - 1]
+    }
+    .map(|at| at.to_string().into_bytes());
     let probe = |key| match command.name {
         // The same seed draws the same members.
         "spop" => Command::of(&[b"srandmember", key, command.argument(2)]),
         name if name.contains('z') => Command::of(&[b"zrange", key, &start, &stop, b"withscores"]),
         _ => Command::of(&[b"lrange", key, &start, &stop]),
     };
-    command.arguments().take(keys.end).skip(keys.start).map(probe).collect()
+    command
+        .arguments()
+        .take(keys.end)
+        .skip(keys.start)
+        .map(probe)
+        .collect()
 }

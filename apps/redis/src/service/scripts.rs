@@ -39,8 +39,15 @@ pub(super) struct Scripts {
 /// Builds a cache that treats each script as loaded by `SCRIPT LOAD`, and so never evicts it.
 impl From<BTreeSet<Blob>> for Scripts {
     fn from(texts: BTreeSet<Blob>) -> Self {
-        let shas: BTreeMap<_, _> = texts.into_iter().map(|text| (text.clone(), sha_of(&text))).collect();
-        Self { loaded: shas.values().copied().collect(), shas, ..Self::default() }
+        let shas: BTreeMap<_, _> = texts
+            .into_iter()
+            .map(|text| (text.clone(), sha_of(&text)))
+            .collect();
+        Self {
+            loaded: shas.values().copied().collect(),
+            shas,
+            ..Self::default()
+        }
     }
 }
 
@@ -58,7 +65,13 @@ impl Scripts {
     /// the script cache.
     pub(super) fn missing<'a>(&self, command: &'a Command) -> Option<&'a [u8]> {
         let text = text_of(command)?;
-        let is_kept = |sha| if command.name == "script|load" { self.loaded.contains(sha) } else { self.has(sha) };
+        let is_kept = |sha| {
+            if command.name == "script|load" {
+                self.loaded.contains(sha)
+            } else {
+                self.has(sha)
+            }
+        };
         (!self.shas.get(text).is_some_and(is_kept)).then_some(text)
     }
 
@@ -98,17 +111,38 @@ impl Scripts {
     /// zeros. The Redis server then finds no script under that hash.
     pub(super) fn hide_evicted<'a>(&self, commands: &'a [Command]) -> Cow<'a, [Command]> {
         let mut visible = Cow::Borrowed(commands);
-        for (at, command) in commands.iter().enumerate().filter(|_| self.shas.len() > self.len()) {
+        for (at, command) in commands
+            .iter()
+            .enumerate()
+            .filter(|_| self.shas.len() > self.len())
+        {
             let positions = match command.name {
                 "evalsha" | "evalsha_ro" => 1..2,
                 "script|exists" => 2..usize::MAX,
                 _ => continue,
             };
-            let is_hidden =
-                |at, argument| positions.contains(&at) && !parse_sha(argument).is_some_and(|sha| self.has(&sha));
-            if command.arguments().enumerate().any(|(at, argument)| is_hidden(at, argument)) {
-                let hide = |(at, argument)| if is_hidden(at, argument) { &[b'0'; 40] } else { argument };
-                visible.to_mut()[at] = Command::of(&command.arguments().enumerate().map(hide).collect::<Vec<_>>());
+            let is_hidden = |at, argument| {
+                positions.contains(&at) && !parse_sha(argument).is_some_and(|sha| self.has(&sha))
+            };
+            if command
+                .arguments()
+                .enumerate()
+                .any(|(at, argument)| is_hidden(at, argument))
+            {
+                let hide = |(at, argument)| {
+                    if is_hidden(at, argument) {
+                        &[b'0'; 40]
+                    } else {
+                        argument
+                    }
+                };
+                visible.to_mut()[at] = Command::of(
+                    &command
+                        .arguments()
+                        .enumerate()
+                        .map(hide)
+                        .collect::<Vec<_>>(),
+                );
             }
         }
         visible
@@ -121,7 +155,10 @@ impl Scripts {
     pub(super) fn purge(&mut self) -> bool {
         let is_due = self.shas.len() > 2 * self.len();
         if is_due {
-            self.shas = std::mem::take(&mut self.shas).into_iter().filter(|(_, sha)| self.has(sha)).collect();
+            self.shas = std::mem::take(&mut self.shas)
+                .into_iter()
+                .filter(|(_, sha)| self.has(sha))
+                .collect();
         }
         is_due
     }
@@ -144,11 +181,15 @@ fn text_of(command: &Command) -> Option<&[u8]> {
 }
 
 fn sha_of(text: &[u8]) -> Sha {
-    digest(&SHA1_FOR_LEGACY_USE_ONLY, text).as_ref().try_into().expect("a SHA-1 has 20 bytes")
+    digest(&SHA1_FOR_LEGACY_USE_ONLY, text)
+        .as_ref()
+        .try_into()
+        .expect("a SHA-1 has 20 bytes")
 }
 
 fn parse_sha(hex: &[u8]) -> Option<Sha> {
-    let (mut sha, hex) = (Sha::default(), <&[u8; 40]>::try_from(hex).ok()?);
+    let mut sha = Sha::default();
+    let hex = <&[u8; 40]>::try_from(hex).ok()?;
     for (at, digit) in hex.iter().enumerate() {
         sha[at / 2] = sha[at / 2] << 4 | char::from(*digit).to_digit(16)? as u8;
     }

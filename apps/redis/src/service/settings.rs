@@ -41,28 +41,49 @@ impl Settings {
     /// Returns the changes that a command asks for, or the error for the client.
     pub(super) fn requested(command: &Command) -> Result<Self, String> {
         if command.name != "config|set" {
-            return Ok(Self([(command.name.to_owned(), command.argument(2).into())].into()));
+            return Ok(Self(
+                [(command.name.to_owned(), command.argument(2).into())].into(),
+            ));
         }
         if command.len() % 2 == 1 {
             return Err("ERR wrong number of arguments for 'config|set' command".into());
         }
         let mut changes = Self::default();
-        for (name, value) in command.arguments().zip(command.arguments().skip(1)).skip(2).step_by(2) {
+        for (name, value) in command
+            .arguments()
+            .zip(command.arguments().skip(1))
+            .skip(2)
+            .step_by(2)
+        {
             let name = String::from_utf8_lossy(name).to_lowercase();
-            let name = name.replace("ziplist", "listpack").replace("lua-time-limit", LIMITS[1]);
+            let name = name
+                .replace("ziplist", "listpack")
+                .replace("lua-time-limit", LIMITS[1]);
             if LIMITS.contains(&&*name) && amount(value).is_none() {
                 return Err(format!(
-                    "ERR CONFIG SET failed (possibly related to argument '{name}') - argument must be a number"
+                    "ERR CONFIG SET failed (possibly related to argument '{name}') - argument \
+                     must be a number"
                 ));
-            } else if CHANGEABLE.split_whitespace().chain(LIMITS).any(|known| known == name) {
+            } else if CHANGEABLE
+                .split_whitespace()
+                .chain(LIMITS)
+                .any(|known| known == name)
+            {
                 changes.0.insert(name, value.into());
-            } else if !FIXED.iter().any(|fixed| fixed.0 == name && fixed.1.as_bytes().eq_ignore_ascii_case(value)) {
+            } else if !FIXED
+                .iter()
+                .any(|fixed| fixed.0 == name && fixed.1.as_bytes().eq_ignore_ascii_case(value))
+            {
                 let reason = match &*name {
                     "maxmemory-policy" => "the memory limit never evicts",
-                    "appendonly" | "appendfsync" | "save" => "the nodes store the data; see `durability`",
+                    "appendonly" | "appendfsync" | "save" => {
+                        "the nodes store the data; see `durability`"
+                    }
                     _ => "the nodes own the configuration of their servers",
                 };
-                return Err(format!("ERR 'config|set' is not supported for '{name:.128}': {reason}"));
+                return Err(format!(
+                    "ERR 'config|set' is not supported for '{name:.128}': {reason}"
+                ));
             }
         }
         Ok(changes)
@@ -76,8 +97,13 @@ impl Settings {
     /// their positions in the batch. The `CONFIG SET` values share one command, so the server
     /// accepts all of them or none.
     pub(super) fn restore(&self, batch: &mut Batch) -> Range<usize> {
-        let (first, mut pairs) = (batch.len, Vec::new());
-        for (name, value) in self.0.iter().filter(|(name, _)| !LIMITS.contains(&name.as_str())) {
+        let first = batch.len;
+        let mut pairs = Vec::new();
+        for (name, value) in self
+            .0
+            .iter()
+            .filter(|(name, _)| !LIMITS.contains(&name.as_str()))
+        {
             match name.strip_prefix("debug|") {
                 Some(name) => _ = batch.push(&[b"debug", name.as_bytes(), value]),
                 None => pairs.extend([name.as_bytes(), value]),
@@ -92,18 +118,28 @@ impl Settings {
     /// The values of the Redis settings in [`LIMITS`], `maxmemory` and `busy-reply-threshold`; 0
     /// for one that is not set.
     pub(super) fn limits(&self) -> [u64; 2] {
-        LIMITS.map(|name| self.0.get(name).and_then(|value| amount(value)).unwrap_or(0))
+        LIMITS.map(|name| {
+            self.0
+                .get(name)
+                .and_then(|value| amount(value))
+                .unwrap_or(0)
+        })
     }
 
     pub(super) fn notifies_expiry(&self) -> bool {
-        self.0.get("notify-keyspace-events").is_some_and(|classes| classes.contains(&b'x') || classes.contains(&b'A'))
+        self.0
+            .get("notify-keyspace-events")
+            .is_some_and(|classes| classes.contains(&b'x') || classes.contains(&b'A'))
     }
 }
 
 /// Parses a number that may have a unit of memory, such as `2gb`.
 fn amount(text: &[u8]) -> Option<u64> {
     let text = str::from_utf8(text).ok()?.to_ascii_lowercase();
-    let (digits, unit) = text.split_at(text.find(|it: char| !it.is_ascii_digit()).unwrap_or(text.len()));
+    let (digits, unit) = text.split_at(
+        text.find(|it: char| !it.is_ascii_digit())
+            .unwrap_or(text.len()),
+    );
     let factor = match unit {
         "" | "b" => 1,
         "k" => 1000,

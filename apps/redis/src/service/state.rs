@@ -51,9 +51,27 @@ pub(super) type StateV2 = State<BTreeSet<Blob>, (BTreeMap<ClientId, Origin>, u64
 
 impl From<StateV2> for State {
     fn from(old: StateV2) -> Self {
-        let State { micros, import, changes, waiters, subscriptions, settings, uploads, expiries, .. } = old;
-        let State { scripts, lengths, wake_ups, totals, began, .. } = old;
-        let (scripts, front_ends) = (scripts.into(), FrontEnds::default());
+        let State {
+            micros,
+            import,
+            changes,
+            waiters,
+            subscriptions,
+            settings,
+            uploads,
+            expiries,
+            ..
+        } = old;
+        let State {
+            scripts,
+            lengths,
+            wake_ups,
+            totals,
+            began,
+            ..
+        } = old;
+        let scripts = scripts.into();
+        let front_ends = FrontEnds::default();
         Self {
             micros,
             import,
@@ -85,8 +103,10 @@ impl State {
     }
 
     pub(super) fn is_plain(&self, request: &Request) -> bool {
-        let is_plain =
-            |parts: &[Part]| !self.lengths.may_overflow(parts) && parts.iter().all(|part| self.is_plain_job(&part.job));
+        let is_plain = |parts: &[Part]| {
+            !self.lengths.may_overflow(parts)
+                && parts.iter().all(|part| self.is_plain_job(&part.job))
+        };
         // With notifications, a write may set the timer for the next expiry.
         !request.is_write || (!self.settings.notifies_expiry() && is_plain(&request.parts))
     }
@@ -96,23 +116,39 @@ impl State {
     /// scripts, and the log index of the last change to the list of front ends.
     pub(super) fn status(&self, index: u64) -> Status {
         let [memory_max, busy_millis] = self.settings.limits();
-        let (scripts, listings_changed_at) = (self.scripts.len() as u64, self.front_ends.changed_at());
-        Status { index, memory_max, busy_millis, scripts, listings_changed_at }
+        let scripts = self.scripts.len() as u64;
+        let listings_changed_at = self.front_ends.changed_at();
+        Status {
+            index,
+            memory_max,
+            busy_millis,
+            scripts,
+            listings_changed_at,
+        }
     }
 
     pub(super) fn is_plain_job(&self, job: &Job) -> bool {
         match job {
-            Job::Commands(commands) => commands.iter().all(|command| self.is_plain_command(command)),
+            Job::Commands(commands) => commands
+                .iter()
+                .all(|command| self.is_plain_command(command)),
             Job::Transaction(commands, watched) => {
-                watched.is_empty() && commands.iter().all(|command| self.is_plain_command(command))
+                watched.is_empty()
+                    && commands
+                        .iter()
+                        .all(|command| self.is_plain_command(command))
             }
             _ => false,
         }
     }
 
     pub(super) fn is_plain_command(&self, command: &Command) -> bool {
-        let changes_scripts = command.name == "script|flush" || self.scripts.missing(command).is_some();
-        !(comes_alone(command) || changes_scripts || self.lengths.is_exceeded_by(command) || self.may_wake(command))
+        let changes_scripts =
+            command.name == "script|flush" || self.scripts.missing(command).is_some();
+        !(comes_alone(command)
+            || changes_scripts
+            || self.lengths.is_exceeded_by(command)
+            || self.may_wake(command))
             && reply_size::probes(command).is_empty()
     }
 
@@ -121,14 +157,22 @@ impl State {
             return false;
         }
         command.kind == Kind::Script
-            || matches!(command.name, "flushall" | "flushdb" | "swapdb" | "debug|reload")
-            || command.arguments().any(|argument| self.waiters.awaits(argument))
+            || matches!(
+                command.name,
+                "flushall" | "flushdb" | "swapdb" | "debug|reload"
+            )
+            || command
+                .arguments()
+                .any(|argument| self.waiters.awaits(argument))
     }
 
     /// Marks the cached Lua scripts that the commands in `parts` call as recently used. Each part
     /// holds commands from one connection, and all parts belong to one write that runs as a single
     /// batch.
     pub(super) fn note_scripts(&mut self, parts: &[Part]) {
-        parts.iter().flat_map(|part| part.job.commands()).for_each(|command| self.scripts.note_use(command));
+        parts
+            .iter()
+            .flat_map(|part| part.job.commands())
+            .for_each(|command| self.scripts.note_use(command));
     }
 }

@@ -26,7 +26,13 @@ pub(super) struct Subscriptions {
 impl Subscriptions {
     /// Executes a Redis subscribe or unsubscribe command of the connection `owner`, and returns its
     /// replies. The new numbers of subscribers are added to `batch`, for the Redis server.
-    pub(super) fn execute(&mut self, owner: Owner, command: &Command, resp3: bool, batch: &mut Batch) -> Vec<u8> {
+    pub(super) fn execute(
+        &mut self,
+        owner: Owner,
+        command: &Command,
+        resp3: bool,
+        batch: &mut Batch,
+    ) -> Vec<u8> {
         let topic = match command.name {
             "psubscribe" | "punsubscribe" => PATTERN,
             "ssubscribe" | "sunsubscribe" => SHARD,
@@ -34,15 +40,28 @@ impl Subscriptions {
         };
         let subscribes = !command.name.contains("unsub");
         if subscribes && self.bytes + command.bytes.len() + command.len() * COST > BYTES_MAX {
-            return write::error(format!("ERR subscriptions exceed the limit of {BYTES_MAX} bytes; end some first"));
+            return write::error(format!(
+                "ERR subscriptions exceed the limit of {BYTES_MAX} bytes; end some first"
+            ));
         }
         let mut names: Vec<Blob> = command.arguments().skip(1).map(Blob::from).collect();
         if let ([], Some(own)) = (&names[..], self.by_owner.get(&owner)) {
             names.extend(own[usize::from(topic)].iter().cloned());
         }
         let confirm = |[channels, patterns, shards]: [usize; 3], name: Vec<u8>| {
-            let count = write::integer(if topic == SHARD { shards } else { channels + patterns });
-            [vec![write::push_tag(resp3)], b"3\r\n".into(), write::bulk(command.name.as_bytes()), name, count].concat()
+            let count = write::integer(if topic == SHARD {
+                shards
+            } else {
+                channels + patterns
+            });
+            [
+                vec![write::push_tag(resp3)],
+                b"3\r\n".into(),
+                write::bulk(command.name.as_bytes()),
+                name,
+                count,
+            ]
+            .concat()
         };
         if names.is_empty() {
             return confirm(self.counts(owner), write::null(resp3));
@@ -55,18 +74,24 @@ impl Subscriptions {
     }
 
     pub(super) fn remove(&mut self, owners: RangeInclusive<Owner>, batch: &mut Batch) {
-        let ended: Vec<_> = self.by_owner.range(owners).map(|(owner, own)| (*owner, own.clone())).collect();
+        let ended: Vec<_> = self
+            .by_owner
+            .range(owners)
+            .map(|(owner, own)| (*owner, own.clone()))
+            .collect();
         for (owner, own) in ended {
             for (topic, names) in (0..).zip(own) {
-                names.iter().for_each(|name| self.set(owner, topic, name, false, batch));
+                names
+                    .iter()
+                    .for_each(|name| self.set(owner, topic, name, false, batch));
             }
         }
     }
 
     fn set(&mut self, owner: Owner, topic: u8, name: &Blob, subscribes: bool, batch: &mut Batch) {
         let at = usize::from(topic);
-        let (own, owners) =
-            (self.by_owner.entry(owner).or_default(), self.by_name[at].entry(name.clone()).or_default());
+        let own = self.by_owner.entry(owner).or_default();
+        let owners = self.by_name[at].entry(name.clone()).or_default();
         if subscribes && owners.insert(owner) {
             own[at].insert(name.clone());
             self.bytes += name.len() + COST;
@@ -84,7 +109,9 @@ impl Subscriptions {
     }
 
     pub(super) fn counts(&self, owner: Owner) -> [usize; 3] {
-        self.by_owner.get(&owner).map_or([0; 3], |own| own.each_ref().map(BTreeSet::len))
+        self.by_owner
+            .get(&owner)
+            .map_or([0; 3], |own| own.each_ref().map(BTreeSet::len))
     }
 
     /// Numbers of channels, patterns and shard channels that have subscribers.
@@ -93,16 +120,28 @@ impl Subscriptions {
     }
 
     pub(super) fn subscribers(&self, topic: u8, name: &[u8]) -> Vec<Owner> {
-        self.by_name[usize::from(topic)].get(name).into_iter().flatten().copied().collect()
+        self.by_name[usize::from(topic)]
+            .get(name)
+            .into_iter()
+            .flatten()
+            .copied()
+            .collect()
     }
 
     pub(super) fn restore(&self, batch: &mut Batch) {
         for (topic, names) in (0..).zip(&self.by_name) {
-            names.iter().for_each(|(name, owners)| announce(topic, name, owners.len(), batch));
+            names
+                .iter()
+                .for_each(|(name, owners)| announce(topic, name, owners.len(), batch));
         }
     }
 }
 
 fn announce(topic: u8, name: &[u8], count: usize, batch: &mut Batch) {
-    batch.push(&[b"hc.listeners", &[topic], name, count.to_string().as_bytes()]);
+    batch.push(&[
+        b"hc.listeners",
+        &[topic],
+        name,
+        count.to_string().as_bytes(),
+    ]);
 }

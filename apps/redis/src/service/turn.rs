@@ -106,7 +106,8 @@ impl<'a> Turn<'a> {
 
     /// Publishes the notifications for keys that have expired.
     pub(super) fn expire(&mut self) {
-        let due: Vec<_> = std::iter::from_fn(|| self.state.expiries.take_due(self.state.micros)).collect();
+        let due: Vec<_> =
+            std::iter::from_fn(|| self.state.expiries.take_due(self.state.micros)).collect();
         self.ask_each(b"hc.expired", due.iter().map(|(db, key)| (*db, &**key)));
     }
 
@@ -130,19 +131,32 @@ impl<'a> Turn<'a> {
         let times = self.ask_each(b"pexpiretime", keys.iter().map(|(db, key)| (*db, &**key)));
         for (key, millis) in keys.into_iter().zip(times) {
             // A key still exists during its last millisecond.
-            self.state.expiries.set(key, u64::try_from(millis).ok().map(|millis| (millis + 1).saturating_mul(1000)));
+            self.state.expiries.set(
+                key,
+                u64::try_from(millis)
+                    .ok()
+                    .map(|millis| (millis + 1).saturating_mul(1000)),
+            );
         }
         // The clock of a copy advances only with the steps of its importer.
-        if let Some(next) = self.state.expiries.next().filter(|_| self.state.import.position().is_none()) {
+        if let Some(next) = self
+            .state
+            .expiries
+            .next()
+            .filter(|_| self.state.import.position().is_none())
+        {
             // The members may correct the time of day meanwhile.
-            let wait = Duration::from_micros(next.saturating_sub(self.state.micros)).min(Duration::from_secs(10));
+            let wait = Duration::from_micros(next.saturating_sub(self.state.micros))
+                .min(Duration::from_secs(10));
             self.set_timer(expiries::TIMER, wait);
         }
     }
 
     fn set_timer(&mut self, id: u64, after: Duration) {
         let at = self.context.now() + after;
-        self.context.set_timer(id, at).expect("the limit on waiters is below that on timers");
+        self.context
+            .set_timer(id, at)
+            .expect("the limit on waiters is below that on timers");
     }
 
     fn client(&self) -> ClientId {
@@ -150,7 +164,11 @@ impl<'a> Turn<'a> {
     }
 
     fn batch(&self) -> Batch {
-        Batch::new(self.state.micros, self.context.seed().wrapping_add(self.batches), true)
+        Batch::new(
+            self.state.micros,
+            self.context.seed().wrapping_add(self.batches),
+            true,
+        )
     }
 
     fn send(&mut self, batch: Batch) {
@@ -160,7 +178,9 @@ impl<'a> Turn<'a> {
 
     fn receive(&mut self) -> Replies {
         let replies = self.server.receive(self.room);
-        let replies = replies.unwrap_or_else(|error| panic!("the Redis server ended twice during this entry: {error}"));
+        let replies = replies.unwrap_or_else(|error| {
+            panic!("the Redis server ended twice during this entry: {error}")
+        });
         if replies.is_cut() {
             // One undo is enough for an entry.
             self.room = 0;
@@ -188,7 +208,11 @@ impl<'a> Turn<'a> {
     }
 
     /// Executes the command `name` for each (database, key), and returns the integer replies.
-    fn ask_each<'k>(&mut self, name: &[u8], keys: impl ExactSizeIterator<Item = (u8, &'k [u8])>) -> Vec<i64> {
+    fn ask_each<'k>(
+        &mut self,
+        name: &[u8],
+        keys: impl ExactSizeIterator<Item = (u8, &'k [u8])>,
+    ) -> Vec<i64> {
         if keys.len() == 0 {
             return Vec::new();
         }
@@ -199,15 +223,24 @@ impl<'a> Turn<'a> {
             };
             keys.map(push).collect::<Vec<_>>()
         });
-        positions.into_iter().map(|at| read::header(replies.get(at)).map_or(-1, |(number, _)| number)).collect()
+        positions
+            .into_iter()
+            .map(|at| read::header(replies.get(at)).map_or(-1, |(number, _)| number))
+            .collect()
     }
 
     fn handle(&mut self, event: Event<'_>) {
-        let (state, index) = (&mut *self.state, self.context.index());
+        let state = &mut *self.state;
+        let index = self.context.index();
         match event {
             Event::Changed { db, key } => {
                 state.changes.record(index, db, key);
-                if state.waiters.awaits(key) && self.ready.back().is_none_or(|last| (last.0, &*last.1) != (db, key)) {
+                if state.waiters.awaits(key)
+                    && self
+                        .ready
+                        .back()
+                        .is_none_or(|last| (last.0, &*last.1) != (db, key))
+                {
                     self.ready.push_back((db, key.into()));
                 }
                 if state.settings.notifies_expiry() {
@@ -220,14 +253,28 @@ impl<'a> Turn<'a> {
             }
             Event::Swapped(one, other) => {
                 self.ready.extend(state.waiters.keys());
-                let keys: Vec<_> = state.expiries.keys().chain(&self.expiring).map(|(_, key)| key.clone()).collect();
+                let keys: Vec<_> = state
+                    .expiries
+                    .keys()
+                    .chain(&self.expiring)
+                    .map(|(_, key)| key.clone())
+                    .collect();
                 for db in [one, other] {
                     state.changes.record_swap(index, db);
-                    self.expiring.extend(keys.iter().map(|key| (db, key.clone())));
+                    self.expiring
+                        .extend(keys.iter().map(|key| (db, key.clone())));
                 }
             }
-            Event::Published { topic, name, message } => {
-                for owners in state.subscriptions.subscribers(topic, name).chunk_by(|one, other| one.0 == other.0) {
+            Event::Published {
+                topic,
+                name,
+                message,
+            } => {
+                for owners in state
+                    .subscriptions
+                    .subscribers(topic, name)
+                    .chunk_by(|one, other| one.0 == other.0)
+                {
                     self.publish(owners, message);
                 }
             }
@@ -253,7 +300,11 @@ impl<'a> Turn<'a> {
         let len = message.len() + 4 * owners.len();
         if !message.is_empty() && *published + len <= PUBLISHED_MAX {
             *published += len;
-            return self.post(owners[0].0, &Notice::Published(owners.iter().map(|owner| owner.1).collect()), message);
+            return self.post(
+                owners[0].0,
+                &Notice::Published(owners.iter().map(|owner| owner.1).collect()),
+                message,
+            );
         }
         for &(client, connection) in owners {
             if self.missed.insert((client, connection)) {
@@ -271,7 +322,13 @@ impl<'a> Turn<'a> {
             return self.post_done((self.client(), connection), answered, output);
         };
         self.reply_room = left;
-        self.respond(&Notice::Done { connection, answered }, output);
+        self.respond(
+            &Notice::Done {
+                connection,
+                answered,
+            },
+            output,
+        );
     }
 
     fn respond(&mut self, notice: &Notice, payload: &[u8]) {
@@ -279,7 +336,14 @@ impl<'a> Turn<'a> {
     }
 
     fn post_done(&mut self, (client, connection): Owner, answered: usize, output: &[u8]) {
-        self.post(client, &Notice::Done { connection, answered }, output);
+        self.post(
+            client,
+            &Notice::Done {
+                connection,
+                answered,
+            },
+            output,
+        );
     }
 
     fn post(&mut self, client: ClientId, notice: &Notice, payload: &[u8]) {
@@ -294,19 +358,34 @@ impl Turn<'_> {
     /// of parts, each with the commands of one client connection. Consecutive parts that each need
     /// only one round trip are sent to the server together.
     pub(super) fn execute(&mut self, request: &Request) {
-        request.origin.into_iter().for_each(|origin| self.introduce(origin));
+        request
+            .origin
+            .into_iter()
+            .for_each(|origin| self.introduce(origin));
         let mut parts = &request.parts[..];
-        for argument in parts.iter().flat_map(|part| part.job.commands()).flat_map(Command::arguments) {
+        for argument in parts
+            .iter()
+            .flat_map(|part| part.job.commands())
+            .flat_map(Command::arguments)
+        {
             self.state.lengths.note(argument.len());
         }
-        let step_max = if self.state.lengths.may_overflow(parts) { 0 } else { usize::MAX };
+        let step_max = if self.state.lengths.may_overflow(parts) {
+            0
+        } else {
+            usize::MAX
+        };
         while let Some(first) = parts.first() {
             if self.is_full() && !first.job.commands().is_empty() {
                 self.done(first.connection, 0, b"");
                 parts = &parts[1..];
                 continue;
             }
-            let plain = parts.iter().take(step_max).take_while(|part| self.state.is_plain_job(&part.job)).count();
+            let plain = parts
+                .iter()
+                .take(step_max)
+                .take_while(|part| self.state.is_plain_job(&part.job))
+                .count();
             if plain == 0 {
                 self.execute_part(first, step_max);
                 self.wake();
@@ -329,11 +408,26 @@ impl Turn<'_> {
 
     /// Executes the job of one connection, which may need several round trips to the Redis server.
     /// At most `step_max` commands share a batch; with 0, each command runs alone.
-    fn execute_part(&mut self, &Part { connection, mode, ref job, .. }: &Part, step_max: usize) {
+    fn execute_part(
+        &mut self,
+        &Part {
+            connection,
+            mode,
+            ref job,
+            ..
+        }: &Part,
+        step_max: usize,
+    ) {
         let owner = (self.client(), connection);
         let output = match (job, job.commands()) {
             (Job::Transaction(commands, watched), _) => self.transact(mode, commands, watched),
-            (&Job::Unblock { connection, with_error }, _) => self.unblock((owner.0, connection), with_error),
+            (
+                &Job::Unblock {
+                    connection,
+                    with_error,
+                },
+                _,
+            ) => self.unblock((owner.0, connection), with_error),
             (Job::Leave, _) => {
                 self.leave(owner..=owner);
                 return self.post_done(owner, 1, b"+RESET\r\n");
@@ -344,12 +438,16 @@ impl Turn<'_> {
                 Vec::new()
             }
             (Job::Report(report, listing), _) => return self.report(connection, report, listing),
-            (_, [command]) if command.kind == Kind::Subscription => return self.subscribe(owner, mode, command),
+            (_, [command]) if command.kind == Kind::Subscription => {
+                return self.subscribe(owner, mode, command);
+            }
             (_, [command]) if command.kind == Kind::Setting => self.configure(command),
-            (_, [command]) if command.kind == Kind::Blocking => match self.block(owner, mode, command) {
-                Some(reply) => reply,
-                None => return,
-            },
+            (_, [command]) if command.kind == Kind::Blocking => {
+                match self.block(owner, mode, command) {
+                    Some(reply) => reply,
+                    None => return,
+                }
+            }
             (_, commands) => return self.execute_commands(connection, mode, commands, step_max),
         };
         self.spend(&output);
@@ -357,12 +455,18 @@ impl Turn<'_> {
     }
 
     fn execute_commands(&mut self, connection: u64, mode: Mode, all: &[Command], step_max: usize) {
-        let (mut commands, mut output) = (all, Vec::new());
+        let mut commands = all;
+        let mut output = Vec::new();
         while let Some(first) = commands.first().filter(|_| !self.is_full()) {
-            let plain =
-                commands.iter().take(step_max).take_while(|command| self.state.is_plain_command(command)).count();
+            let plain = commands
+                .iter()
+                .take(step_max)
+                .take_while(|command| self.state.is_plain_command(command))
+                .count();
             let mut now = &commands[..plain.max(1)];
-            let refusal = self.load_scripts(now).or_else(|| self.refuse_long_reply(mode, first));
+            let refusal = self
+                .load_scripts(now)
+                .or_else(|| self.refuse_long_reply(mode, first));
             output.extend(refusal.unwrap_or_else(|| {
                 let visible = self.state.scripts.hide_evicted(now);
                 let (positions, replies) = self.run(|batch| batch.commands(mode, &visible));
@@ -393,22 +497,34 @@ impl Turn<'_> {
         let (positions, replies) = self.run(|batch| batch.commands(mode, &probes));
         // The command gets the seed of its probes.
         self.batches -= 1;
-        let fits = positions.into_iter().all(|at| replies.len_of(at).is_some_and(|len| len <= LEN_MAX));
+        let fits = positions
+            .into_iter()
+            .all(|at| replies.len_of(at).is_some_and(|len| len <= LEN_MAX));
         (!fits).then(|| {
             write::error(format!(
-                "ERR not executed: the reply would be longer than {LEN_MAX} bytes; request less at a time"
+                "ERR not executed: the reply would be longer than {LEN_MAX} bytes; request less \
+                 at a time"
             ))
         })
     }
 
     fn transact(&mut self, mode: Mode, commands: &[Command], watched: &[Watched]) -> Vec<u8> {
-        let exist = self.ask_each(b"exists", watched.iter().map(|watched| (watched.db, &*watched.key)));
-        if watched.iter().zip(exist).any(|(watched, count)| watched.existed != (count == 1))
+        let exist = self.ask_each(
+            b"exists",
+            watched.iter().map(|watched| (watched.db, &*watched.key)),
+        );
+        if watched
+            .iter()
+            .zip(exist)
+            .any(|(watched, count)| watched.existed != (count == 1))
             || self.state.changes.affect(watched)
         {
             return write::null_array(mode.resp3);
         }
-        if let Some(error) = commands.iter().find_map(|command| self.refuse_long_reply(mode, command)) {
+        if let Some(error) = commands
+            .iter()
+            .find_map(|command| self.refuse_long_reply(mode, command))
+        {
             return error;
         }
         if let Some(error) = self.load_scripts(commands) {
@@ -474,11 +590,17 @@ impl Turn<'_> {
         }
         Settings::requested(command).map_or_else(write::error, |changes| {
             let (mut positions, replies) = self.run(|batch| changes.restore(batch));
-            let reply = positions.next().map_or(write::OK, |at| replies.get(at)).to_vec();
+            let reply = positions
+                .next()
+                .map_or(write::OK, |at| replies.get(at))
+                .to_vec();
             let has_notified = self.state.settings.notifies_expiry();
             if reply == write::OK {
                 self.state.settings.adopt(changes);
-                self.respond(&Notice::Status(self.state.status(self.context.index())), b"");
+                self.respond(
+                    &Notice::Status(self.state.status(self.context.index())),
+                    b"",
+                );
             }
             if !self.state.settings.notifies_expiry() {
                 (self.state.expiries, self.expiring) = Default::default();
@@ -493,24 +615,48 @@ impl Turn<'_> {
     /// statistics to the service's totals, and replies with those totals and the list of the other
     /// front ends.
     fn report(&mut self, connection: u64, report: &Report, listing: &Listing) {
-        let peers = self.state.front_ends.list(self.client(), listing, self.context.index());
-        self.respond(&Notice::Peers(peers, self.state.front_ends.changed_at()), b"");
+        let peers = self
+            .state
+            .front_ends
+            .list(self.client(), listing, self.context.index());
+        self.respond(
+            &Notice::Peers(peers, self.state.front_ends.changed_at()),
+            b"",
+        );
         self.state.totals.take(report);
         let mut totals = self.state.totals.counts().clone();
         // The time of the servers is that of the source during an import.
         let now = micros(&self.context);
-        totals.add("uptime_in_seconds", now.saturating_sub(*self.state.began.get_or_insert(now)) / 1_000_000);
+        totals.add(
+            "uptime_in_seconds",
+            now.saturating_sub(*self.state.began.get_or_insert(now)) / 1_000_000,
+        );
         let names = ["pubsub_channels", "pubsub_patterns", "pubsubshard_channels"];
-        names.iter().zip(self.state.subscriptions.names()).for_each(|(name, count)| totals.add(name, count as u64));
+        names
+            .iter()
+            .zip(self.state.subscriptions.names())
+            .for_each(|(name, count)| totals.add(name, count as u64));
         self.respond(&Notice::Totals(totals), b"");
-        self.respond(&Notice::Done { connection, answered: 1 }, write::OK);
+        self.respond(
+            &Notice::Done {
+                connection,
+                answered: 1,
+            },
+            write::OK,
+        );
     }
 
     /// Registers `origin` as the Redis proxy (front end) that sent the current request. Ends the
     /// sessions of any earlier proxies with the same address and client key.
     fn introduce(&mut self, origin: Origin) {
-        let Some(client) = self.context.client() else { return };
-        for earlier in self.state.front_ends.note(client, origin, self.context.client_key()) {
+        let Some(client) = self.context.client() else {
+            return;
+        };
+        for earlier in self
+            .state
+            .front_ends
+            .note(client, origin, self.context.client_key())
+        {
             // If that process still runs, its clients have to notice.
             self.post(earlier, &Notice::Replaced, b"");
             self.end_session(earlier);
@@ -531,10 +677,17 @@ impl Turn<'_> {
     /// stays in order with the channel's messages.
     fn subscribe(&mut self, owner: Owner, mode: Mode, command: &Command) {
         let mut batch = self.batch();
-        let output = self.state.subscriptions.execute(owner, command, mode.resp3, &mut batch);
+        let output = self
+            .state
+            .subscriptions
+            .execute(owner, command, mode.resp3, &mut batch);
         self.send(batch);
         self.receive();
-        self.post(owner.0, &Notice::Subscribed(owner.1, self.state.subscriptions.counts(owner)), b"");
+        self.post(
+            owner.0,
+            &Notice::Subscribed(owner.1, self.state.subscriptions.counts(owner)),
+            b"",
+        );
         self.post_done(owner, 1, &output);
     }
 
@@ -576,8 +729,12 @@ impl Turn<'_> {
     /// blocks.
     fn block(&mut self, owner: Owner, mode: Mode, command: &Command) -> Option<Vec<u8>> {
         let reply = self.attempt(mode, command);
-        let waiter = read::is_null(&reply).then(|| Waiter::new(owner, mode, command.detached())).flatten();
-        let Some((mut waiter, timeout)) = waiter else { return Some(reply) };
+        let waiter = read::is_null(&reply)
+            .then(|| Waiter::new(owner, mode, command.detached()))
+            .flatten();
+        let Some((mut waiter, timeout)) = waiter else {
+            return Some(reply);
+        };
         if command.name == "xread" {
             waiter.command = self.with_last_ids(&waiter);
         }
@@ -595,18 +752,31 @@ impl Turn<'_> {
 
     fn attempt(&mut self, mode: Mode, command: &Command) -> Vec<u8> {
         self.refuse_long_reply(mode, command).unwrap_or_else(|| {
-            let (at, replies) = self.run(|batch| batch.transaction(mode, std::slice::from_ref(command)));
-            replies.get(at).strip_prefix(b"*1\r\n").unwrap_or(replies.get(at)).to_vec()
+            let (at, replies) =
+                self.run(|batch| batch.transaction(mode, std::slice::from_ref(command)));
+            replies
+                .get(at)
+                .strip_prefix(b"*1\r\n")
+                .unwrap_or(replies.get(at))
+                .to_vec()
         })
     }
 
     /// Replaces each `$` of an `XREAD` by the last id that its stream has now.
     fn with_last_ids(&mut self, waiter: &Waiter) -> Command {
         let mut arguments: Vec<_> = waiter.command.arguments().map(<[u8]>::to_vec).collect();
-        for (key, id) in waiter.keys().zip(&mut arguments[waiter.keys.end..]).filter(|(_, id)| *id == b"$") {
+        for (key, id) in waiter
+            .keys()
+            .zip(&mut arguments[waiter.keys.end..])
+            .filter(|(_, id)| *id == b"$")
+        {
             let info = self.ask(waiter.mode.db, &[b"xinfo", b"stream", key]);
             let lines = info.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-            *id = lines.skip_while(|line| line != b"last-generated-id").nth(2).unwrap_or(b"0-0").to_vec();
+            *id = lines
+                .skip_while(|line| line != b"last-generated-id")
+                .nth(2)
+                .unwrap_or(b"0-0")
+                .to_vec();
         }
         Command::of(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>())
     }
@@ -615,7 +785,8 @@ impl Turn<'_> {
     /// change further keys.
     fn wake(&mut self) {
         while let Some((db, key)) = self.ready.pop_front() {
-            let (mut last, mut known_type) = (0, None);
+            let mut last = 0;
+            let mut known_type = None;
             while let Some((id, waiter)) = self.state.waiters.next(db, &key, last) {
                 if self.is_full() {
                     self.ready.clear();
@@ -627,8 +798,11 @@ impl Turn<'_> {
                 }
                 let waiter = waiter.clone();
                 last = id;
-                if known_type.get_or_insert_with(|| self.ask(db, &[b"type", &key])) == waiter.wanted_type() {
-                    let (front_end, name) = (waiter.owner.0, waiter.command.name);
+                if known_type.get_or_insert_with(|| self.ask(db, &[b"type", &key]))
+                    == waiter.wanted_type()
+                {
+                    let front_end = waiter.owner.0;
+                    let name = waiter.command.name;
                     if front_end != self.client() && name != "xread" {
                         // The type of a stream does not show whether a group has new entries. So
                         // all front ends are woken together, and only once for each change.
@@ -646,7 +820,10 @@ impl Turn<'_> {
                         self.release(id, Some(reply));
                     }
                 } else if waiter.command.name == "xreadgroup" {
-                    self.release(id, Some(write::error("UNBLOCKED the stream key no longer exists")));
+                    self.release(
+                        id,
+                        Some(write::error("UNBLOCKED the stream key no longer exists")),
+                    );
                 }
             }
         }
@@ -683,7 +860,13 @@ impl Turn<'_> {
 
     pub(super) fn time_out(&mut self, id: u64) {
         if id == OVERDUE {
-            self.revisit(self.state.wake_ups.overdue(self.context.now()).cloned().collect());
+            self.revisit(
+                self.state
+                    .wake_ups
+                    .overdue(self.context.now())
+                    .cloned()
+                    .collect(),
+            );
         } else if id == RESUME {
             self.ready.extend(self.state.waiters.keys());
             self.wake();
@@ -697,7 +880,10 @@ impl Turn<'_> {
     fn unblock(&mut self, owner: Owner, with_error: bool) -> Vec<u8> {
         let ids = self.state.waiters.of(owner..=owner);
         for id in &ids {
-            self.release(*id, with_error.then(|| write::error("UNBLOCKED client unblocked via CLIENT UNBLOCK")));
+            self.release(
+                *id,
+                with_error.then(|| write::error("UNBLOCKED client unblocked via CLIENT UNBLOCK")),
+            );
         }
         write::integer(ids.len())
     }
@@ -714,9 +900,12 @@ impl Turn<'_> {
     }
 }
 
-const READ_ONLY: &str = "READONLY You can't write while `hovercraft redis import` has not finished.";
-const HAS_DATA: &str = "the cluster has data, and an import needs an empty one; FLUSHALL and FUNCTION FLUSH empty it";
-const HAS_COPY: &str = "the cluster has the data of an unfinished `import --follow`; `import --abort` discards it";
+const READ_ONLY: &str =
+    "READONLY You can't write while `hovercraft redis import` has not finished.";
+const HAS_DATA: &str =
+    "the cluster has data, and an import needs an empty one; FLUSHALL and FUNCTION FLUSH empty it";
+const HAS_COPY: &str =
+    "the cluster has the data of an unfinished `import --follow`; `import --abort` discards it";
 const OUT_OF_ORDER: &str = "a part of the import is missing; run it again";
 
 /// The reason why a step of an import has failed.
@@ -737,7 +926,9 @@ impl Turn<'_> {
         if !self.context.is_operator() {
             return reply.refuse(NOT_OPERATOR);
         }
-        let Ok((_, token, step)) = decode::<(u8, u64, Step)>(request) else { return reply.refuse(MALFORMED) };
+        let Ok((_, token, step)) = decode::<(u8, u64, Step)>(request) else {
+            return reply.refuse(MALFORMED);
+        };
         match self.step(token, step) {
             Ok(()) => {
                 self.reply_room = BURST_MAX;
@@ -754,8 +945,12 @@ impl Turn<'_> {
     }
 
     fn step(&mut self, token: u64, step: Step) -> Result<(), Stop> {
-        let (client, import) = (self.context.client(), &mut self.state.import);
-        if matches!(step, Step::Upload { .. } | Step::Load(_) | Step::Stream { .. }) {
+        let client = self.context.client();
+        let import = &mut self.state.import;
+        if matches!(
+            step,
+            Step::Upload { .. } | Step::Load(_) | Step::Stream { .. }
+        ) {
             import.admit(token, client).map_err(Stop::Refused)?;
         }
         match step {
@@ -773,21 +968,31 @@ impl Turn<'_> {
                 *import.staged_mut() = Staged::default();
                 import.staged_mut().append(&bytes);
             }
-            Step::Upload { offset, bytes } if offset == import.staged().len() => import.staged_mut().append(&bytes),
+            Step::Upload { offset, bytes } if offset == import.staged().len() => {
+                import.staged_mut().append(&bytes)
+            }
             Step::Load(position) if import.staged().len() > 0 => self.load(position),
             Step::Stream { bytes, end } if import.is_next(bytes.len(), &end) => {
-                let commands = import.feed(&bytes, &end, micros(&self.context)).map_err(Stop::Broken)?;
+                let commands = import
+                    .feed(&bytes, &end, micros(&self.context))
+                    .map_err(Stop::Broken)?;
                 self.replicate(&commands).map_err(Stop::Broken)?;
                 self.advance_clock(end.micros);
                 self.expire();
                 self.wake();
             }
-            Step::Upload { .. } | Step::Load(_) | Step::Stream { .. } => return Err(Stop::Refused(OUT_OF_ORDER)),
+            Step::Upload { .. } | Step::Load(_) | Step::Stream { .. } => {
+                return Err(Stop::Refused(OUT_OF_ORDER));
+            }
             Step::Finish if import.position().is_some() => {
                 import.end();
                 self.wake_all();
             }
-            Step::Finish => return Err(Stop::Refused("the cluster has no data of an unfinished `import --follow`")),
+            Step::Finish => {
+                return Err(Stop::Refused(
+                    "the cluster has no data of an unfinished `import --follow`",
+                ));
+            }
             Step::Abort if import.is_running() => self.discard_import(),
             Step::Abort => return Err(Stop::Refused("the cluster has no unfinished import")),
         }
@@ -815,14 +1020,17 @@ impl Turn<'_> {
             };
             (functions, (0..DATABASES).map(any_key).collect::<Vec<_>>())
         });
-        replies.get(functions) != b"*0\r\n" || keys.into_iter().any(|at| !read::is_null(replies.get(at)))
+        replies.get(functions) != b"*0\r\n"
+            || keys.into_iter().any(|at| !read::is_null(replies.get(at)))
     }
 
     fn load(&mut self, position: Option<Position>) {
         let file = self.state.import.load(position);
         self.advance_clock(0);
         if let Err(error) = self.server.restore(&mut file.reader(), self.state.setup()) {
-            stop_node(&format!("it cannot load the imported file, which has passed its trial: {error}"));
+            stop_node(&format!(
+                "it cannot load the imported file, which has passed its trial: {error}"
+            ));
         }
         self.state.changes.forget(self.context.index());
         self.state.expiries = Expiries::default();
@@ -836,22 +1044,31 @@ impl Turn<'_> {
     /// state.
     fn find_expiries(&mut self, db: u8) {
         // A page may have long keys, and replicas must not drop different pages.
-        let (room, mut cursor) = (std::mem::replace(&mut self.room, usize::MAX), b"0".to_vec());
+        let room = std::mem::replace(&mut self.room, usize::MAX);
+        let mut cursor = b"0".to_vec();
         loop {
             let (at, page) = self.inspect(|batch| {
                 batch.select(db);
                 batch.push(&[b"scan", &cursor, b"count", b"1000"])
             });
-            let (next, keys) = read::header(page.get(at)).and_then(|(_, rest)| read::string(rest)).unzip();
+            let (next, keys) = read::header(page.get(at))
+                .and_then(|(_, rest)| read::string(rest))
+                .unzip();
             let keys: Vec<_> = read::strings(keys.unwrap_or_default()).collect();
             let (positions, times) = self.inspect(|batch| {
                 batch.select(db);
-                keys.iter().map(|key| batch.push(&[b"pexpiretime", key])).collect::<Vec<_>>()
+                keys.iter()
+                    .map(|key| batch.push(&[b"pexpiretime", key]))
+                    .collect::<Vec<_>>()
             });
             for (key, at) in keys.into_iter().zip(positions) {
-                let millis = read::header(times.get(at)).and_then(|(millis, _)| u64::try_from(millis).ok());
+                let millis =
+                    read::header(times.get(at)).and_then(|(millis, _)| u64::try_from(millis).ok());
                 // A key still exists during its last millisecond.
-                self.state.expiries.set((db, key.into()), millis.map(|millis| (millis + 1).saturating_mul(1000)));
+                self.state.expiries.set(
+                    (db, key.into()),
+                    millis.map(|millis| (millis + 1).saturating_mul(1000)),
+                );
             }
             match next {
                 None | Some(b"0") => break,
@@ -869,7 +1086,10 @@ impl Turn<'_> {
         let mut result = Ok(());
         while let (Some(first), Ok(())) = (commands.first(), &result) {
             self.advance_clock(first.micros());
-            let count = 1 + commands[1..].iter().take_while(|it| it.micros() <= self.state.micros).count();
+            let count = 1 + commands[1..]
+                .iter()
+                .take_while(|it| it.micros() <= self.state.micros)
+                .count();
             let (positions, replies) = self.run(|batch| {
                 let push = |command: &Replicated| {
                     batch.select(command.db());
@@ -877,13 +1097,20 @@ impl Turn<'_> {
                 };
                 commands[..count].iter().map(push).collect::<Vec<_>>()
             });
-            result = commands.iter().zip(positions).try_for_each(|(command, at)| match replies.get(at) {
-                [b'-', error @ ..] => {
-                    let (name, error) = (command.arguments()[0].escape_ascii(), String::from_utf8_lossy(error));
-                    Err(format!("`{name}` of the source has failed in the cluster: {:.200}", error.trim_end()))
-                }
-                _ => Ok(()),
-            });
+            result = commands
+                .iter()
+                .zip(positions)
+                .try_for_each(|(command, at)| match replies.get(at) {
+                    [b'-', error @ ..] => {
+                        let name = command.arguments()[0].escape_ascii();
+                        let error = String::from_utf8_lossy(error);
+                        Err(format!(
+                            "`{name}` of the source has failed in the cluster: {:.200}",
+                            error.trim_end()
+                        ))
+                    }
+                    _ => Ok(()),
+                });
             commands = &commands[count..];
         }
         self.room = room;
@@ -905,7 +1132,12 @@ impl Turn<'_> {
     }
 
     fn discard_import(&mut self) {
-        self.run(|batch| [batch.push(&[b"flushall"]), batch.push(&[b"function", b"flush"])]);
+        self.run(|batch| {
+            [
+                batch.push(&[b"flushall"]),
+                batch.push(&[b"function", b"flush"]),
+            ]
+        });
         self.state.import.end();
     }
 
@@ -914,15 +1146,27 @@ impl Turn<'_> {
     /// parts are cut before such a write, and the front end sends their remaining commands again.
     pub(super) fn refuse_during_import(&mut self, parts: &mut Vec<Part>) {
         parts.retain_mut(|part| {
-            let (commands, import) = (part.job.commands(), &self.state.import);
-            let Some(allowed) = commands.iter().position(|command| import.forbids(command)) else { return true };
+            let commands = part.job.commands();
+            let import = &self.state.import;
+            let Some(allowed) = commands.iter().position(|command| import.forbids(command)) else {
+                return true;
+            };
             if matches!(part.job, Job::Transaction(..)) {
-                let error = write::error(format!("EXECABORT Transaction discarded because of: {READ_ONLY}"));
+                let error = write::error(format!(
+                    "EXECABORT Transaction discarded because of: {READ_ONLY}"
+                ));
                 self.done(part.connection, 1, &error);
                 false
             } else if allowed == 0 {
-                let count = commands.iter().take_while(|command| import.forbids(command)).count();
-                self.done(part.connection, count, &write::error(READ_ONLY).repeat(count));
+                let count = commands
+                    .iter()
+                    .take_while(|command| import.forbids(command))
+                    .count();
+                self.done(
+                    part.connection,
+                    count,
+                    &write::error(READ_ONLY).repeat(count),
+                );
                 false
             } else {
                 part.job = Job::Commands(Pipeline::Many(commands[..allowed].to_vec()));

@@ -20,11 +20,23 @@ pub(super) struct Uploads(BTreeMap<Owner, Blob>);
 impl Uploads {
     /// Adds one encoded piece of a long write that a client uploads in several pieces. Returns the
     /// whole request once its last piece has arrived.
-    pub(super) fn add(&mut self, client: Option<ClientId>, piece: &[u8]) -> Result<Option<Blob>, &'static str> {
+    pub(super) fn add(
+        &mut self,
+        client: Option<ClientId>,
+        piece: &[u8],
+    ) -> Result<Option<Blob>, &'static str> {
         const BROKEN: &str = "a piece of the request is missing; send it again";
-        let Piece { connection, offset, bytes } = decode(piece).map_err(|_| BROKEN)?;
+        let Piece {
+            connection,
+            offset,
+            bytes,
+        } = decode(piece).map_err(|_| BROKEN)?;
         let owner = (client.ok_or(BROKEN)?, connection);
-        let mut request = self.0.remove(&owner).filter(|_| offset > 0).unwrap_or_default();
+        let mut request = self
+            .0
+            .remove(&owner)
+            .filter(|_| offset > 0)
+            .unwrap_or_default();
         if request.len() != offset || offset + bytes.len() > LEN_MAX {
             return Err(BROKEN);
         }
@@ -32,7 +44,14 @@ impl Uploads {
         if bytes.len() < PIECE_LEN {
             return Ok(Some(request));
         }
-        if self.0.values().chain([&request]).map(|upload| upload.len()).sum::<usize>() > BYTES_MAX {
+        if self
+            .0
+            .values()
+            .chain([&request])
+            .map(|upload| upload.len())
+            .sum::<usize>()
+            > BYTES_MAX
+        {
             return Err("too many long commands arrive at once; try later");
         }
         self.0.insert(owner, request);

@@ -44,7 +44,8 @@ impl Waiter {
             "blmove" | "brpoplpush" => (1..2, seconds(last)?),
             "blmpop" | "bzmpop" => (3..3 + read::number(arguments[2])? as usize, seconds(1)?),
             "xread" | "xreadgroup" => {
-                let (mut at, mut millis) = (1, None);
+                let mut at = 1;
+                let mut millis = None;
                 while !is_keyword(arguments.get(at)?, "streams") {
                     if is_keyword(arguments[at], "block") {
                         millis = read::number(arguments.get(at + 1)?);
@@ -57,11 +58,22 @@ impl Waiter {
             _ => (1..last, seconds(last)?),
         };
         // More than 30 years would overflow log time.
-        Some((Self { owner, mode, command, keys }, Duration::from_millis(millis.clamp(0, 1 << 40) as u64)))
+        Some((
+            Self {
+                owner,
+                mode,
+                command,
+                keys,
+            },
+            Duration::from_millis(millis.clamp(0, 1 << 40) as u64),
+        ))
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.command.arguments().take(self.keys.end).skip(self.keys.start)
+        self.command
+            .arguments()
+            .take(self.keys.end)
+            .skip(self.keys.start)
     }
 
     /// The Redis data type that this blocked command waits for: stream, sorted set or list. It is
@@ -116,7 +128,10 @@ impl Waiters {
         self.bytes += waiter.cost();
         self.last_id += 1;
         for key in waiter.keys() {
-            self.by_key.entry(key.into()).or_default().insert((waiter.mode.db, self.last_id));
+            self.by_key
+                .entry(key.into())
+                .or_default()
+                .insert((waiter.mode.db, self.last_id));
         }
         self.by_owner.insert(waiter.owner, self.last_id);
         self.by_id.insert(self.last_id, waiter);
@@ -128,7 +143,11 @@ impl Waiters {
         self.bytes -= waiter.cost();
         self.by_owner.remove(&waiter.owner);
         for key in waiter.keys() {
-            if self.by_key.get_mut(key).is_some_and(|ids| ids.remove(&(waiter.mode.db, id)) && ids.is_empty()) {
+            if self
+                .by_key
+                .get_mut(key)
+                .is_some_and(|ids| ids.remove(&(waiter.mode.db, id)) && ids.is_empty())
+            {
                 self.by_key.remove(key);
             }
         }
@@ -146,7 +165,11 @@ impl Waiters {
 
     /// Returns the oldest command blocked on `key` whose id is greater than `after`, with its id.
     pub(super) fn next(&self, db: u8, key: &[u8], after: u64) -> Option<(u64, &Waiter)> {
-        let &(_, id) = self.by_key.get(key)?.range((db, after + 1)..=(db, u64::MAX)).next()?;
+        let &(_, id) = self
+            .by_key
+            .get(key)?
+            .range((db, after + 1)..=(db, u64::MAX))
+            .next()?;
         Some((id, &self.by_id[&id]))
     }
 
@@ -156,6 +179,9 @@ impl Waiters {
 
     /// All awaited keys with their databases.
     pub(super) fn keys(&self) -> BTreeSet<(u8, Blob)> {
-        self.by_key.iter().flat_map(|(key, ids)| ids.iter().map(|(db, _)| (*db, key.clone()))).collect()
+        self.by_key
+            .iter()
+            .flat_map(|(key, ids)| ids.iter().map(|(db, _)| (*db, key.clone())))
+            .collect()
     }
 }

@@ -34,7 +34,10 @@ impl WakeUps {
     /// `BLPOP`, waits. `client` is the front end, the proxy process that holds that command's
     /// connection. Returns whether the caller must send that process a wake-up message.
     pub(super) fn add(&mut self, client: ClientId, key: Key, now: Instant) -> bool {
-        let (_, keys) = self.0.entry(client).or_insert(((now + TIMEOUT).as_nanos(), BTreeSet::new()));
+        let (_, keys) = self
+            .0
+            .entry(client)
+            .or_insert(((now + TIMEOUT).as_nanos(), BTreeSet::new()));
         keys.insert(key) && keys.len() == 1
     }
 
@@ -42,7 +45,9 @@ impl WakeUps {
     /// elements for its blocked commands, such as `BLPOP`. It gets this priority for a limited time
     /// when it is notified of the elements. Meanwhile, connections that blocked later have to wait.
     pub(super) fn has_turn(&self, client: ClientId, now: Instant) -> bool {
-        self.0.get(&client).is_some_and(|(end, _)| now.as_nanos() < *end)
+        self.0
+            .get(&client)
+            .is_some_and(|(end, _)| now.as_nanos() < *end)
     }
 
     /// Removes the pending notification that told the front end `client` of new elements for its
@@ -54,12 +59,19 @@ impl WakeUps {
     /// Returns the Redis keys whose wake-up notice has gone unanswered for `TIMEOUT`. Such a notice
     /// tells a Redis proxy that its clients that are blocked on the key can proceed.
     pub(super) fn overdue(&self, now: Instant) -> impl Iterator<Item = &Key> {
-        self.0.values().filter(move |(end, _)| *end <= now.as_nanos()).flat_map(|(_, keys)| keys)
+        self.0
+            .values()
+            .filter(move |(end, _)| *end <= now.as_nanos())
+            .flat_map(|(_, keys)| keys)
     }
 
     /// Returns the next time after `now` at which an unanswered wake-up times out. A wake-up tells
     /// a front end that elements are available for its blocked clients.
     pub(super) fn next_end(&self, now: Instant) -> Option<Instant> {
-        self.0.values().map(|(end, _)| Instant::from_nanos(*end)).filter(|end| *end > now).min()
+        self.0
+            .values()
+            .map(|(end, _)| Instant::from_nanos(*end))
+            .filter(|end| *end > now)
+            .min()
     }
 }

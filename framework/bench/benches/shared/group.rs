@@ -12,8 +12,8 @@ use hovercraft_core::applier::{Applier, ApplierConfig, Work};
 use hovercraft_core::config::Timing;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{
-    Addresses, Class, Context, Destination, Incarnation, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Output,
-    QueryContext, Reply, StateMachine, UnixTime,
+    Addresses, Class, Context, Destination, Incarnation, MemberId, Membership, Mode, Node,
+    NodeConfig, NodeId, Output, QueryContext, Reply, StateMachine, UnixTime,
 };
 use r2p2::client::{Client, ClientConfig, ClientOutput, Outcome, Route, Target};
 use r2p2::server::Via;
@@ -55,7 +55,11 @@ enum Role {
 
 impl Role {
     const fn of_node(index: usize) -> Self {
-        if index == 0 { Self::Leader } else { Self::Follower }
+        if index == 0 {
+            Self::Leader
+        } else {
+            Self::Follower
+        }
     }
 
     /// Does work within a function that has the role in its name, so that callgrind can count it.
@@ -93,9 +97,20 @@ struct Member {
 }
 
 enum Datagram {
-    Reply { from: Address, packet: Bytes },
-    Request { node: usize, via: Via, packet: Bytes },
-    Internal { node: usize, from: Address, packet: Bytes },
+    Reply {
+        from: Address,
+        packet: Bytes,
+    },
+    Request {
+        node: usize,
+        via: Via,
+        packet: Bytes,
+    },
+    Internal {
+        node: usize,
+        from: Address,
+        packet: Bytes,
+    },
 }
 
 /// A service that only counts requests.
@@ -135,25 +150,48 @@ impl Group {
         let sent = group.client.counters().packets_sent;
         group.write(super::BUNDLED);
         let packets = group.client.counters().packets_sent - sent;
-        assert!(packets <= super::BUNDLED as u64 / 16, "the bundles are not full: {packets} packets");
+        assert!(
+            packets <= super::BUNDLED as u64 / 16,
+            "the bundles are not full: {packets} packets"
+        );
         group
     }
 
     /// Starts a group, and returns it once it has a leader and the client has a session.
-    fn with<M: StateMachine + Default>(mode: Mode, nodes: u16, bundle_max: usize, requests: Vec<Bytes>) -> Self {
+    fn with<M: StateMachine + Default>(
+        mode: Mode,
+        nodes: u16,
+        bundle_max: usize,
+        requests: Vec<Bytes>,
+    ) -> Self {
         let now = Instant::from_nanos(1);
         let id = |node| MemberId::new(NodeId(node), Incarnation(1));
-        let addresses = |node| Addresses { peers: peers_at(node), requests: requests_at(node), group_requests: None };
+        let addresses = |node| Addresses {
+            peers: peers_at(node),
+            requests: requests_at(node),
+            group_requests: None,
+        };
         let membership = Membership::of_voters((1..=nodes).map(|node| (id(node), addresses(node))));
         let start = |node| {
-            let config = NodeConfig { mode, ..NodeConfig::new(id(node), membership.clone()) };
+            let config = NodeConfig {
+                mode,
+                ..NodeConfig::new(id(node), membership.clone())
+            };
             let mut member = Node::new(now, config, M::classify_in);
             member.set_time_of_day(now, Duration::ZERO, TIME_OF_DAY);
-            Member { node: member, applier: Applier::new(M::default(), ApplierConfig::new(NodeId(node))), timeout: now }
+            Member {
+                node: member,
+                applier: Applier::new(M::default(), ApplierConfig::new(NodeId(node))),
+                timeout: now,
+            }
         };
         let config = ClientConfig {
             nodes: (1..=nodes).map(requests_at).collect(),
-            fan_out: if mode == Mode::Hovercraft { Route::Group } else { Route::Sticky },
+            fan_out: if mode == Mode::Hovercraft {
+                Route::Group
+            } else {
+                Route::Sticky
+            },
             bundle_max,
             ..ClientConfig::default()
         };
@@ -181,7 +219,9 @@ impl Group {
         Role::Client.work(|| {
             for number in self.answered..goal {
                 let body = self.requests[number % self.requests.len()].clone();
-                self.client.submit(self.now, Class::Write, body).expect("the client's window has room");
+                self.client
+                    .submit(self.now, Class::Write, body)
+                    .expect("the client's window has room");
             }
         });
         for _ in 0..TIMEOUTS_MAX {
@@ -189,7 +229,11 @@ impl Group {
             if self.answered >= goal {
                 return;
             }
-            let timeouts = self.nodes.iter().map(|member| member.timeout).chain([self.client_timeout]);
+            let timeouts = self
+                .nodes
+                .iter()
+                .map(|member| member.timeout)
+                .chain([self.client_timeout]);
             self.now = self.now.max(timeouts.min().unwrap_or(self.now));
         }
         panic!("the group did not answer after {TIMEOUTS_MAX} timeouts");
@@ -217,12 +261,19 @@ impl Group {
                     }
                     Datagram::Request { node, via, packet } => {
                         touched[node] = true;
-                        let (role, node) = (Role::of_node(node), &mut self.nodes[node].node);
-                        role.work(|| node.handle_client_packet(self.now, self.now, via, CLIENT, &packet));
+                        let role = Role::of_node(node);
+                        let node = &mut self.nodes[node].node;
+                        role.work(|| {
+                            node.handle_client_packet(self.now, self.now, via, CLIENT, &packet)
+                        });
                     }
                     Datagram::Internal { node, from, packet } => {
                         touched[node] = true;
-                        Role::of_node(node).work(|| self.nodes[node].node.handle_peer_packet(self.now, from, &packet));
+                        Role::of_node(node).work(|| {
+                            self.nodes[node]
+                                .node
+                                .handle_peer_packet(self.now, from, &packet)
+                        });
                     }
                 }
             }
@@ -236,17 +287,34 @@ impl Group {
     fn drain_client(&mut self) {
         loop {
             match self.client.poll_output(self.now) {
-                ClientOutput::Transmit { target: Target::Group, packet } => {
+                ClientOutput::Transmit {
+                    target: Target::Group,
+                    packet,
+                } => {
                     for node in 0..self.nodes.len() {
-                        self.wire.push_back(Datagram::Request { node, via: Via::Group, packet: packet.clone() });
+                        self.wire.push_back(Datagram::Request {
+                            node,
+                            via: Via::Group,
+                            packet: packet.clone(),
+                        });
                     }
                 }
-                ClientOutput::Transmit { target: Target::Address(at), packet } => {
+                ClientOutput::Transmit {
+                    target: Target::Address(at),
+                    packet,
+                } => {
                     let node = usize::from(at.port() - REQUESTS);
-                    self.wire.push_back(Datagram::Request { node: node - 1, via: Via::Unicast, packet });
+                    self.wire.push_back(Datagram::Request {
+                        node: node - 1,
+                        via: Via::Unicast,
+                        packet,
+                    });
                 }
                 ClientOutput::Done(completion) => {
-                    assert!(matches!(completion.outcome, Outcome::Ok(_)), "{completion:?}");
+                    assert!(
+                        matches!(completion.outcome, Outcome::Ok(_)),
+                        "{completion:?}"
+                    );
                     self.answered += 1;
                 }
                 ClientOutput::Timeout(at, _) => {
@@ -258,10 +326,15 @@ impl Group {
     }
 
     fn drain_node(&mut self, index: usize) {
-        let (now, from) = (self.now, index as u16 + 1);
+        let now = self.now;
+        let from = index as u16 + 1;
         let others = (0..self.nodes.len()).filter(|other| *other != index);
         let Self { nodes, wire, .. } = self;
-        let Member { node, applier, timeout } = &mut nodes[index];
+        let Member {
+            node,
+            applier,
+            timeout,
+        } = &mut nodes[index];
         let answer = |wire: &mut VecDeque<_>, packet| {
             wire.push_back(Datagram::Reply {
                 from: requests_at(from),
@@ -270,22 +343,39 @@ impl Group {
         };
         loop {
             match node.poll_output(now) {
-                Output::Peers { to: Destination::Group, packet } => {
+                Output::Peers {
+                    to: Destination::Group,
+                    packet,
+                } => {
                     wire.extend(others.clone().map(|other| Datagram::Internal {
                         node: other,
                         from: peers_at(from),
                         packet: packet.clone(),
                     }));
                 }
-                Output::Peers { to: Destination::Peer { at, .. }, packet } => {
+                Output::Peers {
+                    to: Destination::Peer { at, .. },
+                    packet,
+                } => {
                     let node = usize::from(at.port() - PEERS) - 1;
-                    wire.push_back(Datagram::Internal { node, from: peers_at(from), packet });
+                    wire.push_back(Datagram::Internal {
+                        node,
+                        from: peers_at(from),
+                        packet,
+                    });
                 }
                 Output::Client { packet, .. } => {
-                    wire.push_back(Datagram::Reply { from: requests_at(from), packet });
+                    wire.push_back(Datagram::Reply {
+                        from: requests_at(from),
+                        packet,
+                    });
                 }
-                Output::Apply(work @ (Work::Apply(_) | Work::RetransmitReply { .. } | Work::Epoch(_))) => {
-                    applier.handle(work, &mut |_, packet| answer(wire, packet)).expect("the service does not panic");
+                Output::Apply(
+                    work @ (Work::Apply(_) | Work::RetransmitReply { .. } | Work::Epoch(_)),
+                ) => {
+                    applier
+                        .handle(work, &mut |_, packet| answer(wire, packet))
+                        .expect("the service does not panic");
                 }
                 Output::Timeout(..) if applier.applied() > node.applied() => {
                     applier.flush(&mut |_, packet| answer(wire, packet));

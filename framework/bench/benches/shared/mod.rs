@@ -41,57 +41,139 @@ pub(crate) struct Piece {
 
 /// All pieces.
 pub(crate) const PIECES: &[Piece] = &[
-    Piece { name: "header_parse", make: header_parse },
-    Piece { name: "request_write", make: request_write },
-    Piece { name: "reassembly_1_packet", make: || reassembly(24) },
-    Piece { name: "reassembly_6_kb", make: || reassembly(6000) },
-    Piece { name: "unordered_insert_take", make: unordered },
-    Piece { name: "append_build_64", make: append_build },
-    Piece { name: "append_parse_64", make: append_parse },
-    Piece { name: "histogram_record", make: histogram },
-    Piece { name: "timer_set_100k_pending", make: timer_set },
-    Piece { name: "typed_classify_apply", make: typed::write },
-    Piece { name: "typed_snapshot_100_jobs", make: || typed::snapshot(2) },
-    Piece { name: "typed_snapshot_in_upgrade", make: || typed::snapshot(1) },
-    Piece { name: "unreplicated_64_writes", make: || group(Mode::Unreplicated, 1) },
-    Piece { name: "raft_3_64_writes", make: || group(Mode::Raft, 3) },
-    Piece { name: "hovercraft_3_64_writes", make: || group(Mode::Hovercraft, 3) },
-    Piece { name: "hovercraft_5_64_writes", make: || group(Mode::Hovercraft, 5) },
-    Piece { name: "hovercraft_3_1_write", make: || group_of_writes(Mode::Hovercraft, 3, 1) },
-    Piece { name: "hovercraft_5_1_write", make: || group_of_writes(Mode::Hovercraft, 5, 1) },
+    Piece {
+        name: "header_parse",
+        make: header_parse,
+    },
+    Piece {
+        name: "request_write",
+        make: request_write,
+    },
+    Piece {
+        name: "reassembly_1_packet",
+        make: || reassembly(24),
+    },
+    Piece {
+        name: "reassembly_6_kb",
+        make: || reassembly(6000),
+    },
+    Piece {
+        name: "unordered_insert_take",
+        make: unordered,
+    },
+    Piece {
+        name: "append_build_64",
+        make: append_build,
+    },
+    Piece {
+        name: "append_parse_64",
+        make: append_parse,
+    },
+    Piece {
+        name: "histogram_record",
+        make: histogram,
+    },
+    Piece {
+        name: "timer_set_100k_pending",
+        make: timer_set,
+    },
+    Piece {
+        name: "typed_classify_apply",
+        make: typed::write,
+    },
+    Piece {
+        name: "typed_snapshot_100_jobs",
+        make: || typed::snapshot(2),
+    },
+    Piece {
+        name: "typed_snapshot_in_upgrade",
+        make: || typed::snapshot(1),
+    },
+    Piece {
+        name: "unreplicated_64_writes",
+        make: || group(Mode::Unreplicated, 1),
+    },
+    Piece {
+        name: "raft_3_64_writes",
+        make: || group(Mode::Raft, 3),
+    },
+    Piece {
+        name: "hovercraft_3_64_writes",
+        make: || group(Mode::Hovercraft, 3),
+    },
+    Piece {
+        name: "hovercraft_5_64_writes",
+        make: || group(Mode::Hovercraft, 5),
+    },
+    Piece {
+        name: "hovercraft_3_1_write",
+        make: || group_of_writes(Mode::Hovercraft, 3, 1),
+    },
+    Piece {
+        name: "hovercraft_5_1_write",
+        make: || group_of_writes(Mode::Hovercraft, 5, 1),
+    },
 ];
 
 /// Writes in full bundles to three nodes. Each has a key of 16 bytes, and a value of 24.
 pub(crate) const LOADS: &[Piece] = &[
     Piece {
         name: "kv_set",
-        make: || load::<Kv>(|key, value| Request::Set { key: key.into(), value: value.into() }.encode()),
+        make: || {
+            load::<Kv>(|key, value| {
+                Request::Set {
+                    key: key.into(),
+                    value: value.into(),
+                }
+                .encode()
+            })
+        },
     },
-    Piece { name: "typed_put", make: || load::<Typed<typed::Store>>(|key, value| encode(&(key, value))) },
+    Piece {
+        name: "typed_put",
+        make: || load::<Typed<typed::Store>>(|key, value| encode(&(key, value))),
+    },
 ];
 
 fn load<M: StateMachine + Default>(write: fn(String, String) -> Bytes) -> Box<dyn FnMut()> {
     // A prime step visits the keys out of their order.
-    let requests =
-        (0..RECORDS).map(|number| write(format!("user{:012}", number * 7919 % RECORDS), format!("{number:024}")));
+    let requests = (0..RECORDS).map(|number| {
+        write(
+            format!("user{:012}", number * 7919 % RECORDS),
+            format!("{number:024}"),
+        )
+    });
     let mut group = group::Group::with_bundles::<M>(requests.collect());
     Box::new(move || group.write(BUNDLED))
 }
 
 fn head(rid: u16, seq: u64) -> MessageHead {
-    let session = Some(Session { client: 7, seq, first_unacked: 1 });
+    let session = Some(Session {
+        client: 7,
+        seq,
+        first_unacked: 1,
+    });
     MessageHead {
         kind: MessageType::Request,
         policy: Policy::Replicated,
         rid,
-        extensions: Extensions { session, no_handshake: true, ..Extensions::default() },
+        extensions: Extensions {
+            session,
+            no_handshake: true,
+            ..Extensions::default()
+        },
     }
 }
 
 fn packets(rid: u16, seq: u64, len: usize) -> Vec<Bytes> {
     let mut packets = Vec::new();
-    write_packets(&head(rid, seq), &vec![0x5a; len], PACKET_MAX, &mut |packet| packets.push(packet))
-        .expect("the message is short enough");
+    write_packets(
+        &head(rid, seq),
+        &vec![0x5a; len],
+        PACKET_MAX,
+        &mut |packet| packets.push(packet),
+    )
+    .expect("the message is short enough");
     packets
 }
 
@@ -104,7 +186,8 @@ fn header_parse() -> Box<dyn FnMut()> {
 }
 
 fn request_write() -> Box<dyn FnMut()> {
-    let (head, body) = (head(1, 1), [0x5a; 24]);
+    let head = head(1, 1);
+    let body = [0x5a; 24];
     Box::new(move || {
         write_packets(black_box(&head), &body, PACKET_MAX, &mut |packet| {
             black_box(packet);
@@ -121,7 +204,10 @@ fn reassembly(len: usize) -> Box<dyn FnMut()> {
     Box::new(move || {
         let mut whole = false;
         for packet in &packets {
-            whole |= reassembler.accept(Instant::ZERO, CLIENT, packet).expect("the packet is valid").is_some();
+            whole |= reassembler
+                .accept(Instant::ZERO, CLIENT, packet)
+                .expect("the packet is valid")
+                .is_some();
         }
         assert!(black_box(whole), "all packets together form a message");
     })
@@ -133,8 +219,18 @@ fn unordered() -> Box<dyn FnMut()> {
     let mut number = 0_u128;
     let mut insert = move |set: &mut UnorderedSet| {
         number += 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c834;
-        let head = RequestHead { identity: Digest(number), body_len: 24, ..RequestHead::NONE };
-        set.insert(Instant::ZERO, Arrival::at(Instant::ZERO), &head, body.clone()).expect("the set has room");
+        let head = RequestHead {
+            identity: Digest(number),
+            body_len: 24,
+            ..RequestHead::NONE
+        };
+        set.insert(
+            Instant::ZERO,
+            Arrival::at(Instant::ZERO),
+            &head,
+            body.clone(),
+        )
+        .expect("the set has room");
         head.identity
     };
     for _ in 0..1000 {
@@ -155,7 +251,11 @@ fn append() -> Append {
         let request = RequestHead {
             client: CLIENT,
             rid: number as u16,
-            session: Some(Session { client: 7, seq: number, first_unacked: 1 }),
+            session: Some(Session {
+                client: 7,
+                seq: number,
+                first_unacked: 1,
+            }),
             identity: Digest(u128::from(number)),
             body_len: 24,
             ..RequestHead::NONE
@@ -171,11 +271,20 @@ fn append() -> Append {
         AppendEntry { entry, body: None }
     };
     let entries = AppendEntries((1..=BATCH as u64).map(entry).collect());
-    Append { prev: 10, prev_term: 2, commit: 10, persisted: 10, arm: 0, entries_term: 2, entries }
+    Append {
+        prev: 10,
+        prev_term: 2,
+        commit: 10,
+        persisted: 10,
+        arm: 0,
+        entries_term: 2,
+        entries,
+    }
 }
 
 fn append_build() -> Box<dyn FnMut()> {
-    let (message, envelope) = (Message::Append(append()), envelope());
+    let message = Message::Append(append());
+    let envelope = envelope();
     Box::new(move || {
         black_box(black_box(&message).emit(&envelope));
     })
@@ -205,7 +314,9 @@ fn timer_set() -> Box<dyn FnMut()> {
     let mut set = move |timers: &mut Timers| {
         number += 1;
         let at = Instant::from_nanos(number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20);
-        timers.set(number % 100_000, at).expect("there is room for more timers");
+        timers
+            .set(number % 100_000, at)
+            .expect("there is room for more timers");
     };
     for _ in 0..100_000 {
         set(&mut timers);

@@ -5,7 +5,9 @@ use std::hint::black_box;
 
 use hovercraft_core::service::{Effects, Message, Typed, encode};
 use hovercraft_core::table::Table;
-use hovercraft_core::{Class, Context, IntoStateMachine, QueryContext, Reply, Service, StateMachine};
+use hovercraft_core::{
+    Class, Context, IntoStateMachine, QueryContext, Reply, Service, StateMachine,
+};
 use serde::{Deserialize, Serialize};
 
 #[derive(Default, Serialize, Deserialize)]
@@ -31,12 +33,18 @@ impl Service for Echo {
 
 /// Does the leader's part of a write: decodes the request twice, and encodes the reply.
 pub(super) fn write() -> Box<dyn FnMut()> {
-    let (mut service, mut effects, mut reply) = (Typed::<Echo>::default(), Effects::default(), Reply::new(100));
+    let mut service = Typed::<Echo>::default();
+    let mut effects = Effects::default();
+    let mut reply = Reply::new(100);
     let request = encode(&[7_u64, 10_100, 5_000_000]);
     Box::new(move || {
         reply.clear();
         black_box(Typed::<Echo>::classify(black_box(&request)));
-        service.apply(black_box(&request), &mut Context::new(QueryContext::at(1), &mut effects), black_box(&mut reply));
+        service.apply(
+            black_box(&request),
+            &mut Context::new(QueryContext::at(1), &mut effects),
+            black_box(&mut reply),
+        );
     })
 }
 
@@ -97,10 +105,23 @@ impl<J: Message + Send, const VERSION: u32> Service for Jobs<J, VERSION> {
 /// Writes a snapshot of version 2 while `in_force` is in force. Version 1 lacks a field of each
 /// job.
 pub(super) fn snapshot(in_force: u32) -> Box<dyn FnMut()> {
-    let job = |id| (id, Job { name: format!("job {id}"), due: id << 20, tries: 1 });
+    let job = |id| {
+        (
+            id,
+            Job {
+                name: format!("job {id}"),
+                due: id << 20,
+                tries: 1,
+            },
+        )
+    };
     let mut service = Jobs::<Job, 2>((0..100).map(job).collect()).into_state_machine();
     if in_force == 1 {
-        service.follow(Typed::<Jobs<OldJob, 1>>::versions("jobs").expect("postcard carries the types").own());
+        service.follow(
+            Typed::<Jobs<OldJob, 1>>::versions("jobs")
+                .expect("postcard carries the types")
+                .own(),
+        );
     }
     Box::new(move || drop(black_box(service.snapshot())))
 }

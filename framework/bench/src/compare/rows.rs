@@ -48,7 +48,10 @@ pub struct Row {
 /// [`Extras`](super::Extras).
 pub(super) fn tables(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Vec<Table> {
     let mut tables = vec![service(rows)];
-    tables.extend(class_table("system", rows.iter().map(|row| (row.name.clone(), &row.trials[..]))));
+    tables.extend(class_table(
+        "system",
+        rows.iter().map(|row| (row.name.clone(), &row.trials[..])),
+    ));
     tables.extend([processors(rows, baselines), traffic(rows)]);
     if rows.len() > 1 && unreplicated(rows, |row| row.busiest_us).is_some() {
         tables.push(capacity(rows));
@@ -61,8 +64,18 @@ pub(super) fn tables(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Vec<Tab
 
 /// Says why the latencies of some rows are uncertain. `None` if all rows have a usable round.
 pub(super) fn doubts(rows: &[Row]) -> Option<String> {
-    let of_row = |row: &Row| Some(format!("\n  {}, last round: {}", row.name, row.trials.last()?.reasons.join("; ")));
-    let lines: String = rows.iter().filter(|row| row.uncertain).filter_map(of_row).collect();
+    let of_row = |row: &Row| {
+        Some(format!(
+            "\n  {}, last round: {}",
+            row.name,
+            row.trials.last()?.reasons.join("; ")
+        ))
+    };
+    let lines: String = rows
+        .iter()
+        .filter(|row| row.uncertain)
+        .filter_map(of_row)
+        .collect();
     (!lines.is_empty()).then(|| format!("{UNCERTAIN}{lines}"))
 }
 
@@ -80,8 +93,13 @@ fn service(rows: &[Row]) -> Table {
         "retransmitted",
     ]);
     for row in rows {
-        let us = |us: Option<f64>| us.map_or_else(|| "-".to_owned(), |us| marked(us, 1, row.uncertain));
-        let range = format!("{} to {}", grouped(row.rate.least as u64), grouped(row.rate.most as u64));
+        let us =
+            |us: Option<f64>| us.map_or_else(|| "-".to_owned(), |us| marked(us, 1, row.uncertain));
+        let range = format!(
+            "{} to {}",
+            grouped(row.rate.least as u64),
+            grouped(row.rate.most as u64)
+        );
         table.row([
             row.name.clone(),
             grouped(row.rate.median as u64),
@@ -98,9 +116,17 @@ fn service(rows: &[Row]) -> Table {
 }
 
 fn processors(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Table {
-    let multiples: Vec<String> =
-        baselines.iter().flat_map(|(name, _)| [format!("busiest x {name}"), format!("all x {name}")]).collect();
-    let mut head = vec!["processor µs per operation", "leader", "busiest", "all", "busiest x unreplicated"];
+    let multiples: Vec<String> = baselines
+        .iter()
+        .flat_map(|(name, _)| [format!("busiest x {name}"), format!("all x {name}")])
+        .collect();
+    let mut head = vec![
+        "processor µs per operation",
+        "leader",
+        "busiest",
+        "all",
+        "busiest x unreplicated",
+    ];
     head.extend(multiples.iter().map(String::as_str));
     let mut table = Table::new(&head);
     let alone = unreplicated(rows, |row| row.busiest_us);
@@ -112,7 +138,9 @@ fn processors(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Table {
             spread(row.all_us),
             times(row.busiest_us, alone),
         ];
-        let multiples = baselines.iter().flat_map(|&(_, us)| [times(row.busiest_us, us), times(row.all_us, us)]);
+        let multiples = baselines
+            .iter()
+            .flat_map(|&(_, us)| [times(row.busiest_us, us), times(row.all_us, us)]);
         table.row(own.into_iter().chain(multiples));
     }
     table
@@ -133,9 +161,15 @@ fn traffic(rows: &[Row]) -> Table {
         "Appends",
     ]);
     for row in rows {
-        let traffic = [row.leader, row.all].map(|traffic| traffic.map(|it| it.map(Some)).unwrap_or([None; 4]));
+        let traffic = [row.leader, row.all]
+            .map(|traffic| traffic.map(|it| it.map(Some)).unwrap_or([None; 4]));
         let cells = traffic.iter().flatten().map(|it| number(*it));
-        table.row([row.name.clone()].into_iter().chain(cells).chain([number(row.batch), number(row.appends)]));
+        table.row(
+            [row.name.clone()]
+                .into_iter()
+                .chain(cells)
+                .chain([number(row.batch), number(row.appends)]),
+        );
     }
     table
 }
@@ -144,20 +178,35 @@ fn traffic(rows: &[Row]) -> Table {
 /// bottleneck.
 fn capacity(rows: &[Row]) -> Table {
     let mut table = Table::new(&["capacity, x unreplicated", "by processor", "by link"]);
-    let (processor, link) = (unreplicated(rows, |row| row.busiest_us), unreplicated(rows, |row| row.busiest_link));
-    let by = |one: Option<f64>, own: Option<Spread>| number(one.zip(own).map(|(one, own)| one / own.median));
+    let processor = unreplicated(rows, |row| row.busiest_us);
+    let link = unreplicated(rows, |row| row.busiest_link);
+    let by = |one: Option<f64>, own: Option<Spread>| {
+        number(one.zip(own).map(|(one, own)| one / own.median))
+    };
     for row in rows {
-        table.row([row.name.clone(), by(processor, row.busiest_us), by(link, row.busiest_link)]);
+        table.row([
+            row.name.clone(),
+            by(processor, row.busiest_us),
+            by(link, row.busiest_link),
+        ]);
     }
     table
 }
 
 fn lone(rows: &[Row]) -> Table {
-    let mut table =
-        Table::new(&["one client, all on one core", "µs per operation", "processor µs, all nodes", "x unreplicated"]);
+    let mut table = Table::new(&[
+        "one client, all on one core",
+        "µs per operation",
+        "processor µs, all nodes",
+        "x unreplicated",
+    ]);
     let alone = unreplicated(rows, |row| row.single_core_us);
     for row in rows {
-        let cells = [spread(row.single_core_us), spread(row.single_core_all_us), times(row.single_core_us, alone)];
+        let cells = [
+            spread(row.single_core_us),
+            spread(row.single_core_all_us),
+            times(row.single_core_us, alone),
+        ];
         table.row([row.name.clone()].into_iter().chain(cells));
     }
     table
@@ -168,24 +217,40 @@ fn number(number: Option<f64>) -> String {
 }
 
 fn spread(spread: Option<Spread>) -> String {
-    spread.map_or_else(|| "-".to_owned(), |it| format!("{:.2} ({:.2} to {:.2})", it.median, it.least, it.most))
+    spread.map_or_else(
+        || "-".to_owned(),
+        |it| format!("{:.2} ({:.2} to {:.2})", it.median, it.least, it.most),
+    )
 }
 
 /// Median of `value` of the unreplicated system, if it is one of the rows.
 fn unreplicated(rows: &[Row], value: fn(&Row) -> Option<Spread>) -> Option<f64> {
-    rows.iter().find(|row| row.name.starts_with("unreplicated")).and_then(value).map(|it| it.median)
+    rows.iter()
+        .find(|row| row.name.starts_with("unreplicated"))
+        .and_then(value)
+        .map(|it| it.median)
 }
 
 /// Formats the median of `value` as a multiple of `by`, or a dash if either is missing.
 fn times(value: Option<Spread>, by: Option<f64>) -> String {
-    value.zip(by).map_or_else(|| "-".to_owned(), |(value, by)| format!("{:.2}", value.median / by))
+    value.zip(by).map_or_else(
+        || "-".to_owned(),
+        |(value, by)| format!("{:.2}", value.median / by),
+    )
 }
 
 /// Traffic of each node, or of the leader alone. `None` if any node did not report its counters: a
 /// sum without that node would look like a gain.
 fn traffic_of(trial: &Trial, only_leader: bool) -> Option<Vec<Traffic>> {
-    let nodes = trial.costs.iter().flat_map(|costs| &costs.nodes).filter(|node| !only_leader || node.leads);
-    nodes.map(|node| node.traffic).collect::<Option<Vec<_>>>().filter(|each| !each.is_empty())
+    let nodes = trial
+        .costs
+        .iter()
+        .flat_map(|costs| &costs.nodes)
+        .filter(|node| !only_leader || node.leads);
+    nodes
+        .map(|node| node.traffic)
+        .collect::<Option<Vec<_>>>()
+        .filter(|each| !each.is_empty())
 }
 
 impl Row {
@@ -203,15 +268,27 @@ impl Row {
             let of = |trial: &Trial| {
                 let each = traffic_of(trial, of_leader)?;
                 let sum = |value: fn(&Traffic) -> f64| each.iter().map(value).sum();
-                Some([sum(|it| it.packets_in), sum(|it| it.packets_out), sum(|it| it.bytes_in), sum(|it| it.bytes_out)])
+                Some([
+                    sum(|it| it.packets_in),
+                    sum(|it| it.packets_out),
+                    sum(|it| it.bytes_in),
+                    sum(|it| it.bytes_out),
+                ])
             };
             let found: Vec<[f64; 4]> = trials.iter().filter_map(of).collect();
-            (!found.is_empty())
-                .then(|| std::array::from_fn(|at| median(&found.iter().map(|it| it[at]).collect::<Vec<_>>())))
+            (!found.is_empty()).then(|| {
+                std::array::from_fn(|at| median(&found.iter().map(|it| it[at]).collect::<Vec<_>>()))
+            })
         };
         Self {
-            name: trials.first().map_or_else(String::new, |trial| trial.system.clone()),
-            rate: all(|trial| Some(trial.rate)).unwrap_or(Spread { median: 0.0, least: 0.0, most: 0.0 }),
+            name: trials
+                .first()
+                .map_or_else(String::new, |trial| trial.system.clone()),
+            rate: all(|trial| Some(trial.rate)).unwrap_or(Spread {
+                median: 0.0,
+                least: 0.0,
+                most: 0.0,
+            }),
             usable: trials.iter().filter(|trial| trial.usable).count(),
             rounds: trials.len(),
             uncertain,
@@ -225,11 +302,16 @@ impl Row {
             all: traffic(false),
             busiest_link: all(|trial| {
                 let each = traffic_of(trial, false)?;
-                each.iter().map(|it| it.bytes_in.max(it.bytes_out)).reduce(f64::max)
+                each.iter()
+                    .map(|it| it.bytes_in.max(it.bytes_out))
+                    .reduce(f64::max)
             }),
             batch: all(|trial| trial.costs.as_ref()?.batch).map(|it| it.median),
             appends: all(|trial| trial.costs.as_ref()?.appends).map(|it| it.median),
-            retransmissions: trials.iter().map(|trial| trial.client.retransmissions).sum(),
+            retransmissions: trials
+                .iter()
+                .map(|trial| trial.client.retransmissions)
+                .sum(),
             timed_out: trials.iter().map(|trial| trial.timed_out).sum(),
             single_core_us: spread(&single_core_trials, |trial| Some(1e6 / trial.rate)),
             single_core_all_us: spread(&single_core_trials, |trial| trial.costs.as_ref()?.all_us),
@@ -244,21 +326,41 @@ mod tests {
     use super::*;
 
     fn rows(rounds: &[(Option<f64>, bool)]) -> [Row; 1] {
-        [Row::new(rounds.iter().map(|&(us, usable)| Trial::with_latency(us, usable)).collect(), Vec::new())]
+        [Row::new(
+            rounds
+                .iter()
+                .map(|&(us, usable)| Trial::with_latency(us, usable))
+                .collect(),
+            Vec::new(),
+        )]
     }
 
     #[test]
     fn without_a_usable_round_the_latency_is_printed_as_uncertain() {
-        let rows = rows(&[(Some(70.0), false), (None, false), (Some(90.0), false), (Some(80.0), false)]);
+        let rows = rows(&[
+            (Some(70.0), false),
+            (None, false),
+            (Some(90.0), false),
+            (Some(80.0), false),
+        ]);
         for table in &tables(&rows, &[])[..2] {
             assert_eq!(table.to_string().matches("~80.0").count(), 3, "{table}");
         }
-        assert_eq!(doubts(&rows), Some(format!("{UNCERTAIN}\n  raft, last round: interval: too wide")));
+        assert_eq!(
+            doubts(&rows),
+            Some(format!(
+                "{UNCERTAIN}\n  raft, last round: interval: too wide"
+            ))
+        );
     }
 
     #[test]
     fn a_usable_round_replaces_all_that_failed_a_check() {
-        let rows = rows(&[(Some(900.0), false), (Some(70.0), true), (Some(800.0), false)]);
+        let rows = rows(&[
+            (Some(900.0), false),
+            (Some(70.0), true),
+            (Some(800.0), false),
+        ]);
         for table in &tables(&rows, &[])[..2] {
             assert_eq!(table.to_string().matches(" 70.0").count(), 3, "{table}");
         }

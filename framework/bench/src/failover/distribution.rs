@@ -21,7 +21,10 @@ impl Distribution {
     pub(super) fn of(times: impl Iterator<Item = Duration>) -> Self {
         let mut latencies = Latencies::default();
         times.for_each(|time| latencies.record(time));
-        Self { summary: latencies.summary(), buckets: latencies.buckets() }
+        Self {
+            summary: latencies.summary(),
+            buckets: latencies.buckets(),
+        }
     }
 
     pub(super) fn count(&self) -> u64 {
@@ -30,14 +33,27 @@ impl Distribution {
 
     /// Median, 99th percentile and maximum, in ms.
     pub(super) fn cells(&self) -> [String; 3] {
-        let Summary { count, p50_us, p99_us, max_us, .. } = self.summary;
-        [p50_us, p99_us, max_us].map(|us| if count == 0 { "-".to_owned() } else { format!("{:.2}", us / 1e3) })
+        let Summary {
+            count,
+            p50_us,
+            p99_us,
+            max_us,
+            ..
+        } = self.summary;
+        [p50_us, p99_us, max_us].map(|us| {
+            if count == 0 {
+                "-".to_owned()
+            } else {
+                format!("{:.2}", us / 1e3)
+            }
+        })
     }
 
     /// Returns the distribution as a chart line: x is a percentage of the repetitions, and y is the
     /// time in ms that they took at most.
     pub(super) fn line(&self, name: String) -> Line {
-        let (mut seen, mut points) = (0, Vec::new());
+        let mut seen = 0;
+        let mut points = Vec::new();
         for &(us, count) in &self.buckets {
             let share = |seen: u64| 100.0 * seen as f64 / self.summary.count as f64;
             points.extend([(share(seen), us / 1e3), (share(seen + count), us / 1e3)]);
@@ -58,6 +74,9 @@ mod tests {
         let shares: Vec<f64> = line.points.iter().map(|(share, _)| *share).collect();
         assert_eq!(shares, [0.0, 50.0, 50.0, 75.0, 75.0, 100.0]);
         assert!((line.points[5].1 - 3.0).abs() < 0.01);
-        assert_eq!(Distribution::of(std::iter::empty()).cells(), ["-", "-", "-"]);
+        assert_eq!(
+            Distribution::of(std::iter::empty()).cells(),
+            ["-", "-", "-"]
+        );
     }
 }

@@ -63,7 +63,9 @@ impl<'a> Group<'a> {
         events: &'a Events,
         clock: Clock,
     ) -> Result<Self, Failure> {
-        let network = datapaths.map(|datapaths| hosted::network(group, datapaths, None)).transpose()?;
+        let network = datapaths
+            .map(|datapaths| hosted::network(group, datapaths, None))
+            .transpose()?;
         let started = match network.as_ref().zip(datapaths) {
             Some((network, datapaths)) => {
                 let mut cluster = hosted::start(network, group, datapaths, service, placement)?;
@@ -74,15 +76,35 @@ impl<'a> Group<'a> {
         let cluster = started.ok_or_else(interrupted)?;
 
         let service = Some(service.to_owned());
-        let options = ClientOptions { spin: placement.spin(), service, ..cluster.client_options() };
-        let operator = Operator::connect(&ClientOptions { spin: Duration::ZERO, ..options.clone() })
-            .map_err(|error| Failure::new(error.to_string()))?;
-        Ok(Self { cluster, network, datapaths, options, placement, events, clock, operator, won: BTreeMap::new() })
+        let options = ClientOptions {
+            spin: placement.spin(),
+            service,
+            ..cluster.client_options()
+        };
+        let operator = Operator::connect(&ClientOptions {
+            spin: Duration::ZERO,
+            ..options.clone()
+        })
+        .map_err(|error| Failure::new(error.to_string()))?;
+        Ok(Self {
+            cluster,
+            network,
+            datapaths,
+            options,
+            placement,
+            events,
+            clock,
+            operator,
+            won: BTreeMap::new(),
+        })
     }
 
     /// Name in tables and charts.
     pub(super) fn name(&self) -> String {
-        let clients = self.datapaths.map(Datapaths::name_suffix).unwrap_or_default();
+        let clients = self
+            .datapaths
+            .map(Datapaths::name_suffix)
+            .unwrap_or_default();
         format!("{}{clients}", system::name(&self.cluster.config))
     }
 
@@ -97,7 +119,9 @@ impl<'a> Group<'a> {
     /// The share of the rings at the nodes that answer, since they have started. `None` if their
     /// datapath has no rings, or if none answers. Fails if they have mostly used their sockets.
     pub(super) fn verify_rings(&self) -> Result<Option<RingShare>, Failure> {
-        let Some(datapaths) = self.datapaths else { return Ok(None) };
+        let Some(datapaths) = self.datapaths else {
+            return Ok(None);
+        };
         if !datapaths.servers()?.bypasses_kernel() {
             return Ok(None);
         }
@@ -124,8 +148,11 @@ impl<'a> Group<'a> {
                 process.just_ended();
             }
             let cluster = &mut self.cluster;
-            let mut restart =
-                || self.placement.on_node_cores(|| cluster.start_missing().and_then(|()| cluster.start_roles()))?;
+            let mut restart = || {
+                self.placement.on_node_cores(|| {
+                    cluster.start_missing().and_then(|()| cluster.start_roles())
+                })?
+            };
             match &self.network {
                 Some(network) => network.on_aggregator_host(restart)?,
                 None => restart()?,
@@ -135,8 +162,10 @@ impl<'a> Group<'a> {
             }
             if self.clock.now() > deadline {
                 let words: Vec<_> = self.cluster.nodes.values().map(Process::log_tail).collect();
-                return Err(Failure::new(format!("the cluster did not recover from a fault within {TIMEOUT:?}"))
-                    .means(format!("The nodes' logs end with:\n{}", words.join("\n"))));
+                return Err(Failure::new(format!(
+                    "the cluster did not recover from a fault within {TIMEOUT:?}"
+                ))
+                .means(format!("The nodes' logs end with:\n{}", words.join("\n"))));
             }
             self.wait(PACE)?;
         }
@@ -149,7 +178,10 @@ impl<'a> Group<'a> {
         let membership = &members.membership;
         let all_vote = !membership.is_joint()
             && membership.members.len() == nodes
-            && membership.members.values().all(|member| member.role == MemberRole::Voter);
+            && membership
+                .members
+                .values()
+                .all(|member| member.role == MemberRole::Voter);
         let reports = self.cluster.reports();
         let same = |report: &StatusReport| {
             report.unready().is_none()
@@ -160,21 +192,33 @@ impl<'a> Group<'a> {
         };
         let aggregator = self.cluster.config.aggregator();
         let is_armed = aggregator.is_none_or(|address| {
-            let options = ClientOptions { timeout: STATUS_TIMEOUT, ..self.options.clone() };
-            role_status(&options, address).is_ok_and(|status| status.value("aggregator.armed_groups") > 0)
+            let options = ClientOptions {
+                timeout: STATUS_TIMEOUT,
+                ..self.options.clone()
+            };
+            role_status(&options, address)
+                .is_ok_and(|status| status.value("aggregator.armed_groups") > 0)
         });
-        (all_vote && reports.len() == nodes && reports.iter().all(same) && is_armed).then_some(leader.0)
+        (all_vote && reports.len() == nodes && reports.iter().all(same) && is_armed)
+            .then_some(leader.0)
     }
 
     /// Injects a fault, and returns its times. The result's `until` equals `done`; the caller may
     /// raise it to the end of the load.
-    pub(super) fn inject(&mut self, kind: Kind, leader: u16, pause: Duration) -> Result<Fault, Failure> {
+    pub(super) fn inject(
+        &mut self,
+        kind: Kind,
+        leader: u16,
+        pause: Duration,
+    ) -> Result<Fault, Failure> {
         let clock = self.clock;
         let victim = match kind {
             Kind::Aggregator => self.cluster.aggregator.as_ref(),
             _ => self.cluster.nodes.get(&leader),
         };
-        let victim = victim.ok_or_else(|| Failure::new("the process that the fault is meant for is not running"))?;
+        let victim = victim.ok_or_else(|| {
+            Failure::new("the process that the fault is meant for is not running")
+        })?;
         let began = clock.now();
         match kind {
             // After SIGKILL no thread of the process runs on; to wait until it has ended would take
@@ -191,7 +235,11 @@ impl<'a> Group<'a> {
             }
             woken?;
         }
-        Ok(Fault { began, done, until: done })
+        Ok(Fault {
+            began,
+            done,
+            until: done,
+        })
     }
 
     /// Elections won since the last call, as reported by the nodes that answer.
@@ -218,7 +266,9 @@ impl<'a> Group<'a> {
             let doubt = self.clock.now().since(asked);
             Some((doubt, asked + doubt / 2, report.election?))
         };
-        let (_, at, election) = (0..QUESTIONS).filter_map(ask).min_by_key(|(doubt, ..)| *doubt)?;
+        let (_, at, election) = (0..QUESTIONS)
+            .filter_map(ask)
+            .min_by_key(|(doubt, ..)| *doubt)?;
         FailoverPhases::new(&election, at, began, outage)
     }
 
@@ -242,5 +292,6 @@ pub fn wait(events: &Events, clock: Clock, how_long: Duration) -> Result<(), Fai
 }
 
 fn interrupted() -> Failure {
-    Failure::new(INTERRUPTED).means("All processes that it had started are stopped; there is no result.")
+    Failure::new(INTERRUPTED)
+        .means("All processes that it had started are stopped; there is no result.")
 }

@@ -24,9 +24,20 @@ pub(super) enum Load {
 impl Load {
     /// The first service of this program that has a counter, or else the first workload.
     pub(super) fn of_program() -> Result<Self, Failure> {
-        let mut counters = catalog().apps.iter().filter_map(|app| Some(Self::Increments(app, app.counter?)));
-        let workload = || workloads().iter().next().map(|(app, workload)| Self::Requests(app, workload));
-        counters.next().or_else(workload).ok_or_else(|| missing_requests("bench failover"))
+        let mut counters = catalog()
+            .apps
+            .iter()
+            .filter_map(|app| Some(Self::Increments(app, app.counter?)));
+        let workload = || {
+            workloads()
+                .iter()
+                .next()
+                .map(|(app, workload)| Self::Requests(app, workload))
+        };
+        counters
+            .next()
+            .or_else(workload)
+            .ok_or_else(|| missing_requests("bench failover"))
     }
 
     /// Name of the service that executes the requests.
@@ -44,11 +55,18 @@ impl Load {
     pub(super) fn source(self, number: u64) -> Source {
         match self {
             Self::Increments(_, counter) => {
-                let CounterRequests { increment, value, .. } = counter(&counter_name(number));
+                let CounterRequests {
+                    increment, value, ..
+                } = counter(&counter_name(number));
                 Source::Counter { increment, value }
             }
             Self::Requests(_, workload) => {
-                let part = Part { number: 0, parts: 1, clients: 1, seed: number };
+                let part = Part {
+                    number: 0,
+                    parts: 1,
+                    clients: 1,
+                    seed: number,
+                };
                 Source::Any(workload.requests(&WorkloadOptions::default(), part))
             }
         }
@@ -56,18 +74,30 @@ impl Load {
 
     /// Reads the counter of repetition `number`, and compares it with the results of all
     /// increments. Without a counter, there is nothing to compare.
-    pub(super) fn check(self, number: u64, entries: Entries, client: &mut Client) -> Result<Totals, Failure> {
+    pub(super) fn check(
+        self,
+        number: u64,
+        entries: Entries,
+        client: &mut Client,
+    ) -> Result<Totals, Failure> {
         if let Some(wrong) = entries.wrong {
             return Err(Failure::new(wrong));
         }
-        let Self::Increments(_, counter) = self else { return Ok(Totals::new(0, 0, Vec::new())) };
+        let Self::Increments(_, counter) = self else {
+            return Ok(Totals::new(0, 0, Vec::new()));
+        };
 
         let counter = counter(&counter_name(number));
         let reply = client
             .call_as(Class::Read, &counter.read)
-            .map_err(|error| Failure::new(format!("cannot read the counter after the fault: {error}")))?;
-        let last = (counter.value)(&reply)
-            .ok_or_else(|| Failure::new(format!("unexpected reply to a read of the counter: {reply:?}")))?;
+            .map_err(|error| {
+                Failure::new(format!("cannot read the counter after the fault: {error}"))
+            })?;
+        let last = (counter.value)(&reply).ok_or_else(|| {
+            Failure::new(format!(
+                "unexpected reply to a read of the counter: {reply:?}"
+            ))
+        })?;
         Ok(Totals::new(0, last, entries.increments))
     }
 }

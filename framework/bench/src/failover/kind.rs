@@ -23,7 +23,10 @@ pub(super) enum Kind {
 impl Kind {
     /// All faults that are possible in `mode`.
     pub(super) fn all(mode: ModeArg) -> impl Iterator<Item = Self> {
-        Self::value_variants().iter().copied().filter(move |kind| kind.happens_in(mode))
+        Self::value_variants()
+            .iter()
+            .copied()
+            .filter(move |kind| kind.happens_in(mode))
     }
 
     pub(super) fn happens_in(self, mode: ModeArg) -> bool {

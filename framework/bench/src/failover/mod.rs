@@ -42,21 +42,22 @@ use super::{hosted, progress};
 /// logs short here (--snapshot-mib).
 #[derive(clap::Args, Debug)]
 #[command(mut_arg("snapshot_mib", |snapshot_mib| snapshot_mib.default_value("4")))]
-#[command(after_help = "Columns of the tables, in ms:\n  \
-        answered      from the fault to the first reply to an operation sent after it\n  \
-        silence       longest time without any reply\n  \
-        before        longest time without any reply before the fault: the normal value on this machine\n  \
-        slowest       slowest operation of each repetition\n  \
-        of which      phases of `answered`, as reported by the new leader\n\n\
-    A false alarm is an election without a reason, for example after a short pause of the leader.\n\n\
-    Followers remember a `pause`, and wait three times as long for the next `silence`. Use\n\
-    --kinds silence to measure a silence on machines that do not stall.\n\n\
-    Ctrl-C ends the benchmark and prints the results so far.\n\n\
-    Exit code 1 if an increment was lost or executed twice, or if the cluster did not answer again.\n\n\
-    Examples:\n  \
-        hovercraft bench failover\n  \
-        hovercraft bench failover --kinds crash --repetitions 100 --rate 20k --out bench/failover\n  \
-        hovercraft bench failover --mode hovercraft++ --nodes 5")]
+#[command(
+    after_help = "Columns of the tables, in ms:\n  answered      from the fault to the first \
+                  reply to an operation sent after it\n  silence       longest time without any \
+                  reply\n  before        longest time without any reply before the fault: the \
+                  normal value on this machine\n  slowest       slowest operation of each \
+                  repetition\n  of which      phases of `answered`, as reported by the new \
+                  leader\n\nA false alarm is an election without a reason, for example after a \
+                  short pause of the leader.\n\nFollowers remember a `pause`, and wait three \
+                  times as long for the next `silence`. Use\n--kinds silence to measure a silence \
+                  on machines that do not stall.\n\nCtrl-C ends the benchmark and prints the \
+                  results so far.\n\nExit code 1 if an increment was lost or executed twice, or \
+                  if the cluster did not answer again.\n\nExamples:\n  hovercraft bench \
+                  failover\n  hovercraft bench failover --kinds crash --repetitions 100 --rate \
+                  20k --out bench/failover\n  hovercraft bench failover --mode hovercraft++ \
+                  --nodes 5"
+)]
 pub struct Args {
     /// Faults to inject, separated by commas [default: all that are possible in the mode].
     #[arg(long, value_enum, value_delimiter = ',')]
@@ -93,10 +94,15 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mode = args.group.mode;
     if args.group.nodes() < 3 {
         return Err(
-            Failure::usage("fewer than 3 nodes cannot survive the failure of one").todo("Use --nodes 3 or more.")
+            Failure::usage("fewer than 3 nodes cannot survive the failure of one")
+                .todo("Use --nodes 3 or more."),
         );
     }
-    let kinds: Vec<Kind> = if args.kinds.is_empty() { Kind::all(mode).collect() } else { args.kinds.clone() };
+    let kinds: Vec<Kind> = if args.kinds.is_empty() {
+        Kind::all(mode).collect()
+    } else {
+        args.kinds.clone()
+    };
     if kinds.iter().any(|kind| !kind.happens_in(mode)) {
         return Err(Failure::usage("only mode hovercraft++ has an aggregator")
             .todo("Add --mode hovercraft++, or remove `aggregator` from --kinds."));
@@ -108,10 +114,22 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     let events = Events::listen()?;
     let clock = Clock::new();
     let load = Load::of_program()?;
-    let mut group = Group::start(args.group, args.datapath.as_ref(), load.service(), &args.placement, &events, clock)?;
+    let mut group = Group::start(
+        args.group,
+        args.datapath.as_ref(),
+        load.service(),
+        &args.placement,
+        &events,
+        clock,
+    )?;
     let name = group.name();
-    let plan =
-        Plan { load, clock, rate: args.rate, pause: Duration::from_millis(args.pause_ms), placement: &args.placement };
+    let plan = Plan {
+        load,
+        clock,
+        rate: args.rate,
+        pause: Duration::from_millis(args.pause_ms),
+        placement: &args.placement,
+    };
     let bar = progress::bar(name.clone());
     bar.set_length(args.repetitions * kinds.len() as u64);
 
@@ -143,7 +161,9 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     let rows: Vec<Row> = kinds.iter().map(|kind| Row::new(*kind, &all)).collect();
     let false_alarms = while_healing + rows.iter().map(|row| row.false_alarms).sum::<u64>();
-    let is_good = all.iter().all(|it| it.outage.is_some() && (it.lost, it.doubled) == (0, 0));
+    let is_good = all
+        .iter()
+        .all(|it| it.outage.is_some() && (it.lost, it.doubled) == (0, 0));
     let document = super::document(
         &machine,
         json!({
@@ -162,21 +182,33 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     );
     if let Some(directory) = &args.out {
         let title = format!("{name}, {:.0} operations/s", args.rate);
-        super::save(directory, "failover", &document, report::chart(&title, &rows))?;
+        super::save(
+            directory,
+            "failover",
+            &document,
+            report::chart(&title, &rows),
+        )?;
     }
     if args.json {
         say(document);
     } else {
         say(format_args!("{machine}"));
-        say(format_args!("{name}; {:.0} operations/s; {}", args.rate, args.placement.describe()));
+        say(format_args!(
+            "{name}; {:.0} operations/s; {}",
+            args.rate,
+            args.placement.describe()
+        ));
         say(report::table(&rows));
         if let Some(parts) = report::parts(&rows) {
             say(parts);
         }
-        say(format_args!("false alarms: {false_alarms} in {hours:.2} hours"));
+        say(format_args!(
+            "false alarms: {false_alarms} in {hours:.2} hours"
+        ));
         if let Some(rings) = rings {
             say(format_args!(
-                "rings: {:.1} % of the datagrams that the nodes received, {:.1} % of those they sent",
+                "rings: {:.1} % of the datagrams that the nodes received, {:.1} % of those they \
+                 sent",
                 rings.received * 100.0,
                 rings.transmitted * 100.0
             ));
@@ -185,7 +217,11 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
             say(report::increments_summary(&all));
         }
     }
-    Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) })
+    Ok(if is_good {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(EXIT_FAILED)
+    })
 }
 
 /// Fails if a datapath does not exist, or if this process cannot build the network of namespaces.

@@ -29,13 +29,21 @@ pub(super) struct FailoverPhases {
 impl FailoverPhases {
     /// Computes the phases from the election times that the leader reports at `now`. Returns `None`
     /// if that leader was elected before `began`, the start of the fault.
-    pub(super) fn new(status: &ElectionStatus, now: Instant, began: Instant, outage: &Outage) -> Option<Self> {
+    pub(super) fn new(
+        status: &ElectionStatus,
+        now: Instant,
+        began: Instant,
+        outage: &Outage,
+    ) -> Option<Self> {
         let at = |ago: Option<u64>| now.as_nanos().checked_sub(ago?).map(Instant::from_nanos);
         let elected = at(status.elected_ns_ago).filter(|elected| *elected > began)?;
         let committed = at(status.committed_ns_ago)?;
         // The leader may not have suspected its predecessor itself: another node can have prompted
         // it to campaign.
-        let suspected = at(status.suspected_ns_ago).unwrap_or(elected).max(began).min(elected);
+        let suspected = at(status.suspected_ns_ago)
+            .unwrap_or(elected)
+            .max(began)
+            .min(elected);
         Some(Self {
             because: status.suspected_because.clone(),
             detection: suspected.since(began),
@@ -62,12 +70,32 @@ mod tests {
             elected_ns_ago: Some(600_000),
             committed_ns_ago: Some(500_000),
         };
-        let (now, began) = (Instant::from_nanos(9_000_000), Instant::from_nanos(8_000_000));
+        let now = Instant::from_nanos(9_000_000);
+        let began = Instant::from_nanos(8_000_000);
         let (silence, silence_before, slowest) = Default::default();
-        let outage = Outage { until_answered: us(550), silence, silence_before, slowest };
-        let phases = FailoverPhases::new(&status, now, began, &outage).expect("the election was after the fault");
-        let FailoverPhases { detection, election, first_commit, answer, .. } = phases;
-        assert_eq!([detection, election, first_commit, answer], [us(100), us(300), us(100), us(50)]);
-        assert_eq!(FailoverPhases::new(&status, now, now, &outage), None, "elected before the fault");
+        let outage = Outage {
+            until_answered: us(550),
+            silence,
+            silence_before,
+            slowest,
+        };
+        let phases = FailoverPhases::new(&status, now, began, &outage)
+            .expect("the election was after the fault");
+        let FailoverPhases {
+            detection,
+            election,
+            first_commit,
+            answer,
+            ..
+        } = phases;
+        assert_eq!(
+            [detection, election, first_commit, answer],
+            [us(100), us(300), us(100), us(50)]
+        );
+        assert_eq!(
+            FailoverPhases::new(&status, now, now, &outage),
+            None,
+            "elected before the fault"
+        );
     }
 }

@@ -71,28 +71,42 @@ impl Plan<'_> {
         kind: Kind,
         number: u64,
     ) -> Result<Repetition, Failure> {
-        let (journal, stop) = (Journal::default(), AtomicBool::new(false));
+        let journal = Journal::default();
+        let stop = AtomicBool::new(false);
         let start = self.clock.now();
         let (fault, loaded) = std::thread::scope(|scope| {
             let client = group.load_options();
-            let (journal, stop) = (&journal, &stop);
+            let journal = &journal;
+            let stop = &stop;
             let load = scope.spawn(move || {
                 let options = self.load(client, number);
-                let requests =
-                    |_| -> Box<dyn generator::Requests> { Box::new(Recorded::new(self.load.source(number), journal)) };
+                let requests = |_| -> Box<dyn generator::Requests> {
+                    Box::new(Recorded::new(self.load.source(number), journal))
+                };
                 generator::run(&options, &requests, &mut Halt(stop))
             });
-            let fault = group.wait(WARM_UP + AROUND).and_then(|()| group.inject(kind, leader, self.pause));
+            let fault = group
+                .wait(WARM_UP + AROUND)
+                .and_then(|()| group.inject(kind, leader, self.pause));
             stop.store(fault.is_err(), Ordering::Relaxed);
-            (fault, load.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            (
+                fault,
+                load.join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            )
         });
-        let fault = Fault { until: start + WARM_UP + 2 * AROUND, ..fault? };
+        let fault = Fault {
+            until: start + WARM_UP + 2 * AROUND,
+            ..fault?
+        };
         loaded.map_err(trial::failure)?;
         let false_alarms = group.elections().saturating_sub(kind.elections());
         let mut entries = journal.take();
         entries.answered.retain(|reply| reply.at >= start + WARM_UP);
         let outage = Outage::new(&entries.answered, fault);
-        let phases = outage.as_ref().and_then(|outage| group.phases(fault.began, outage));
+        let phases = outage
+            .as_ref()
+            .and_then(|outage| group.phases(fault.began, outage));
         let mut client = Client::connect(&group.options)?;
         let totals = self.load.check(number, entries, &mut client)?;
         let number = |number: i128| u64::try_from(number).unwrap_or(0);
@@ -110,9 +124,22 @@ impl Plan<'_> {
 
     fn load(&self, client: ClientOptions, seed: u64) -> Options {
         // Equal gaps between operations: a random gap without a reply would look like a fault.
-        let pace = Pace::Open { process: Process::Fixed, rate: self.rate };
-        let base = self.placement.place(Options::new(Target::Cluster(Box::new(client)), pace, CLIENTS, 2 * AROUND));
-        Options { clock: self.clock, warm_up: WARM_UP, seed, ..base }
+        let pace = Pace::Open {
+            process: Process::Fixed,
+            rate: self.rate,
+        };
+        let base = self.placement.place(Options::new(
+            Target::Cluster(Box::new(client)),
+            pace,
+            CLIENTS,
+            2 * AROUND,
+        ));
+        Options {
+            clock: self.clock,
+            warm_up: WARM_UP,
+            seed,
+            ..base
+        }
     }
 }
 

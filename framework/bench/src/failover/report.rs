@@ -44,10 +44,15 @@ impl Row {
     pub(super) fn new(kind: Kind, all: &[Repetition]) -> Self {
         let of_kind = || all.iter().filter(move |repetition| repetition.kind == kind);
         let gaps = |time: fn(&Outage) -> Duration| {
-            Distribution::of(of_kind().filter_map(|repetition| repetition.outage.as_ref()).map(time))
+            Distribution::of(
+                of_kind()
+                    .filter_map(|repetition| repetition.outage.as_ref())
+                    .map(time),
+            )
         };
         let all_phases = || of_kind().filter_map(|repetition| repetition.phases.as_ref());
-        let parts = |time: fn(&FailoverPhases) -> Duration| Distribution::of(all_phases().map(time));
+        let parts =
+            |time: fn(&FailoverPhases) -> Duration| Distribution::of(all_phases().map(time));
         let mut because = BTreeMap::<String, usize>::new();
         for phases in all_phases() {
             *because.entry(phases.because.clone()).or_default() += 1;
@@ -55,7 +60,9 @@ impl Row {
         Self {
             kind,
             repetitions: of_kind().count(),
-            never_answered: of_kind().filter(|repetition| repetition.outage.is_none()).count(),
+            never_answered: of_kind()
+                .filter(|repetition| repetition.outage.is_none())
+                .count(),
             until_answered: gaps(|gaps| gaps.until_answered),
             silence: gaps(|gaps| gaps.silence),
             silence_before: gaps(|gaps| gaps.silence_before),
@@ -90,7 +97,9 @@ pub(super) fn table(rows: &[Row]) -> Table {
         let [before, ..] = row.silence_before.cells();
         let [slowest, slowest_p99, _] = row.slowest.cells();
         let cells = [row.kind.name().to_owned(), row.repetitions.to_string()].into_iter();
-        let cells = cells.chain(row.until_answered.cells()).chain(row.silence.cells());
+        let cells = cells
+            .chain(row.until_answered.cells())
+            .chain(row.silence.cells());
         table.row(cells.chain([before, slowest, slowest_p99, row.false_alarms.to_string()]));
     }
     table
@@ -110,13 +119,32 @@ pub(super) fn parts(rows: &[Row]) -> Option<Table> {
         "p99",
         "suspected by",
     ]);
-    let mut changes = rows.iter().filter(|row| row.detection.count() > 0).peekable();
+    let mut changes = rows
+        .iter()
+        .filter(|row| row.detection.count() > 0)
+        .peekable();
     changes.peek()?;
     for row in changes {
-        let parts = [&row.detection, &row.election, &row.first_commit, &row.answer];
-        let cells = parts.into_iter().flat_map(|part| part.cells().into_iter().take(2));
-        let because: Vec<_> = row.because.iter().map(|(why, count)| format!("{why} ({count})")).collect();
-        table.row([row.kind.name().to_owned()].into_iter().chain(cells).chain([because.join(", ")]));
+        let parts = [
+            &row.detection,
+            &row.election,
+            &row.first_commit,
+            &row.answer,
+        ];
+        let cells = parts
+            .into_iter()
+            .flat_map(|part| part.cells().into_iter().take(2));
+        let because: Vec<_> = row
+            .because
+            .iter()
+            .map(|(why, count)| format!("{why} ({count})"))
+            .collect();
+        table.row(
+            [row.kind.name().to_owned()]
+                .into_iter()
+                .chain(cells)
+                .chain([because.join(", ")]),
+        );
     }
     Some(table)
 }
@@ -135,7 +163,13 @@ pub(super) fn increments_summary(all: &[Repetition]) -> String {
 
 /// Chart of the longest time without a reply, for each kind of fault.
 pub(super) fn chart(title: &str, rows: &[Row]) -> Result<String, ChartError> {
-    let lines = rows.iter().map(|row| row.silence.line(row.kind.name().to_owned()));
-    let labels = Labels { title, x: "% of the repetitions", y: "longest time without a reply, ms" };
+    let lines = rows
+        .iter()
+        .map(|row| row.silence.line(row.kind.name().to_owned()));
+    let labels = Labels {
+        title,
+        x: "% of the repetitions",
+        y: "longest time without a reply, ms",
+    };
     chart::lines(labels, &lines.collect::<Vec<_>>(), None)
 }

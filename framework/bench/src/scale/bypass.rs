@@ -36,14 +36,27 @@ pub(super) struct Counters {
 impl Counters {
     /// Queries all servers. Call this without load, because a saturated node may not answer.
     pub(super) fn read(cluster: &LocalCluster) -> Result<Self, Failure> {
-        let failure = |error| Failure::new(format!("cannot read the counters of the cluster: {error}"));
-        let options = ClientOptions { timeout: STATUS_TIMEOUT, ..cluster.client_options() };
+        let failure =
+            |error| Failure::new(format!("cannot read the counters of the cluster: {error}"));
+        let options = ClientOptions {
+            timeout: STATUS_TIMEOUT,
+            ..cluster.client_options()
+        };
 
         let ids: Vec<u16> = cluster.nodes.keys().copied().collect();
-        let reports = local::ask_all(&options, &ids).into_iter().collect::<Result<Vec<_>, _>>().map_err(failure)?;
-        let aggregator = cluster.config.aggregator().map(|address| role_status(&options, address));
+        let reports = local::ask_all(&options, &ids)
+            .into_iter()
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(failure)?;
+        let aggregator = cluster
+            .config
+            .aggregator()
+            .map(|address| role_status(&options, address));
         let aggregator = aggregator.transpose().map_err(failure)?;
-        let time = cluster.aggregator.as_ref().and_then(|aggregator| process::processor_time(aggregator.pid()).ok());
+        let time = cluster
+            .aggregator
+            .as_ref()
+            .and_then(|aggregator| process::processor_time(aggregator.pid()).ok());
 
         Ok(Self {
             nodes: Datagrams::of(reports.iter().flat_map(|report| &report.counters)),

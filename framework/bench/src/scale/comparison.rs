@@ -30,9 +30,13 @@ struct Figure {
 
 impl Figure {
     fn new(own: &[Sample], reference: &[Sample], figure: fn(&Sample) -> Option<f64>) -> Self {
-        let ratio = |(own, reference)| Some(figure(own)? / figure(reference).filter(|value| *value > 0.0)?);
+        let ratio =
+            |(own, reference)| Some(figure(own)? / figure(reference).filter(|value| *value > 0.0)?);
         let ratios: Vec<f64> = own.iter().zip(reference).filter_map(ratio).collect();
-        Self { value: spread(own, figure), ratio: Spread::of(&ratios) }
+        Self {
+            value: spread(own, figure),
+            ratio: Spread::of(&ratios),
+        }
     }
 
     fn value_cell(self) -> String {
@@ -40,7 +44,12 @@ impl Figure {
     }
 
     fn ratio_cell(self) -> String {
-        cell(self.ratio, |ratio| format!("{:.2} ({:.2} to {:.2})", ratio.median, ratio.least, ratio.most))
+        cell(self.ratio, |ratio| {
+            format!(
+                "{:.2} ({:.2} to {:.2})",
+                ratio.median, ratio.least, ratio.most
+            )
+        })
     }
 }
 
@@ -79,8 +88,17 @@ impl Comparison {
 pub(super) fn table(first: &str, rows: &[(&str, Comparison)]) -> Table {
     let ratio = format!("x {first}");
     let rate_ratio = format!("replies/s x {first}");
-    let has_aggregator = rows.iter().any(|(_, row)| row.aggregator_packet_us.value.is_some());
-    let mut head = vec!["system", &rate_ratio, "nodes µs/op", &ratio, "total µs/op", &ratio];
+    let has_aggregator = rows
+        .iter()
+        .any(|(_, row)| row.aggregator_packet_us.value.is_some());
+    let mut head = vec![
+        "system",
+        &rate_ratio,
+        "nodes µs/op",
+        &ratio,
+        "total µs/op",
+        &ratio,
+    ];
     head.extend(["rings: in", "out", "clients in"]);
     if has_aggregator {
         head.extend(["aggregator µs/packet", &ratio]);
@@ -92,11 +110,20 @@ pub(super) fn table(first: &str, rows: &[(&str, Comparison)]) -> Table {
         for figure in [row.nodes_us, row.total_us] {
             cells.extend([figure.value_cell(), figure.ratio_cell()]);
         }
-        for share in [row.ring_received, row.ring_transmitted, row.clients_ring_received] {
-            cells.push(cell(share, |share| format!("{:.1} %", share.median * 100.0)));
+        for share in [
+            row.ring_received,
+            row.ring_transmitted,
+            row.clients_ring_received,
+        ] {
+            cells.push(cell(share, |share| {
+                format!("{:.1} %", share.median * 100.0)
+            }));
         }
         if has_aggregator {
-            cells.extend([row.aggregator_packet_us.value_cell(), row.aggregator_packet_us.ratio_cell()]);
+            cells.extend([
+                row.aggregator_packet_us.value_cell(),
+                row.aggregator_packet_us.ratio_cell(),
+            ]);
         }
         table.row(cells);
     }
@@ -117,12 +144,27 @@ mod tests {
 
     #[test]
     fn only_values_of_the_same_round_are_divided() {
-        let samples = |times: [Option<f64>; 4]| times.map(|nodes_us| Sample { nodes_us, ..Sample::default() });
+        let samples = |times: [Option<f64>; 4]| {
+            times.map(|nodes_us| Sample {
+                nodes_us,
+                ..Sample::default()
+            })
+        };
         let reference = samples([Some(10.0), Some(20.0), None, Some(40.0)]);
         let own = samples([Some(5.0), Some(20.0), Some(1.0), Some(30.0)]);
 
         let comparison = Comparison::new(&own, &reference);
-        assert_eq!(comparison.nodes_us.ratio, Some(Spread { median: 0.75, least: 0.5, most: 1.0 }));
-        assert_eq!(comparison.rate.ratio, None, "a rate of zero is no reference");
+        assert_eq!(
+            comparison.nodes_us.ratio,
+            Some(Spread {
+                median: 0.75,
+                least: 0.5,
+                most: 1.0
+            })
+        );
+        assert_eq!(
+            comparison.rate.ratio, None,
+            "a rate of zero is no reference"
+        );
     }
 }

@@ -16,7 +16,9 @@ impl Cost {
     /// Median of each cost over several rounds. `None` if there are none.
     pub(super) fn median(rounds: &[Self]) -> Option<Self> {
         let of = |value: fn(&Self) -> f64| median(&rounds.iter().map(value).collect::<Vec<_>>());
-        (!rounds.is_empty())
-            .then(|| Self { thread_us: of(|cost| cost.thread_us), link_bytes: of(|cost| cost.link_bytes) })
+        (!rounds.is_empty()).then(|| Self {
+            thread_us: of(|cost| cost.thread_us),
+            link_bytes: of(|cost| cost.link_bytes),
+        })
     }
 }

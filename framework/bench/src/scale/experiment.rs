@@ -48,7 +48,8 @@ impl Experiment {
     pub fn check(&self) -> Result<(), Failure> {
         self.load.check()?;
         if self.clusters.is_empty() {
-            return Err(Failure::usage("--modes names no mode with replication").todo("Add one, such as hovercraft."));
+            return Err(Failure::usage("--modes names no mode with replication")
+                .todo("Add one, such as hovercraft."));
         }
         self.check_datapaths()?;
         // CPU times per operation can be compared without any limit.
@@ -58,8 +59,10 @@ impl Experiment {
                 .todo("Add a limit, such as --link 100mbit."));
         }
         if self.placement.realtime {
-            return Err(Failure::usage("a share of a core does not limit threads with real-time priority")
-                .todo("Leave out --realtime."));
+            return Err(Failure::usage(
+                "a share of a core does not limit threads with real-time priority",
+            )
+            .todo("Leave out --realtime."));
         }
         Testbed::check(self.resources)
     }
@@ -69,9 +72,15 @@ impl Experiment {
             datapaths.clients()?;
             let servers = datapaths.servers()?;
             if servers.bypasses_kernel() && self.resources.link_mbit.is_some() {
-                return Err(Failure::usage(format!("--link cannot limit nodes on the datapath `{}`", servers.name()))
-                    .means("Its datagrams bypass the kernel's traffic shaping, so it would get a faster link.")
-                    .todo("Leave out --link, and limit the nodes with --cpu."));
+                return Err(Failure::usage(format!(
+                    "--link cannot limit nodes on the datapath `{}`",
+                    servers.name()
+                ))
+                .means(
+                    "Its datagrams bypass the kernel's traffic shaping, so it would get a faster \
+                     link.",
+                )
+                .todo("Leave out --link, and limit the nodes with --cpu."));
             }
         }
         Ok(())
@@ -79,11 +88,19 @@ impl Experiment {
 
     /// Returns the unreplicated server, followed by each cluster on each datapath.
     fn subjects(&self) -> Vec<Subject<'_>> {
-        let subject = |group, datapaths| Subject { group, datapaths, measurements: Vec::new() };
+        let subject = |group, datapaths| Subject {
+            group,
+            datapaths,
+            measurements: Vec::new(),
+        };
         let server = GroupArgs::new(ModeArg::Unreplicated, 1, DurabilityArg::Memory);
         let mut subjects = vec![subject(server, &self.datapaths[0])];
         for &cluster in &self.clusters {
-            subjects.extend(self.datapaths.iter().map(|datapaths| subject(cluster, datapaths)));
+            subjects.extend(
+                self.datapaths
+                    .iter()
+                    .map(|datapaths| subject(cluster, datapaths)),
+            );
         }
         subjects
     }
@@ -93,9 +110,15 @@ impl Experiment {
     /// # Panics
     /// If `datapaths` is empty.
     pub fn run(&self, events: &Events) -> Result<Gains, Failure> {
-        let bench = Bench { load: &self.load, placement: &self.placement, events, demands: Demands::default() };
+        let bench = Bench {
+            load: &self.load,
+            placement: &self.placement,
+            events,
+            demands: Demands::default(),
+        };
         let mut systems = self.subjects();
-        let (mut run, runs) = (0, systems.len() * self.rounds as usize);
+        let mut run = 0;
+        let runs = systems.len() * self.rounds as usize;
         for round in 0..self.rounds {
             // The kernel is still cleaning up after the previous run, so no system should always
             // follow the same one.
@@ -103,7 +126,12 @@ impl Experiment {
             if round % 2 == 1 {
                 turns.reverse();
             }
-            for Subject { group, datapaths, measurements } in turns {
+            for Subject {
+                group,
+                datapaths,
+                measurements,
+            } in turns
+            {
                 run += 1;
                 let name = format!("run {run} of {runs}");
                 let bar = progress::bar(&name);
@@ -112,31 +140,54 @@ impl Experiment {
                     .and_then(|testbed| testbed.measure(&bench, self.pace, &bar));
                 bar.clear();
                 let measurement = measured?;
-                let (system, rate) = (&measurement.trial.system, grouped(measurement.trial.rate as u64));
+                let system = &measurement.trial.system;
+                let rate = grouped(measurement.trial.rate as u64);
                 tell(format_args!("{name}: {system}: {rate} replies/s"));
                 measurements.push(measurement);
             }
         }
-        if systems[0].measurements.iter().all(|run| run.trial.rate == 0.0) {
-            return Err(Failure::new("the unreplicated server has answered no operation in time")
-                .means("There is nothing to compare the clusters with.")
-                .todo("Raise --duration, --cpu or --link, or lower the load."));
+        if systems[0]
+            .measurements
+            .iter()
+            .all(|run| run.trial.rate == 0.0)
+        {
+            return Err(
+                Failure::new("the unreplicated server has answered no operation in time")
+                    .means("There is nothing to compare the clusters with.")
+                    .todo("Raise --duration, --cpu or --link, or lower the load."),
+            );
         }
-        let rounds = |system: Subject<'_>| Rounds::new(system.group, system.datapaths.clone(), system.measurements);
+        let rounds = |system: Subject<'_>| {
+            Rounds::new(system.group, system.datapaths.clone(), system.measurements)
+        };
         Ok(Gains::new(systems.into_iter().map(rounds).collect()))
     }
 
     /// Title of the chart.
     pub(super) fn title(&self) -> String {
-        let operations = self.load.workload().map(|(_, workload)| workload.describe(&self.load.operations));
+        let operations = self
+            .load
+            .workload()
+            .map(|(_, workload)| workload.describe(&self.load.operations));
         format!("{}; {}", operations.unwrap_or_default(), self.resources)
     }
 
     /// The experiment, its result and its warnings, for the terminal.
     pub fn text(&self, gains: &Gains) -> String {
-        let warnings = gains.warnings().into_iter().map(|warning| format!("warning: {warning}"));
-        let tables = [gains.table()].into_iter().chain(gains.datapath_table()).map(|table| table.to_string());
-        [self.describe()].into_iter().chain(tables).chain(warnings).collect::<Vec<_>>().join("\n\n")
+        let warnings = gains
+            .warnings()
+            .into_iter()
+            .map(|warning| format!("warning: {warning}"));
+        let tables = [gains.table()]
+            .into_iter()
+            .chain(gains.datapath_table())
+            .map(|table| table.to_string());
+        [self.describe()]
+            .into_iter()
+            .chain(tables)
+            .chain(warnings)
+            .collect::<Vec<_>>()
+            .join("\n\n")
     }
 
     /// Description of the experiment in two lines.

@@ -69,14 +69,21 @@ impl Rounds {
     /// Summarizes the runs on the system `group`, which are in the order of the rounds.
     pub(super) fn new(group: GroupArgs, datapaths: Datapaths, trials: Vec<Measurement>) -> Self {
         Self {
-            name: trials.first().map_or_else(String::new, |run| run.trial.system.clone()),
+            name: trials
+                .first()
+                .map_or_else(String::new, |run| run.trial.system.clone()),
             mode: Mode::from(group.mode).name(),
             nodes: group.nodes(),
             datapaths,
             rates: trials.iter().map(|run| run.trial.rate).collect(),
-            utilization: Utilization::median(&trials.iter().map(|run| run.utilization).collect::<Vec<_>>()),
+            utilization: Utilization::median(
+                &trials.iter().map(|run| run.utilization).collect::<Vec<_>>(),
+            ),
             cost: Cost::median(&trials.iter().filter_map(|run| run.cost).collect::<Vec<_>>()),
-            unanswered: trials.iter().map(|run| run.trial.timed_out + run.trial.refused + run.trial.failed).sum(),
+            unanswered: trials
+                .iter()
+                .map(|run| run.trial.timed_out + run.trial.refused + run.trial.failed)
+                .sum(),
             trials,
         }
     }
@@ -92,7 +99,11 @@ impl Rounds {
 
     /// Name of this system's series in the chart.
     fn series(&self) -> String {
-        if self.datapaths.is_default() { self.mode.to_owned() } else { format!("{}, {}", self.mode, self.datapaths) }
+        if self.datapaths.is_default() {
+            self.mode.to_owned()
+        } else {
+            format!("{}, {}", self.mode, self.datapaths)
+        }
     }
 }
 
@@ -129,13 +140,22 @@ impl Gains {
     ///
     /// Only rates of the same round are divided, because the speed of a shared machine drifts.
     pub fn new(systems: Vec<Rounds>) -> Self {
-        let server = systems.first().map(|server| server.rates.clone()).unwrap_or_default();
+        let server = systems
+            .first()
+            .map(|server| server.rates.clone())
+            .unwrap_or_default();
         let mut rows: Vec<Row> = Vec::new();
         for rounds in systems {
-            let pairs = rounds.rates.iter().zip(&server).filter(|(_, server)| **server > 0.0);
+            let pairs = rounds
+                .rates
+                .iter()
+                .zip(&server)
+                .filter(|(_, server)| **server > 0.0);
             let gains: Vec<f64> = pairs.map(|(own, server)| own / server).collect();
             let reference = rows.iter().find(|row| row.rounds.is_variant_of(&rounds));
-            let reference = reference.map(|row| row.rounds.samples()).unwrap_or_default();
+            let reference = reference
+                .map(|row| row.rounds.samples())
+                .unwrap_or_default();
             rows.push(Row {
                 rate: Spread::of(&rounds.rates),
                 gain: Spread::of(&gains),
@@ -160,7 +180,11 @@ impl Gains {
     /// Whether the gain of `row` is unreliable, because its system or the unreplicated server may
     /// not have been limited by its nodes.
     pub fn is_doubtful(&self, row: &Row) -> bool {
-        self.0.iter().take(1).chain([row]).any(|row| row.limit.doubt().is_some())
+        self.0
+            .iter()
+            .take(1)
+            .chain([row])
+            .any(|row| row.limit.doubt().is_some())
     }
 
     pub(super) fn table(&self) -> Table {
@@ -177,9 +201,22 @@ impl Gains {
             "unanswered",
         ];
         let mut table = Table::new(&head);
-        let percent = |share: Option<f64>| or_dash(share.map(|share| format!("{:.0} %", share * 100.0)));
-        for Row { rate, gain, limit, rounds, .. } in &self.0 {
-            let Utilization { processor, link, generator, machine } = rounds.utilization;
+        let percent =
+            |share: Option<f64>| or_dash(share.map(|share| format!("{:.0} %", share * 100.0)));
+        for Row {
+            rate,
+            gain,
+            limit,
+            rounds,
+            ..
+        } in &self.0
+        {
+            let Utilization {
+                processor,
+                link,
+                generator,
+                machine,
+            } = rounds.utilization;
             let result = [
                 rounds.name.clone(),
                 or_dash(rate.map(|rate| grouped(rate.median as u64))),
@@ -188,7 +225,12 @@ impl Gains {
                 limit.name().to_owned(),
             ];
             let used = [processor, link, Some(generator), Some(machine)].map(percent);
-            table.row(result.into_iter().chain(used).chain([grouped(rounds.unanswered)]));
+            table.row(
+                result
+                    .into_iter()
+                    .chain(used)
+                    .chain([grouped(rounds.unanswered)]),
+            );
         }
         table
     }
@@ -199,7 +241,10 @@ impl Gains {
             return None;
         }
         let first = self.clusters().next()?.rounds.datapaths.to_string();
-        let rows: Vec<_> = self.clusters().map(|row| (row.name(), row.comparison)).collect();
+        let rows: Vec<_> = self
+            .clusters()
+            .map(|row| (row.name(), row.comparison))
+            .collect();
         Some(comparison::table(&first, &rows))
     }
 
@@ -207,8 +252,15 @@ impl Gains {
     pub fn warnings(&self) -> Vec<String> {
         let warning = |(index, row): (usize, &Row)| {
             let (cause, remedy) = row.limit.doubt()?;
-            let effect = if index == 0 { "all gains may be too high" } else { "its gain may be too low" };
-            Some(format!("{}: {cause}, so {effect}.\n  {remedy}", row.rounds.name))
+            let effect = if index == 0 {
+                "all gains may be too high"
+            } else {
+                "its gain may be too low"
+            };
+            Some(format!(
+                "{}: {cause}, so {effect}.\n  {remedy}",
+                row.rounds.name
+            ))
         };
         self.0.iter().enumerate().filter_map(warning).collect()
     }
@@ -222,7 +274,9 @@ impl Gains {
         let mut series: Vec<(String, Vec<Option<f64>>)> = Vec::new();
         for name in clusters.iter().map(|row| row.rounds.series()) {
             let gain = |nodes: &usize| {
-                let row = clusters.iter().find(|row| row.rounds.nodes == *nodes && row.rounds.series() == name)?;
+                let row = clusters
+                    .iter()
+                    .find(|row| row.rounds.nodes == *nodes && row.rounds.series() == name)?;
                 row.gain()
             };
             if series.iter().all(|(other, _)| *other != name) {
@@ -233,11 +287,22 @@ impl Gains {
         // A chart is often shown without the warnings of its run.
         let label = |nodes: &usize| {
             let mut rows = clusters.iter().filter(|row| row.rounds.nodes == *nodes);
-            format!("{nodes}{}", doubt_mark(rows.any(|row| self.is_doubtful(row))))
+            format!(
+                "{nodes}{}",
+                doubt_mark(rows.any(|row| self.is_doubtful(row)))
+            )
         };
         let groups: Vec<String> = sizes.iter().map(label).collect();
         let x = nodes_axis(!self.warnings().is_empty());
-        chart::bars(Labels { title, x, y: GAIN_AXIS }, &groups, &series)
+        chart::bars(
+            Labels {
+                title,
+                x,
+                y: GAIN_AXIS,
+            },
+            &groups,
+            &series,
+        )
     }
 }
 
@@ -253,7 +318,11 @@ pub const fn doubt_mark(is_doubtful: bool) -> &'static str {
 
 /// Label of the axis of a chart that shows the number of nodes.
 pub const fn nodes_axis(has_doubt_marks: bool) -> &'static str {
-    if has_doubt_marks { "nodes (*: the nodes may not have been the limit)" } else { "nodes" }
+    if has_doubt_marks {
+        "nodes (*: the nodes may not have been the limit)"
+    } else {
+        "nodes"
+    }
 }
 
 /// Invented results, for the tests of this crate and of `hovercraft-lab`.
@@ -261,10 +330,16 @@ pub const fn nodes_axis(has_doubt_marks: bool) -> &'static str {
 pub mod invented {
     use super::{Datapaths, Rounds, Utilization};
 
-    pub const SATURATED: Utilization = Utilization { processor: Some(1.0), link: None, generator: 0.3, machine: 0.5 };
+    pub const SATURATED: Utilization = Utilization {
+        processor: Some(1.0),
+        link: None,
+        generator: 0.3,
+        machine: 0.5,
+    };
 
     pub fn rounds(nodes: usize, rates: &[f64], utilization: Utilization) -> Rounds {
-        let (name, rates) = (format!("N = {nodes}"), rates.to_vec());
+        let name = format!("N = {nodes}");
+        let rates = rates.to_vec();
         Rounds {
             name,
             mode: "raft",
@@ -290,15 +365,38 @@ mod tests {
 
     /// One run of a cluster that needs `nodes_us` per operation.
     fn on_datapath(nodes: u16, datapaths: &str, nodes_us: f64, rings: Rings) -> Rounds {
-        let trial = Trial { system: format!("N = {nodes}, {datapaths}"), ..Trial::with_latency(Some(1.0), true) };
-        let sample = Sample { rate: trial.rate, nodes_us: Some(nodes_us), rings, ..Sample::default() };
-        let run = Measurement { utilization: SATURATED, cost: None, sample, trial };
-        Rounds::new(GroupArgs::new(ModeArg::Raft, nodes, DurabilityArg::Memory), datapaths.parse().unwrap(), vec![run])
+        let trial = Trial {
+            system: format!("N = {nodes}, {datapaths}"),
+            ..Trial::with_latency(Some(1.0), true)
+        };
+        let sample = Sample {
+            rate: trial.rate,
+            nodes_us: Some(nodes_us),
+            rings,
+            ..Sample::default()
+        };
+        let run = Measurement {
+            utilization: SATURATED,
+            cost: None,
+            sample,
+            trial,
+        };
+        Rounds::new(
+            GroupArgs::new(ModeArg::Raft, nodes, DurabilityArg::Memory),
+            datapaths.parse().unwrap(),
+            vec![run],
+        )
     }
 
     #[test]
     fn each_cluster_is_compared_with_itself_on_the_first_datapath() {
-        let rings = Rings { nodes: Some(RingShare { received: 1.0, transmitted: 0.25 }), ..Rings::default() };
+        let rings = Rings {
+            nodes: Some(RingShare {
+                received: 1.0,
+                transmitted: 0.25,
+            }),
+            ..Rings::default()
+        };
         let gains = Gains::new(vec![
             rounds(1, &[500.0], SATURATED),
             on_datapath(3, "linux", 10.0, Rings::default()),
@@ -309,14 +407,32 @@ mod tests {
         ]);
 
         let json = serde_json::to_value(&gains).unwrap();
-        let ratios = [1, 2, 3, 4, 5].map(|row| json[row]["comparison"]["nodes_us"]["ratio"]["median"].as_f64());
+        let ratios = [1, 2, 3, 4, 5]
+            .map(|row| json[row]["comparison"]["nodes_us"]["ratio"]["median"].as_f64());
         assert_eq!(ratios, [None, Some(0.5), Some(0.75), None, Some(0.25)]);
-        assert_eq!(json[3]["datapaths"], serde_json::json!({ "servers": "xdp", "clients": "linux" }));
+        assert_eq!(
+            json[3]["datapaths"],
+            serde_json::json!({ "servers": "xdp", "clients": "linux" })
+        );
 
-        let table = gains.datapath_table().expect("datapaths were chosen").to_string();
-        let row = table.lines().find(|line| line.contains("xdp:linux")).expect("each cluster has a row");
-        assert!(["7.50", "0.75 (0.75 to 0.75)", "100.0 %", "25.0 %"].iter().all(|cell| row.contains(cell)), "{table}");
-        assert!(table.contains("x linux") && !table.contains("aggregator"), "{table}");
+        let table = gains
+            .datapath_table()
+            .expect("datapaths were chosen")
+            .to_string();
+        let row = table
+            .lines()
+            .find(|line| line.contains("xdp:linux"))
+            .expect("each cluster has a row");
+        assert!(
+            ["7.50", "0.75 (0.75 to 0.75)", "100.0 %", "25.0 %"]
+                .iter()
+                .all(|cell| row.contains(cell)),
+            "{table}"
+        );
+        assert!(
+            table.contains("x linux") && !table.contains("aggregator"),
+            "{table}"
+        );
 
         let chart = gains.chart("title").expect("the chart has data");
         assert!(chart.contains("raft, linux") && chart.contains("raft, xdp:linux"));
@@ -324,37 +440,97 @@ mod tests {
 
     #[test]
     fn the_gain_is_the_median_of_the_ratios_within_each_round() {
-        let gains =
-            Gains::new(vec![rounds(1, &[10.0, 20.0, 40.0], SATURATED), rounds(3, &[30.0, 20.0, 80.0], SATURATED)]);
-        assert_eq!(gains.0[0].gain, Some(Spread { median: 1.0, least: 1.0, most: 1.0 }));
-        assert_eq!(gains.0[1].gain, Some(Spread { median: 2.0, least: 1.0, most: 3.0 }));
+        let gains = Gains::new(vec![
+            rounds(1, &[10.0, 20.0, 40.0], SATURATED),
+            rounds(3, &[30.0, 20.0, 80.0], SATURATED),
+        ]);
+        assert_eq!(
+            gains.0[0].gain,
+            Some(Spread {
+                median: 1.0,
+                least: 1.0,
+                most: 1.0
+            })
+        );
+        assert_eq!(
+            gains.0[1].gain,
+            Some(Spread {
+                median: 2.0,
+                least: 1.0,
+                most: 3.0
+            })
+        );
         assert!(gains.warnings().is_empty() && gains.datapath_table().is_none());
-        assert!(!gains.chart("title").expect("the chart has data").contains('*'));
+        assert!(
+            !gains
+                .chart("title")
+                .expect("the chart has data")
+                .contains('*')
+        );
     }
 
     #[test]
     fn a_round_in_which_the_server_answered_nothing_gives_no_gain() {
-        let gain = |server| Gains::new(vec![rounds(1, server, SATURATED), rounds(3, &[8.0, 6.0], SATURATED)]).0[1].gain;
-        assert_eq!(gain(&[0.0, 2.0]), Some(Spread { median: 3.0, least: 3.0, most: 3.0 }));
+        let gain = |server| {
+            Gains::new(vec![
+                rounds(1, server, SATURATED),
+                rounds(3, &[8.0, 6.0], SATURATED),
+            ])
+            .0[1]
+                .gain
+        };
+        assert_eq!(
+            gain(&[0.0, 2.0]),
+            Some(Spread {
+                median: 3.0,
+                least: 3.0,
+                most: 3.0
+            })
+        );
         assert_eq!(gain(&[0.0, 0.0]), None);
     }
 
     #[test]
     fn a_limited_cluster_is_marked_and_its_gain_may_be_too_low() {
-        let limited = Utilization { machine: 1.0, ..SATURATED };
-        let gains =
-            Gains::new(vec![rounds(1, &[1.0], SATURATED), rounds(3, &[2.0], SATURATED), rounds(5, &[3.0], limited)]);
-        let [warning] = &gains.warnings()[..] else { panic!("{:?}", gains.warnings()) };
-        assert!(warning.starts_with("N = 5: this machine was the limit, so its gain may be too low"), "{warning}");
+        let limited = Utilization {
+            machine: 1.0,
+            ..SATURATED
+        };
+        let gains = Gains::new(vec![
+            rounds(1, &[1.0], SATURATED),
+            rounds(3, &[2.0], SATURATED),
+            rounds(5, &[3.0], limited),
+        ]);
+        let [warning] = &gains.warnings()[..] else {
+            panic!("{:?}", gains.warnings())
+        };
+        assert!(
+            warning.starts_with("N = 5: this machine was the limit, so its gain may be too low"),
+            "{warning}"
+        );
         let chart = gains.chart("title").expect("the chart has data");
         assert!(chart.contains("5 *") && !chart.contains("3 *"));
     }
 
     #[test]
     fn a_limited_server_makes_all_gains_doubtful() {
-        let limited = Utilization { generator: 1.0, ..SATURATED };
-        let gains = Gains::new(vec![rounds(1, &[1.0], limited), rounds(3, &[2.0], SATURATED)]);
-        assert!(gains.warnings()[0].contains("the load generator was the limit, so all gains may be too high"));
-        assert!(gains.chart("title").expect("the chart has data").contains("3 *"));
+        let limited = Utilization {
+            generator: 1.0,
+            ..SATURATED
+        };
+        let gains = Gains::new(vec![
+            rounds(1, &[1.0], limited),
+            rounds(3, &[2.0], SATURATED),
+        ]);
+        assert!(
+            gains.warnings()[0]
+                .contains("the load generator was the limit, so all gains may be too high")
+        );
+        assert!(
+            gains
+                .chart("title")
+                .expect("the chart has data")
+                .contains("3 *")
+        );
     }
 }

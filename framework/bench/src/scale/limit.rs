@@ -44,7 +44,11 @@ pub enum Limit {
 impl Utilization {
     /// Median of each resource over several rounds.
     pub(super) fn median(rounds: &[Self]) -> Self {
-        let of = |value: fn(&Self) -> Option<f64>| Some(median(&rounds.iter().map(value).collect::<Option<Vec<_>>>()?));
+        let of = |value: fn(&Self) -> Option<f64>| {
+            Some(median(
+                &rounds.iter().map(value).collect::<Option<Vec<_>>>()?,
+            ))
+        };
         Self {
             processor: of(|round| round.processor),
             link: of(|round| round.link),
@@ -58,7 +62,8 @@ impl Utilization {
     /// A saturated generator or machine counts even if a node was saturated too. With too little
     /// load a node works in smaller batches, and so uses its whole share for fewer operations.
     pub(super) fn limit(&self) -> Limit {
-        let (processor, link) = (self.processor.unwrap_or(0.0), self.link.unwrap_or(0.0));
+        let processor = self.processor.unwrap_or(0.0);
+        let link = self.link.unwrap_or(0.0);
         if self.machine >= TESTBED_SATURATED {
             Limit::Machine
         } else if self.generator >= TESTBED_SATURATED {
@@ -90,13 +95,18 @@ impl Limit {
     pub(super) const fn doubt(self) -> Option<(&'static str, &'static str)> {
         match self {
             Self::Processor | Self::Link => None,
-            Self::Generator => {
-                Some(("the load generator was the limit", "Raise --load-threads, or lower --cpu or --link."))
-            }
-            Self::Machine => {
-                Some(("this machine was the limit", "Stop other programs, or lower --cpu, --link or --nodes."))
-            }
-            Self::Unknown => Some(("no node used up its processor share or its link", "Raise --clients or --window.")),
+            Self::Generator => Some((
+                "the load generator was the limit",
+                "Raise --load-threads, or lower --cpu or --link.",
+            )),
+            Self::Machine => Some((
+                "this machine was the limit",
+                "Stop other programs, or lower --cpu, --link or --nodes.",
+            )),
+            Self::Unknown => Some((
+                "no node used up its processor share or its link",
+                "Raise --clients or --window.",
+            )),
         }
     }
 }
@@ -105,26 +115,98 @@ impl Limit {
 mod tests {
     use super::*;
 
-    const IDLE: Utilization = Utilization { processor: Some(0.2), link: None, generator: 0.2, machine: 0.2 };
+    const IDLE: Utilization = Utilization {
+        processor: Some(0.2),
+        link: None,
+        generator: 0.2,
+        machine: 0.2,
+    };
 
     #[test]
     fn the_busier_resource_of_a_saturated_node_is_the_limit() {
-        assert_eq!(Utilization { processor: Some(NODE_SATURATED), ..IDLE }.limit(), Limit::Processor);
-        assert_eq!(Utilization { processor: None, link: Some(NODE_SATURATED), ..IDLE }.limit(), Limit::Link);
-        assert_eq!(Utilization { processor: Some(0.9), link: Some(0.99), ..IDLE }.limit(), Limit::Link);
-        assert_eq!(Utilization { processor: Some(0.84), link: Some(0.84), ..IDLE }.limit(), Limit::Unknown);
+        assert_eq!(
+            Utilization {
+                processor: Some(NODE_SATURATED),
+                ..IDLE
+            }
+            .limit(),
+            Limit::Processor
+        );
+        assert_eq!(
+            Utilization {
+                processor: None,
+                link: Some(NODE_SATURATED),
+                ..IDLE
+            }
+            .limit(),
+            Limit::Link
+        );
+        assert_eq!(
+            Utilization {
+                processor: Some(0.9),
+                link: Some(0.99),
+                ..IDLE
+            }
+            .limit(),
+            Limit::Link
+        );
+        assert_eq!(
+            Utilization {
+                processor: Some(0.84),
+                link: Some(0.84),
+                ..IDLE
+            }
+            .limit(),
+            Limit::Unknown
+        );
     }
 
     #[test]
     fn a_saturated_generator_or_machine_precedes_a_saturated_node() {
-        let node = Utilization { processor: Some(1.0), ..IDLE };
-        assert_eq!(Utilization { generator: 0.89, machine: 0.89, ..node }.limit(), Limit::Processor);
-        assert_eq!(Utilization { generator: TESTBED_SATURATED, ..node }.limit(), Limit::Generator);
-        assert_eq!(Utilization { generator: 1.0, machine: TESTBED_SATURATED, ..node }.limit(), Limit::Machine);
+        let node = Utilization {
+            processor: Some(1.0),
+            ..IDLE
+        };
+        assert_eq!(
+            Utilization {
+                generator: 0.89,
+                machine: 0.89,
+                ..node
+            }
+            .limit(),
+            Limit::Processor
+        );
+        assert_eq!(
+            Utilization {
+                generator: TESTBED_SATURATED,
+                ..node
+            }
+            .limit(),
+            Limit::Generator
+        );
+        assert_eq!(
+            Utilization {
+                generator: 1.0,
+                machine: TESTBED_SATURATED,
+                ..node
+            }
+            .limit(),
+            Limit::Machine
+        );
     }
 
     #[test]
     fn one_disturbed_round_of_three_does_not_change_the_median() {
-        assert_eq!(Utilization::median(&[IDLE, Utilization { machine: 1.0, ..IDLE }, IDLE]), IDLE);
+        assert_eq!(
+            Utilization::median(&[
+                IDLE,
+                Utilization {
+                    machine: 1.0,
+                    ..IDLE
+                },
+                IDLE
+            ]),
+            IDLE
+        );
     }
 }

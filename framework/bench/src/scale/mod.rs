@@ -34,11 +34,11 @@ use crate::placement::PlacementArgs;
 use crate::system::GroupArgs;
 
 /// The examples at the end of the help.
-pub const EXAMPLES: &str = "Examples:\n  \
-    hovercraft bench scale --nodes 5                                     the gain of five nodes\n  \
-    hovercraft bench scale --service-time 10 --reads 95% --out scale     limited by processors\n  \
-    hovercraft bench scale --reply-size 6000 --cpu none --link 100mbit   limited by links\n  \
-    hovercraft bench scale --nodes 3 --window 1 --datapath linux,xdp     the gain of kernel bypass";
+pub const EXAMPLES: &str = "Examples:\n  hovercraft bench scale --nodes 5                                     the gain \
+     of five nodes\n  hovercraft bench scale --service-time 10 --reads 95% --out scale     \
+     limited by processors\n  hovercraft bench scale --reply-size 6000 --cpu none --link 100mbit   \
+     limited by links\n  hovercraft bench scale --nodes 3 --window 1 --datapath linux,xdp     the \
+     gain of kernel bypass";
 
 /// Measure what more nodes gain over one unreplicated server. Needs root.
 ///
@@ -69,7 +69,12 @@ pub struct Args {
     ///
     /// Each cluster is measured on each of them, and the unreplicated server on the first. Clients
     /// use the datapath of the nodes, unless their own follows a colon: xdp:linux.
-    #[arg(long, value_name = "NODES[:CLIENTS]", value_delimiter = ',', default_value = "auto")]
+    #[arg(
+        long,
+        value_name = "NODES[:CLIENTS]",
+        value_delimiter = ',',
+        default_value = "auto"
+    )]
     datapath: Vec<Datapaths>,
     #[command(flatten)]
     resources: Resources,
@@ -109,11 +114,18 @@ pub type Measure<'a> = dyn Fn(&Experiment, &Events) -> Result<Report, Failure> +
 /// Runs `bench scale`, and prints and saves the result of `measure`.
 pub fn run(args: &Args, measure: &Measure<'_>) -> Result<ExitCode, Failure> {
     hovercraft_platform::require_linux("`bench scale`").map_err(Failure::usage)?;
-    let (experiment, machine, events) = (args.experiment(), Machine::this(), Events::listen()?);
+    let experiment = args.experiment();
+    let machine = Machine::this();
+    let events = Events::listen()?;
     if let Some(directory) = &args.out {
         super::prepare(directory)?;
     }
-    let Report { name, text, json, chart } = measure(&experiment, &events)?;
+    let Report {
+        name,
+        text,
+        json,
+        chart,
+    } = measure(&experiment, &events)?;
     let document = super::document(&machine, json);
     // The result took minutes, so it is printed even if the files cannot be written.
     if args.json {
@@ -132,7 +144,12 @@ pub fn run_one(experiment: &Experiment, events: &Events) -> Result<Report, Failu
     experiment.check()?;
     let gains = experiment.run(events)?;
     let chart = gains.chart(&experiment.title());
-    Ok(Report { name: "scale", text: experiment.text(&gains), json: experiment.json(&gains), chart })
+    Ok(Report {
+        name: "scale",
+        text: experiment.text(&gains),
+        json: experiment.json(&gains),
+        chart,
+    })
 }
 
 impl Args {
@@ -162,7 +179,10 @@ fn clusters(modes: &[ModeArg], sizes: &[u16]) -> Vec<GroupArgs> {
     sizes.sort_unstable();
     let mut clusters = Vec::new();
     for &mode in modes.iter().filter(|mode| **mode != ModeArg::Unreplicated) {
-        for cluster in sizes.iter().map(|&nodes| GroupArgs::new(mode, nodes, DurabilityArg::Memory)) {
+        for cluster in sizes
+            .iter()
+            .map(|&nodes| GroupArgs::new(mode, nodes, DurabilityArg::Memory))
+        {
             if !clusters.contains(&cluster) {
                 clusters.push(cluster);
             }
@@ -177,8 +197,24 @@ mod tests {
 
     #[test]
     fn each_replicated_cluster_is_measured_once() {
-        let modes = [ModeArg::Raft, ModeArg::Unreplicated, ModeArg::Hovercraft, ModeArg::Raft];
-        let found: Vec<_> = clusters(&modes, &[5, 3, 5]).iter().map(|it| (it.mode, it.nodes())).collect();
-        assert_eq!(found, [(ModeArg::Raft, 3), (ModeArg::Raft, 5), (ModeArg::Hovercraft, 3), (ModeArg::Hovercraft, 5)]);
+        let modes = [
+            ModeArg::Raft,
+            ModeArg::Unreplicated,
+            ModeArg::Hovercraft,
+            ModeArg::Raft,
+        ];
+        let found: Vec<_> = clusters(&modes, &[5, 3, 5])
+            .iter()
+            .map(|it| (it.mode, it.nodes()))
+            .collect();
+        assert_eq!(
+            found,
+            [
+                (ModeArg::Raft, 3),
+                (ModeArg::Raft, 5),
+                (ModeArg::Hovercraft, 3),
+                (ModeArg::Hovercraft, 5)
+            ]
+        );
     }
 }

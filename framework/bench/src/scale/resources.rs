@@ -36,14 +36,24 @@ impl fmt::Display for Resources {
         if self.is_unlimited() {
             return f.write_str("no limits for the nodes");
         }
-        let cpu = self.cpu_percent.map(|percent| format!("{percent} % of a core"));
+        let cpu = self
+            .cpu_percent
+            .map(|percent| format!("{percent} % of a core"));
         let link = self.link_mbit.map(|mbit| format!("{mbit} Mbit/s"));
-        write!(f, "{} for each node", cpu.into_iter().chain(link).collect::<Vec<_>>().join(" and "))
+        write!(
+            f,
+            "{} for each node",
+            cpu.into_iter()
+                .chain(link)
+                .collect::<Vec<_>>()
+                .join(" and ")
+        )
     }
 }
 
 fn parse_cpu(text: &str) -> Result<Allowance, String> {
-    parse(text, &[("%", 1)], &CPU_PERCENT).ok_or_else(|| "expected 10% to 1600%, such as 15%, or none".to_owned())
+    parse(text, &[("%", 1)], &CPU_PERCENT)
+        .ok_or_else(|| "expected 10% to 1600%, such as 15%, or none".to_owned())
 }
 
 fn parse_link(text: &str) -> Result<Allowance, String> {
@@ -57,8 +67,17 @@ fn parse(text: &str, units: &[(&str, u32)], range: &RangeInclusive<u32>) -> Opti
     if text == "none" {
         return Some(None);
     }
-    let amount = |&(unit, factor): &(&str, u32)| text.strip_suffix(unit)?.parse::<u32>().ok()?.checked_mul(factor);
-    units.iter().find_map(amount).filter(|amount| range.contains(amount)).map(Some)
+    let amount = |&(unit, factor): &(&str, u32)| {
+        text.strip_suffix(unit)?
+            .parse::<u32>()
+            .ok()?
+            .checked_mul(factor)
+    };
+    units
+        .iter()
+        .find_map(amount)
+        .filter(|amount| range.contains(amount))
+        .map(Some)
 }
 
 #[cfg(test)]
@@ -67,8 +86,14 @@ mod tests {
 
     #[test]
     fn shares_and_rates_are_parsed_up_to_their_limits() {
-        assert_eq!(["10%", "1600%", "none"].map(parse_cpu), [Ok(Some(10)), Ok(Some(1600)), Ok(None)]);
-        assert_eq!(["1Mbit", "10gbit", "none"].map(parse_link), [Ok(Some(1)), Ok(Some(10_000)), Ok(None)]);
+        assert_eq!(
+            ["10%", "1600%", "none"].map(parse_cpu),
+            [Ok(Some(10)), Ok(Some(1600)), Ok(None)]
+        );
+        assert_eq!(
+            ["1Mbit", "10gbit", "none"].map(parse_link),
+            [Ok(Some(1)), Ok(Some(10_000)), Ok(None)]
+        );
         for wrong in ["", "15", "9%", "1601%", "100mbit"] {
             assert!(parse_cpu(wrong).is_err(), "{wrong}");
         }

@@ -37,8 +37,14 @@ impl Testbed {
     pub(super) fn check(resources: Resources) -> Result<(), Failure> {
         if hovercraft_platform::process::own_uid() != 0 {
             return Err(Failure::new("`hovercraft bench scale` needs root")
-                .means("It gives each node a network namespace and a cgroup, and removes them afterwards.")
-                .todo("Run it with sudo. Without root, `hovercraft bench compare` derives the capacity from the cost of an operation."));
+                .means(
+                    "It gives each node a network namespace and a cgroup, and removes them \
+                     afterwards.",
+                )
+                .todo(
+                    "Run it with sudo. Without root, `hovercraft bench compare` derives the \
+                     capacity from the cost of an operation.",
+                ));
         }
         hosted::check_tools(resources.link_mbit)
     }
@@ -53,11 +59,26 @@ impl Testbed {
         bar: &ProgressBar,
     ) -> Result<Self, Failure> {
         let network = hosted::network(group, datapaths, resources.link_mbit)?;
-        let mut cluster = hosted::start(&network, group, datapaths, &bench.load.workload()?.0.name, bench.placement)?;
-        cluster.wait_ready(bench.events)?.ok_or_else(|| trial::failure(GeneratorError::GivenUp))?;
+        let mut cluster = hosted::start(
+            &network,
+            group,
+            datapaths,
+            &bench.load.workload()?.0.name,
+            bench.placement,
+        )?;
+        cluster
+            .wait_ready(bench.events)?
+            .ok_or_else(|| trial::failure(GeneratorError::GivenUp))?;
         let pids = cluster.nodes.values().map(|node| node.pid()).collect();
         let system = System::own(cluster, bench.placement, bench.load)?.with_clients(datapaths);
-        let mut testbed = Self { system, cgroups: Vec::new(), network, datapaths: datapaths.clone(), resources, pids };
+        let mut testbed = Self {
+            system,
+            cgroups: Vec::new(),
+            network,
+            datapaths: datapaths.clone(),
+            resources,
+            pids,
+        };
         bench.fill(&testbed.system, bar)?;
         if let Some(percent) = resources.cpu_percent {
             let controller = Controller::find(Resource::Cpu)?;
@@ -70,38 +91,73 @@ impl Testbed {
     }
 
     /// Runs the load once, and finds how busy each resource was meanwhile.
-    pub(super) fn measure(mut self, bench: &Bench<'_>, pace: Pace, bar: &ProgressBar) -> Result<Measurement, Failure> {
+    pub(super) fn measure(
+        mut self,
+        bench: &Bench<'_>,
+        pace: Pace,
+        bar: &ProgressBar,
+    ) -> Result<Measurement, Failure> {
         let counters_before = self.counters()?;
         let meter = Meter::new(self.resources, &self.pids, &self.network, bench.placement);
         let mut readings = Vec::new();
-        let trial = bench.once(&self.system, pace, bar, 1, &mut || readings.push(meter.read()));
+        let trial = bench.once(&self.system, pace, bar, 1, &mut || {
+            readings.push(meter.read())
+        });
         self.system.expect_all_alive()?;
         let trial = trial?;
         let [before, after] = &readings[..] else {
-            return Err(Failure::new("the load ended before the use of the resources was read")
-                .todo("Choose a longer --duration."));
+            return Err(
+                Failure::new("the load ended before the use of the resources was read")
+                    .todo("Choose a longer --duration."),
+            );
         };
         let generator_cores = trial.load_us * trial.rate / 1e6;
         let utilization = meter.between(before, after, generator_cores, bench.load.load_threads);
 
         let counters = self.counters()?.since(counters_before);
         let load_ring_share = after.load_ring_share_since(before, trial.client.packets_received);
-        let sample = sample(&trial, counters, self.verify_rings(counters, load_ring_share)?);
-        Ok(Measurement { utilization, cost: after.cost_since(before, trial.rate), sample, trial })
+        let sample = sample(
+            &trial,
+            counters,
+            self.verify_rings(counters, load_ring_share)?,
+        );
+        Ok(Measurement {
+            utilization,
+            cost: after.cost_since(before, trial.rate),
+            sample,
+            trial,
+        })
     }
 
     fn counters(&mut self) -> Result<Counters, Failure> {
-        Counters::read(self.system.cluster_mut().expect("the testbed has started its cluster"))
+        Counters::read(
+            self.system
+                .cluster_mut()
+                .expect("the testbed has started its cluster"),
+        )
     }
 
     /// Returns the shares of the rings. Fails if a process that should bypass the kernel has not
     /// done so.
-    fn verify_rings(&self, counters: Counters, load_ring_share: Option<f64>) -> Result<Rings, Failure> {
+    fn verify_rings(
+        &self,
+        counters: Counters,
+        load_ring_share: Option<f64>,
+    ) -> Result<Rings, Failure> {
         let mut rings = Rings::default();
         if self.datapaths.servers()?.bypasses_kernel() {
-            expect_rings("the nodes", rings.nodes.insert(counters.nodes.ring_share()).received)?;
+            expect_rings(
+                "the nodes",
+                rings.nodes.insert(counters.nodes.ring_share()).received,
+            )?;
             if counters.aggregator.received() > 0 {
-                expect_rings("the aggregator", rings.aggregator.insert(counters.aggregator.ring_share()).received)?;
+                expect_rings(
+                    "the aggregator",
+                    rings
+                        .aggregator
+                        .insert(counters.aggregator.ring_share())
+                        .received,
+                )?;
             }
         }
         if self.datapaths.clients()?.bypasses_kernel()

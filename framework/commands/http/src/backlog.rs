@@ -67,7 +67,10 @@ pub(crate) struct Backlog {
 
 impl Backlogs {
     pub(crate) fn new(bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { memory: Slots::new("bytes of messages", bytes_max), table: Mutex::default() })
+        Arc::new(Self {
+            memory: Slots::new("bytes of messages", bytes_max),
+            table: Mutex::default(),
+        })
     }
 
     /// Creates an empty backlog, which buffers the service's messages for the event stream of one
@@ -76,8 +79,16 @@ impl Backlogs {
         let mut table = lock(&self.table);
         table.newest_id += 1;
         let id = table.newest_id;
-        table.by_key.entry(key.clone()).or_default().insert(id, Queue::default());
-        Backlog { of: Arc::clone(self), key: key.clone(), id }
+        table
+            .by_key
+            .entry(key.clone())
+            .or_default()
+            .insert(id, Queue::default());
+        Backlog {
+            of: Arc::clone(self),
+            key: key.clone(),
+            id,
+        }
     }
 
     pub(crate) fn report(&self) -> Value {
@@ -90,7 +101,9 @@ impl Backlogs {
 impl Table {
     fn queue(&mut self, backlog: &Backlog) -> &mut Queue {
         let queues = self.by_key.get_mut(&backlog.key);
-        queues.and_then(|queues| queues.get_mut(&backlog.id)).expect("only dropping a backlog removes its queue")
+        queues
+            .and_then(|queues| queues.get_mut(&backlog.id))
+            .expect("only dropping a backlog removes its queue")
     }
 
     /// Frees memory for a new message to an HTTP caller with the credential `key`. Drops old queued
@@ -98,10 +111,19 @@ impl Table {
     /// than `key` does are spared. Returns whether any message was dropped.
     fn make_room(&mut self, memory: &Slots, key: &KeyFile) -> bool {
         let own = memory.used_by(key);
-        let keys = self.by_key.iter_mut().map(|(key, queues)| (memory.used_by(key), queues));
-        let keys = keys.filter(|(used, queues)| *used >= own && queues.values().any(|queue| queue.bytes > 0));
-        let queues = keys.max_by_key(|(used, _)| *used).into_iter().flat_map(|(_, queues)| queues.values_mut());
-        let Some(largest) = queues.max_by_key(|queue| queue.bytes) else { return false };
+        let keys = self
+            .by_key
+            .iter_mut()
+            .map(|(key, queues)| (memory.used_by(key), queues));
+        let keys = keys
+            .filter(|(used, queues)| *used >= own && queues.values().any(|queue| queue.bytes > 0));
+        let queues = keys
+            .max_by_key(|(used, _)| *used)
+            .into_iter()
+            .flat_map(|(_, queues)| queues.values_mut());
+        let Some(largest) = queues.max_by_key(|queue| queue.bytes) else {
+            return false;
+        };
         // An eighth at once, so that short messages do not each cause a search of all sessions.
         let keep = largest.bytes / 8 * 7;
         while largest.bytes > keep {
@@ -114,7 +136,10 @@ impl Table {
 
 impl Queue {
     fn drop_oldest(&mut self) {
-        self.bytes -= self.messages.pop_front().map_or(0, |(_, oldest)| oldest.len() + MESSAGE_OVERHEAD);
+        self.bytes -= self
+            .messages
+            .pop_front()
+            .map_or(0, |(_, oldest)| oldest.len() + MESSAGE_OVERHEAD);
         if self.messages.len() < self.messages.capacity() / 4 {
             self.messages.shrink_to(2 * self.messages.len());
         }
@@ -126,11 +151,17 @@ impl Backlog {
     /// necessary. If that frees too little memory, drops `event` too. `delivered` is the id of the
     /// last event that the session's stream has delivered, if a stream is open.
     pub(crate) fn push(&self, number: u64, event: Vec<u8>, delivered: Option<u64>) {
-        let (cost, mut table) = (event.len() + MESSAGE_OVERHEAD, lock(&self.of.table));
+        let cost = event.len() + MESSAGE_OVERHEAD;
+        let mut table = lock(&self.of.table);
         let queue = table.queue(self);
         queue.newest = number;
         while let Some((oldest, _)) = queue.messages.front()
-            && queue.bytes > if delivered.is_some_and(|last| last < *oldest) { LAG_BYTES_MAX } else { RESUME_BYTES }
+            && queue.bytes
+                > if delivered.is_some_and(|last| last < *oldest) {
+                    LAG_BYTES_MAX
+                } else {
+                    RESUME_BYTES
+                }
         {
             queue.drop_oldest();
         }
@@ -163,21 +194,31 @@ impl Backlog {
     /// message.
     pub(crate) fn after(&self, last: u64) -> Option<(u64, Bytes)> {
         let mut table = lock(&self.of.table);
-        let Queue { messages, newest, .. } = table.queue(self);
-        let missed_until = match messages.get(messages.partition_point(|(number, _)| *number <= last)) {
-            Some((number, message)) if *number == last + 1 => return Some((*number, message.clone())),
-            Some((number, _)) => number - 1,
-            None => *newest,
-        };
+        let Queue {
+            messages, newest, ..
+        } = table.queue(self);
+        let missed_until =
+            match messages.get(messages.partition_point(|(number, _)| *number <= last)) {
+                Some((number, message)) if *number == last + 1 => {
+                    return Some((*number, message.clone()));
+                }
+                Some((number, _)) => number - 1,
+                None => *newest,
+            };
         let count = missed_until.checked_sub(last).filter(|count| *count > 0)?;
-        Some((missed_until, event("missed", Some(missed_until), count.to_string().as_bytes()).into()))
+        Some((
+            missed_until,
+            event("missed", Some(missed_until), count.to_string().as_bytes()).into(),
+        ))
     }
 }
 
 impl Drop for Backlog {
     fn drop(&mut self) {
         let mut table = lock(&self.of.table);
-        let Some(queues) = table.by_key.get_mut(&self.key) else { return };
+        let Some(queues) = table.by_key.get_mut(&self.key) else {
+            return;
+        };
         queues.remove(&self.id);
         if queues.is_empty() {
             table.by_key.remove(&self.key);
@@ -201,13 +242,19 @@ mod tests {
         assert_eq!(backlog.after(0), Some((1, "a".into())));
         assert_eq!(backlog.after(1024), None);
         backlog.miss(2);
-        assert_eq!((backlog.after(1024), backlog.after(1026)), (missed(1026, 2), None));
+        assert_eq!(
+            (backlog.after(1024), backlog.after(1026)),
+            (missed(1026, 2), None)
+        );
         backlog.push(1027, b"b".into(), None);
         assert_eq!(backlog.after(1025), missed(1026, 1));
         backlog.push(1028, vec![b'c'; RESUME_BYTES], None);
         assert_eq!(backlog.after(0), Some((1, "a".into())));
         backlog.push(1029, b"d".into(), None);
-        assert_eq!((backlog.after(7), backlog.after(1028)), (missed(1028, 1021), Some((1029, "d".into()))));
+        assert_eq!(
+            (backlog.after(7), backlog.after(1028)),
+            (missed(1028, 1021), Some((1029, "d".into())))
+        );
     }
 
     #[test]
@@ -224,11 +271,18 @@ mod tests {
     #[test]
     fn the_largest_backlog_of_the_largest_key_makes_room() {
         let all = Backlogs::new(64 * COST);
-        let [stalled, prompt, other] = ["a", "a", "b"].map(|name| all.open(&Some(Path::new(name).into())));
+        let [stalled, prompt, other] =
+            ["a", "a", "b"].map(|name| all.open(&Some(Path::new(name).into())));
         (0..32).for_each(|_| push(&stalled, Some(0)));
-        assert!(has(&stalled, 1) && all.report()["dropped"] == 0, "a key gets half of the budget");
+        assert!(
+            has(&stalled, 1) && all.report()["dropped"] == 0,
+            "a key gets half of the budget"
+        );
         push(&prompt, Some(0));
-        assert_eq!((stalled.after(0), &all.report()["dropped"]), (missed(4, 4), &4.into()));
+        assert_eq!(
+            (stalled.after(0), &all.report()["dropped"]),
+            (missed(4, 4), &4.into())
+        );
         (0..20).for_each(|_| push(&other, Some(0)));
         (0..100).for_each(|_| push(&stalled, Some(0)));
         assert!(has(&prompt, 1) && has(&other, 1) && has(&stalled, 132));
@@ -246,19 +300,31 @@ mod tests {
             stalled.after(last)
         };
         let written: Vec<_> = (0..5).map(write).collect();
-        assert_eq!((&written[4], &all.report()["used"]), (&missed(5, 1), &(5 * COST).into()));
+        assert_eq!(
+            (&written[4], &all.report()["used"]),
+            (&missed(5, 1), &(5 * COST).into())
+        );
         assert!(has(&other, 1));
     }
 
     fn push(backlog: &Backlog, delivered: Option<u64>) {
-        backlog.push(backlog.newest() + 1, vec![0; COST - MESSAGE_OVERHEAD], delivered);
+        backlog.push(
+            backlog.newest() + 1,
+            vec![0; COST - MESSAGE_OVERHEAD],
+            delivered,
+        );
     }
 
     fn has(backlog: &Backlog, number: u64) -> bool {
-        backlog.after(number - 1).is_some_and(|(_, event)| event[0] == 0)
+        backlog
+            .after(number - 1)
+            .is_some_and(|(_, event)| event[0] == 0)
     }
 
     fn missed(id: u64, count: u64) -> Option<(u64, Bytes)> {
-        Some((id, event("missed", Some(id), count.to_string().as_bytes()).into()))
+        Some((
+            id,
+            event("missed", Some(id), count.to_string().as_bytes()).into(),
+        ))
     }
 }

@@ -46,7 +46,9 @@ impl<'a> Budget<'a> {
     /// Reserves memory for a body of `len` bytes, or fails if the budget is used up. Returns `None`
     /// for a short body, which needs no reservation.
     fn take(self, len: usize) -> Result<Option<Slot>, Problem> {
-        (len > SHORT_BODY_MAX).then(|| self.state.room().bodies.take(self.key, len)).transpose()
+        (len > SHORT_BODY_MAX)
+            .then(|| self.state.room().bodies.take(self.key, len))
+            .transpose()
     }
 
     /// Charges `body` to the memory budget until the returned bytes are dropped, which a slow
@@ -67,7 +69,9 @@ impl<'a> Budget<'a> {
                 _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
                 Err(problem)
             }
-            Err(_) => Err(Problem::invalid(format!("the body was not complete after {BODY_TIMEOUT:?}"))),
+            Err(_) => Err(Problem::invalid(format!(
+                "the body was not complete after {BODY_TIMEOUT:?}"
+            ))),
         }
     }
 
@@ -75,15 +79,26 @@ impl<'a> Budget<'a> {
     /// the connection alive. The buffer grows only with the bytes that have arrived, so a stated
     /// length reserves nothing.
     async fn collect(self, body: &mut Incoming) -> Result<Bytes, Problem> {
-        let stated = body.size_hint().exact().map(|len| usize::try_from(len).unwrap_or(usize::MAX));
-        let (mut whole, mut slot) = (Vec::new(), None);
+        let stated = body
+            .size_hint()
+            .exact()
+            .map(|len| usize::try_from(len).unwrap_or(usize::MAX));
+        let mut whole = Vec::new();
+        let mut slot = None;
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| Problem::invalid(format!("the body cannot be read: {error}")))?;
-            let Some(piece) = frame.data_ref() else { continue };
+            let frame = frame
+                .map_err(|error| Problem::invalid(format!("the body cannot be read: {error}")))?;
+            let Some(piece) = frame.data_ref() else {
+                continue;
+            };
             let len = whole.len() + piece.len();
             if stated.unwrap_or(len) > BODY_MAX {
                 let detail = format!("the body is longer than {BODY_MAX} bytes; split the request");
-                return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too long", detail));
+                return Err(Problem::new(
+                    StatusCode::PAYLOAD_TOO_LARGE,
+                    "the request is too long",
+                    detail,
+                ));
             }
             if len > whole.capacity() {
                 let capacity = len.next_power_of_two().min(stated.unwrap_or(BODY_MAX));
@@ -108,25 +123,38 @@ pub(crate) struct Call {
 impl Call {
     /// Converts the text of an HTTP request body into an encoded request for the service. Attaches
     /// the idempotency key `key`, if there is one.
-    pub(crate) fn parse(budget: Budget<'_>, text: Bytes, key: Option<&str>) -> Result<Self, Problem> {
-        let (app, request_max) = (budget.state.app(), budget.state.request_max());
+    pub(crate) fn parse(
+        budget: Budget<'_>,
+        text: Bytes,
+        key: Option<&str>,
+    ) -> Result<Self, Problem> {
+        let app = budget.state.app();
+        let request_max = budget.state.request_max();
         let codec = app.codec_for(&text);
         if let Some([schema, ..]) = &*codec.schemas {
             inspect(&text, schema, request_max)?;
         }
-        let mut request = (codec.parse)(&text)
-            .map_err(|why| Problem::invalid(format!("this is no request of {}: {why}", app.name)))?;
+        let mut request = (codec.parse)(&text).map_err(|why| {
+            Problem::invalid(format!("this is no request of {}: {why}", app.name))
+        })?;
         drop(text);
         let class = (codec.class)(&request);
         if let Some(key) = key {
             request = (codec.with_key)(&request, key).ok_or_else(|| {
-                Problem::invalid(format!("{} has no idempotency keys; leave the header Idempotency-Key out", app.name))
+                Problem::invalid(format!(
+                    "{} has no idempotency keys; leave the header Idempotency-Key out",
+                    app.name
+                ))
             })?;
         }
         if request.len() > request_max {
             return Err(Problem::too_long(request_max));
         }
-        Ok(Self { codec, request: budget.hold(request.into())?, class })
+        Ok(Self {
+            codec,
+            request: budget.hold(request.into())?,
+            class,
+        })
     }
 
     pub(crate) const fn class(&self) -> Class {
@@ -140,10 +168,19 @@ impl Call {
 
     /// Sends the request to the cluster, and returns the reply in the caller's encoding.
     pub(crate) async fn send(&self, client: &AsyncClient<Bytes>) -> Result<Bytes, Problem> {
-        let reply = client.call_as(self.class, &self.request).await.map_err(|error| Problem::of(&error, self.class))?;
+        let reply = client
+            .call_as(self.class, &self.request)
+            .await
+            .map_err(|error| Problem::of(&error, self.class))?;
         (self.codec.show_reply)(&reply).map_err(|why| {
-            let detail = format!("{why}; run this server with the version of the service that is in force");
-            Problem::new(StatusCode::BAD_GATEWAY, "this server cannot decode the reply", detail).executed(Executed::Yes)
+            let detail =
+                format!("{why}; run this server with the version of the service that is in force");
+            Problem::new(
+                StatusCode::BAD_GATEWAY,
+                "this server cannot decode the reply",
+                detail,
+            )
+            .executed(Executed::Yes)
         })
     }
 }
@@ -151,9 +188,15 @@ impl Call {
 /// Value of the header `Idempotency-Key`. Its draft standard demands quotes, which most clients
 /// omit.
 pub(crate) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Problem> {
-    let Some(value) = headers.get("idempotency-key") else { return Ok(None) };
+    let Some(value) = headers.get("idempotency-key") else {
+        return Ok(None);
+    };
     let key = value.to_str().unwrap_or_default().trim();
-    let key = key.strip_prefix('"').and_then(|key| key.strip_suffix('"')).unwrap_or(key);
-    check_key(key).map_err(|error| Problem::invalid(format!("invalid Idempotency-Key: {error}")))?;
+    let key = key
+        .strip_prefix('"')
+        .and_then(|key| key.strip_suffix('"'))
+        .unwrap_or(key);
+    check_key(key)
+        .map_err(|error| Problem::invalid(format!("invalid Idempotency-Key: {error}")))?;
     Ok(Some(key.to_owned()))
 }

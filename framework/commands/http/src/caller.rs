@@ -18,7 +18,10 @@ pub(crate) struct Caller {
 
 impl Caller {
     pub(crate) fn with_token(token: Fingerprint, key: Arc<Path>) -> Self {
-        Self { token: Some(token), key: Some(key) }
+        Self {
+            token: Some(token),
+            key: Some(key),
+        }
     }
 
     pub(crate) const fn token(&self) -> Option<Fingerprint> {

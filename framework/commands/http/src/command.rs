@@ -27,11 +27,13 @@ use crate::sites::Sites;
 ///
 /// The examples assume `enum Request { Add { item: String, count: u32 } }`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  \
-        hovercraft http --listen 127.0.0.1:8080\n  \
-        curl localhost:8080/call -d '{\"Add\": {\"item\": \"bolt\", \"count\": 3}}' -H 'Idempotency-Key: order 17'\n  \
-        curl localhost:8080/openapi.json\n  \
-        hovercraft http --listen 0.0.0.0:8443 --tokens tokens --tls-cert chain.pem --tls-key key.pem")]
+#[command(
+    after_help = "Examples:\n  hovercraft http --listen 127.0.0.1:8080\n  curl \
+                  localhost:8080/call -d '{\"Add\": {\"item\": \"bolt\", \"count\": 3}}' -H \
+                  'Idempotency-Key: order 17'\n  curl localhost:8080/openapi.json\n  hovercraft \
+                  http --listen 0.0.0.0:8443 --tokens tokens --tls-cert chain.pem --tls-key \
+                  key.pem"
+)]
 struct Args {
     /// Address on which to listen. With port 0 the system chooses a port, and the first line of the
     /// output names it.
@@ -76,24 +78,37 @@ impl Args {
                 self.listen
             ))
             .means("Everyone who reaches it could use the service with the key of this server.")
-            .todo("Name a file of tokens with --tokens FILE. If something else keeps strangers out, add --insecure."));
+            .todo(
+                "Name a file of tokens with --tokens FILE. If something else keeps strangers out, \
+                 add --insecure.",
+            ));
         }
         let is_private = !is_shared && !self.any_user;
         if is_private && !hovercraft_platform::network::knows_users_of_connections() {
             return Err(Failure::usage(
-                "this system does not tell which user opens a connection, and the server has no tokens",
+                "this system does not tell which user opens a connection, and the server has no \
+                 tokens",
             )
             .means("Every user of this machine could use the service with the key of this server.")
             .todo(
-                "Name a file of tokens with --tokens FILE. If you trust all users of this machine, add --any-user.",
+                "Name a file of tokens with --tokens FILE. If you trust all users of this \
+                 machine, add --any-user.",
             ));
         }
         let tls = self.tls_cert.clone().zip(self.tls_key.clone());
         if !is_local && tls.is_none() {
-            tracing::warn!("without --tls-cert, others on the network can read tokens, sessions, requests and replies");
+            tracing::warn!(
+                "without --tls-cert, others on the network can read tokens, sessions, requests \
+                 and replies"
+            );
         }
         let sites = Sites::new(&self.allow_host, &self.allow_origin).map_err(Failure::usage)?;
-        Ok(Access { tokens: self.tokens.clone(), is_private, tls, sites })
+        Ok(Access {
+            tokens: self.tokens.clone(),
+            is_private,
+            tls,
+            sites,
+        })
     }
 }
 
@@ -106,27 +121,40 @@ pub fn command() -> Command {
 /// thread blocks on another runtime, or drops one.
 fn run_on_new_thread(args: &Args) -> Result<ExitCode, Failure> {
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name("http".to_owned()).spawn_scoped(scope, || run(args));
-        let thread = thread.map_err(|error| Failure::new(format!("cannot start a thread: {error}")))?;
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let thread = std::thread::Builder::new()
+            .name("http".to_owned())
+            .spawn_scoped(scope, || run(args));
+        let thread =
+            thread.map_err(|error| Failure::new(format!("cannot start a thread: {error}")))?;
+        thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
 fn run(args: &Args) -> Result<ExitCode, Failure> {
     logging::start();
     let access = args.access()?;
-    let scheme = if access.tls.is_some() { "https" } else { "http" };
-    let (app, mut options) = (args.service.app()?, args.client.options()?);
+    let scheme = if access.tls.is_some() {
+        "https"
+    } else {
+        "http"
+    };
+    let app = args.service.app()?;
+    let mut options = args.client.options()?;
     app.introduce(&mut options)?;
     let signals = StopSignals::listen()?;
-    let server =
-        Server::new(app, options, access).map_err(|error| Failure::new(format!("cannot start the server: {error}")))?;
+    let server = Server::new(app, options, access)
+        .map_err(|error| Failure::new(format!("cannot start the server: {error}")))?;
     let cannot_listen = |error: std::io::Error| {
         Failure::new(format!("cannot listen on {}: {error}", args.listen))
             .todo("Choose another address with --listen ADDRESS; port 0 takes any free port.")
     };
     let listener = TcpListener::bind(args.listen).map_err(cannot_listen)?;
-    say(format_args!("listening on {scheme}://{}", listener.local_addr().map_err(cannot_listen)?));
+    say(format_args!(
+        "listening on {scheme}://{}",
+        listener.local_addr().map_err(cannot_listen)?
+    ));
     signals.forward(server.stopper())?;
     server.run(listener).map_err(cannot_listen)?;
     Ok(ExitCode::SUCCESS)

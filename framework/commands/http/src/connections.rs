@@ -80,7 +80,11 @@ pub(crate) struct Busy<'a>(&'a Connection, KeyFile);
 
 impl Connections {
     pub(crate) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { max, room: Arc::new(Semaphore::new(max)), idle: Mutex::default() })
+        Arc::new(Self {
+            max,
+            room: Arc::new(Semaphore::new(max)),
+            idle: Mutex::default(),
+        })
     }
 
     /// Waits until a new connection fits into the limit, and displaces an idle connection if
@@ -90,12 +94,22 @@ impl Connections {
             if self.room.available_permits() == 0 {
                 self.displace_one();
             }
-            if let Ok(Ok(room)) = tokio::time::timeout(RETRY_AFTER, Arc::clone(&self.room).acquire_owned()).await {
+            if let Ok(Ok(room)) =
+                tokio::time::timeout(RETRY_AFTER, Arc::clone(&self.room).acquire_owned()).await
+            {
                 break room;
             }
         };
-        let place = Mutex::new(Place::Ordinary { _room: room, owner: Owner::Stranger, number: 0 });
-        let connection = Connection { of: Arc::clone(self), displaced: Arc::default(), place };
+        let place = Mutex::new(Place::Ordinary {
+            _room: room,
+            owner: Owner::Stranger,
+            number: 0,
+        });
+        let connection = Connection {
+            of: Arc::clone(self),
+            displaced: Arc::default(),
+            place,
+        };
         connection.set_idle(Some(Owner::Stranger));
         connection
     }
@@ -116,7 +130,9 @@ impl Connections {
             };
             Some((weight, Reverse(*own.first_key_value()?.0), owner))
         });
-        let oldest = oldest.max().map(|(_, Reverse(number), owner)| (owner.clone(), number));
+        let oldest = oldest
+            .max()
+            .map(|(_, Reverse(number), owner)| (owner.clone(), number));
         if let Some(displaced) = oldest.and_then(|(owner, number)| idle.remove(&owner, number)) {
             displaced.notify_one();
             idle.displaced += 1;
@@ -174,13 +190,18 @@ impl Connection {
     /// marks it as busy. The server uses this attribution when it chooses an idle connection to
     /// close.
     fn set_idle(&self, new: Option<Owner>) {
-        let Place::Ordinary { owner, number, .. } = &mut *lock(&self.place) else { return };
+        let Place::Ordinary { owner, number, .. } = &mut *lock(&self.place) else {
+            return;
+        };
         let mut idle = lock(&self.of.idle);
         idle.remove(owner, *number);
         if let Some(new) = new {
             idle.newest += 1;
             (*owner, *number) = (new.clone(), idle.newest);
-            idle.by_owner.entry(new).or_default().insert(*number, Arc::clone(&self.displaced));
+            idle.by_owner
+                .entry(new)
+                .or_default()
+                .insert(*number, Arc::clone(&self.displaced));
         }
     }
 }
@@ -210,24 +231,38 @@ mod tests {
         let all = full().await;
         let _call = all[0].busy(&None);
         all[1].prove(&None);
-        assert_eq!([(); 4].map(|()| displace(&all)), [Some(2), Some(1), Some(3), None]);
+        assert_eq!(
+            [(); 4].map(|()| displace(&all)),
+            [Some(2), Some(1), Some(3), None]
+        );
     }
 
     #[tokio::test]
     async fn the_key_with_the_most_idle_connections_loses_one() {
         let all = full().await;
-        all.iter().zip(["a", "b", "b", "b"]).for_each(|(one, name)| one.prove(&Some(Path::new(name).into())));
+        all.iter()
+            .zip(["a", "b", "b", "b"])
+            .for_each(|(one, name)| one.prove(&Some(Path::new(name).into())));
         assert_eq!([(); 4].map(|()| displace(&all)), [1, 2, 0, 3].map(Some));
     }
 
     async fn full() -> [Connection; 4] {
         let room = Connections::new(4);
-        [room.admit().await, room.admit().await, room.admit().await, room.admit().await]
+        [
+            room.admit().await,
+            room.admit().await,
+            room.admit().await,
+            room.admit().await,
+        ]
     }
 
     /// Displaces a connection, and returns its position.
     fn displace(all: &[Connection]) -> Option<usize> {
         all[0].of.displace_one();
-        all.iter().position(|one| pin!(one.displaced()).poll(&mut Context::from_waker(Waker::noop())).is_ready())
+        all.iter().position(|one| {
+            pin!(one.displaced())
+                .poll(&mut Context::from_waker(Waker::noop()))
+                .is_ready()
+        })
     }
 }

@@ -30,11 +30,22 @@ pub(crate) fn stream(
     reader: Reader,
     held: Option<Held>,
 ) -> Response<Body> {
-    let source = Source { state, caller, reader, _held: held };
-    let mut response = Response::new(Body::new(Events(Some(Box::pin(async { (first, Some(source)) })))));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
+    let source = Source {
+        state,
+        caller,
+        reader,
+        _held: held,
+    };
+    let mut response = Response::new(Body::new(Events(Some(Box::pin(async {
+        (first, Some(source))
+    })))));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     // The connection has the slot of a stream until it closes.
-    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    response
+        .headers_mut()
+        .insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }
 
@@ -55,7 +66,10 @@ struct Events(Option<Pin<Box<dyn Future<Output = Step> + Send>>>);
 
 impl Source {
     async fn next(mut self) -> Step {
-        match tokio::time::timeout(COMMENT_EVERY, self.reader.next()).await.unwrap_or(Ok(COMMENT)) {
+        match tokio::time::timeout(COMMENT_EVERY, self.reader.next())
+            .await
+            .unwrap_or(Ok(COMMENT))
+        {
             _ if !self.state.admits(&self.caller) => (End::Unauthorized.event(), None),
             Ok(event) => (event, Some(self)),
             Err(end) => (end.event(), None),
@@ -71,7 +85,9 @@ impl hyper::body::Body for Events {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let Some(step) = &mut self.0 else { return Poll::Ready(None) };
+        let Some(step) = &mut self.0 else {
+            return Poll::Ready(None);
+        };
         let (event, source) = ready!(step.as_mut().poll(context));
         self.0 = source.map(|source| Box::pin(source.next()) as _);
         Poll::Ready(Some(Ok(Frame::data(event))))
@@ -81,7 +97,9 @@ impl hyper::body::Body for Events {
 /// Returns the decoded value of the parameter `name` in a URL's query. `None` if it is missing or
 /// has an invalid escape.
 pub(crate) fn query_parameter(query: &str, name: &str) -> Option<Vec<u8>> {
-    let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
+    let value = query
+        .split('&')
+        .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
     let mut bytes = value.bytes();
     let mut decoded = Vec::new();
     while let Some(byte) = bytes.next() {
@@ -103,8 +121,13 @@ mod tests {
 
     #[test]
     fn parameters_are_found_and_unescaped() {
-        let value = |query| query_parameter(query, "request").map(|bytes| String::from_utf8(bytes).unwrap());
-        assert_eq!(value("a=1&request=%7B%22Add%22%3A+5%7D").as_deref(), Some(r#"{"Add": 5}"#));
+        let value = |query| {
+            query_parameter(query, "request").map(|bytes| String::from_utf8(bytes).unwrap())
+        };
+        assert_eq!(
+            value("a=1&request=%7B%22Add%22%3A+5%7D").as_deref(),
+            Some(r#"{"Add": 5}"#)
+        );
         assert_eq!(value("request=").as_deref(), Some(""));
         for wrong in ["", "requests=1", "request", "request=%7", "request=%zz"] {
             assert_eq!(value(wrong), None, "{wrong}");

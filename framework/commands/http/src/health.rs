@@ -46,12 +46,16 @@ enum CheckError {
 
 impl Readiness {
     /// Answers a request for a health endpoint. Returns `None` for any other path.
-    pub(crate) async fn answer(&self, state: &Arc<State>, head: &Parts) -> Option<Result<Response<Body>, Problem>> {
+    pub(crate) async fn answer(
+        &self,
+        state: &Arc<State>,
+        head: &Parts,
+    ) -> Option<Result<Response<Body>, Problem>> {
         let ok = || Ok(response(StatusCode::OK, "text/plain", "ok\n"));
         Some(match head.uri.path() {
-            "/livez" | "/readyz" if !matches!(head.method, Method::GET | Method::HEAD) => {
-                Err(Problem::wrong_method("GET, HEAD", "this path accepts only GET and HEAD"))
-            }
+            "/livez" | "/readyz" if !matches!(head.method, Method::GET | Method::HEAD) => Err(
+                Problem::wrong_method("GET, HEAD", "this path accepts only GET and HEAD"),
+            ),
             "/livez" => ok(),
             "/readyz" if self.is_ready(state).await => ok(),
             // The details may name key files, and the caller is not authenticated.
@@ -64,9 +68,14 @@ impl Readiness {
     }
 
     async fn is_ready(&self, state: &Arc<State>) -> bool {
-        let mut confirmed = self.0.get_or_init(|| start_checks(Arc::clone(state))).clone();
+        let mut confirmed = self
+            .0
+            .get_or_init(|| start_checks(Arc::clone(state)))
+            .clone();
         _ = timeout(FIRST_WAIT, confirmed.wait_for(Option::is_some)).await;
-        confirmed.borrow().is_some_and(|at| Instant::now() < at + READY_FOR)
+        confirmed
+            .borrow()
+            .is_some_and(|at| Instant::now() < at + READY_FOR)
     }
 }
 
@@ -108,7 +117,9 @@ async fn check_forever(state: &State, confirmed: &watch::Sender<Option<Instant>>
 /// take the server away from all other callers.
 async fn check(state: &State, failures: usize) -> Result<(), CheckError> {
     let callers = state.one_caller_per_key();
-    let position = failures.checked_rem(callers.len()).ok_or(CheckError::NoToken)?;
+    let position = failures
+        .checked_rem(callers.len())
+        .ok_or(CheckError::NoToken)?;
     let caller = &callers[position];
 
     let options = state.options_for(caller);

@@ -21,14 +21,20 @@ pub(crate) fn inspect(text: &[u8], schema: &Schema, request_max: usize) -> Resul
         return Ok(());
     }
     let values = Cell::new(0);
-    let root = Part { schema, shape: schema.shape(Schema::ROOT), values: &values, values_max: request_max };
-    root.deserialize(&mut serde_json::Deserializer::from_slice(text)).map_err(|error| {
-        if values.get() > request_max {
-            Problem::too_long(request_max)
-        } else {
-            Problem::invalid(format!("this is no request of the service: {error}"))
-        }
-    })
+    let root = Part {
+        schema,
+        shape: schema.shape(Schema::ROOT),
+        values: &values,
+        values_max: request_max,
+    };
+    root.deserialize(&mut serde_json::Deserializer::from_slice(text))
+        .map_err(|error| {
+            if values.get() > request_max {
+                Problem::too_long(request_max)
+            } else {
+                Problem::invalid(format!("this is no request of the service: {error}"))
+            }
+        })
 }
 
 /// One value of the request, and the shape that its type expects.
@@ -46,18 +52,27 @@ impl Part<'_> {
     /// Returns the checker for a nested JSON value. `id` identifies the expected type in the
     /// request's schema; with `None`, any JSON is accepted.
     fn inner(self, id: Option<usize>) -> Self {
-        Self { shape: id.map_or(&Shape::Unknown, |id| self.schema.shape(id)), ..self }
+        Self {
+            shape: id.map_or(&Shape::Unknown, |id| self.schema.shape(id)),
+            ..self
+        }
     }
 
     fn count<E: Error>(self, values: usize) -> Result<(), E> {
         self.values.set(self.values.get() + values);
-        if self.values.get() > self.values_max { Err(E::custom("too many values")) } else { Ok(()) }
+        if self.values.get() > self.values_max {
+            Err(E::custom("too many values"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Counts the fields that a JSON object omits towards the size of the decoded request, because
     /// they get default values. `given` is the number of fields that the object has.
     fn count_defaults<E: Error>(self, given: usize) -> Result<(), E> {
-        let Shape::Struct(_, fields) = self.shape else { return Ok(()) };
+        let Shape::Struct(_, fields) = self.shape else {
+            return Ok(());
+        };
         self.count(fields.len().saturating_sub(given))
     }
 }
@@ -95,7 +110,12 @@ impl<'de> Visitor<'de> for Part<'_> {
     scalars!(visit_unit() visit_none() visit_bool(bool) visit_i64(i64) visit_u64(u64) visit_f64(f64) visit_str(&str));
 
     fn visit_some<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
-        self.inner(if let Shape::Option(item) = self.shape { Some(*item) } else { None }).deserialize(from)
+        self.inner(if let Shape::Option(item) = self.shape {
+            Some(*item)
+        } else {
+            None
+        })
+        .deserialize(from)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
@@ -118,10 +138,17 @@ impl<'de> Visitor<'de> for Part<'_> {
             let is_meant = |names: &Names| names.iter().any(|known| known == name);
             let member = match self.shape {
                 Shape::Map(_, value) => self.count(1).map(|()| Some(*value))?,
-                Shape::Enum(_, variants) => variants.iter().find(|of| is_meant(&of.names)).and_then(|of| of.shape),
-                Shape::Struct(_, fields) => {
-                    Some(fields.iter().find(|of| is_meant(&of.names)).ok_or_else(|| unknown(&name, fields))?.shape)
-                }
+                Shape::Enum(_, variants) => variants
+                    .iter()
+                    .find(|of| is_meant(&of.names))
+                    .and_then(|of| of.shape),
+                Shape::Struct(_, fields) => Some(
+                    fields
+                        .iter()
+                        .find(|of| is_meant(&of.names))
+                        .ok_or_else(|| unknown(&name, fields))?
+                        .shape,
+                ),
                 _ => None,
             };
             members.next_value_seed(self.inner(member))?;
@@ -133,7 +160,10 @@ impl<'de> Visitor<'de> for Part<'_> {
 
 fn unknown<E: Error>(name: &str, fields: &[Field]) -> E {
     let known: Vec<&str> = fields.iter().flat_map(|field| field.names.iter()).collect();
-    E::custom(format_args!("unknown field `{name}`, expected one of `{}`", known.join("`, `")))
+    E::custom(format_args!(
+        "unknown field `{name}`, expected one of `{}`",
+        known.join("`, `")
+    ))
 }
 
 #[cfg(test)]
@@ -148,7 +178,9 @@ mod tests {
     #[derive(Serialize, Deserialize)]
     enum Request {
         Rows(Vec<Row>),
-        Named { rows: BTreeMap<String, (u8, Option<Row>)> },
+        Named {
+            rows: BTreeMap<String, (u8, Option<Row>)>,
+        },
     }
 
     #[derive(Serialize, Deserialize, Default)]
@@ -167,7 +199,12 @@ mod tests {
 
     #[test]
     fn an_unknown_field_is_refused_at_any_depth() {
-        let nested = |name| status(&format!(r#"{{"Named": {{"rows": {{"any": [1, {{"{name}": 2}}]}}}}}}"#), 100);
+        let nested = |name| {
+            status(
+                &format!(r#"{{"Named": {{"rows": {{"any": [1, {{"{name}": 2}}]}}}}}}"#),
+                100,
+            )
+        };
         assert_eq!(["key", "id", "Key"].map(nested), [200, 200, 400]);
         assert_eq!(status(r#"{"Named": {"rows": {}, "more": 1}}"#, 100), 400);
         assert_eq!(status(r#"{"Rows": [[1, []], {"flags": true}]}"#, 100), 400);
@@ -180,7 +217,11 @@ mod tests {
             r#"{"Named": {"rows": {"": [1, {"flag": null}]}}}"#,
         ] {
             let len = encode(&serde_json::from_str::<Request>(text).unwrap()).len();
-            assert_eq!([status(text, len), status(text, len - 1)], [200, 413], "{text}");
+            assert_eq!(
+                [status(text, len), status(text, len - 1)],
+                [200, 413],
+                "{text}"
+            );
         }
     }
 }

@@ -50,14 +50,27 @@ pub(crate) struct Limits {
 impl Limits {
     pub(crate) fn within(files: usize, has_tokens: bool) -> Result<Self, String> {
         if files < FILES_MIN {
-            return Err(format!("it may open {files} files, and needs {FILES_MIN}; raise `ulimit -n`"));
+            return Err(format!(
+                "it may open {files} files, and needs {FILES_MIN}; raise `ulimit -n`"
+            ));
         }
         let files = files - FILES_RESERVED;
         let connections = (files / 4).min(2 * EACH_MAX);
-        let keys = if has_tokens { (files / 8 / FILES_OF_CLIENT).min(EACH_MAX) } else { 1 };
+        let keys = if has_tokens {
+            (files / 8 / FILES_OF_CLIENT).min(EACH_MAX)
+        } else {
+            1
+        };
         let half = (files - connections - keys * FILES_OF_CLIENT) / 2;
-        let [streams, sessions] = [FILES_OF_CLIENT + 1, FILES_OF_CLIENT].map(|each| (half / each).min(EACH_MAX));
-        Ok(Self { connections, calls: connections / 2, streams, sessions, keys })
+        let [streams, sessions] =
+            [FILES_OF_CLIENT + 1, FILES_OF_CLIENT].map(|each| (half / each).min(EACH_MAX));
+        Ok(Self {
+            connections,
+            calls: connections / 2,
+            streams,
+            sessions,
+            keys,
+        })
     }
 }
 
@@ -94,7 +107,11 @@ struct Counted {
 
 impl Slots {
     pub(crate) fn new(name: &'static str, max: usize) -> Arc<Self> {
-        Arc::new(Self { name, max, taken: Mutex::default() })
+        Arc::new(Self {
+            name,
+            max,
+            taken: Mutex::default(),
+        })
     }
 
     /// Reserves `count` units of a limited server resource, such as calls in flight, sessions or
@@ -104,30 +121,44 @@ impl Slots {
     /// All callers whose bearer tokens name one key file may together hold at most half of the
     /// units not held by other callers. So they cannot starve the others.
     pub(crate) fn try_take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Option<Slot> {
-        let (Self { name, max, .. }, mut taken) = (&**self, lock(&self.taken));
-        let (own, free) = (taken.by_key.get(key).copied().unwrap_or(0), max - taken.total);
+        let Self { name, max, .. } = &**self;
+        let mut taken = lock(&self.taken);
+        let own = taken.by_key.get(key).copied().unwrap_or(0);
+        let free = max - taken.total;
         if count > free || key.is_some() && own + count > (own + free).div_ceil(2) {
             taken.refused += 1;
             if taken.refused.is_power_of_two() {
-                tracing::warn!(max, refused = taken.refused, "the server has no room for further {name}");
+                tracing::warn!(
+                    max,
+                    refused = taken.refused,
+                    "the server has no room for further {name}"
+                );
             }
             return None;
         }
         taken.total += count;
         taken.by_key.insert(key.clone(), own + count);
-        Some(Slot { of: Arc::clone(self), key: key.clone(), count })
+        Some(Slot {
+            of: Arc::clone(self),
+            key: key.clone(),
+            count,
+        })
     }
 
     /// Reserves `count` slots like [`try_take`](Self::try_take). A refusal becomes an HTTP error
     /// that explains the limit.
     pub(crate) fn take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Result<Slot, Problem> {
         self.try_take(key, count).ok_or_else(|| {
-            let (Self { name, max, .. }, own) = (&**self, self.used_by(key));
+            let Self { name, max, .. } = &**self;
+            let own = self.used_by(key);
             let detail = match key {
                 None => format!("this server has {own} {name}, and its limit is {max}"),
                 Some(_) => format!("this client key has {own} {name}, which is its share of {max}"),
             };
-            Problem::unavailable("the server is full", format!("{detail}; try later, or at another server"))
+            Problem::unavailable(
+                "the server is full",
+                format!("{detail}; try later, or at another server"),
+            )
         })
     }
 
@@ -147,7 +178,10 @@ impl Slot {
     /// Wraps `bytes` so that they hold this quota reservation until their last clone is dropped,
     /// wherever that happens.
     pub(crate) fn attach(self, bytes: Vec<u8>) -> Bytes {
-        Bytes::from_owner(Counted { bytes: bytes.into(), _slot: self })
+        Bytes::from_owner(Counted {
+            bytes: bytes.into(),
+            _slot: self,
+        })
     }
 }
 
@@ -155,7 +189,11 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let mut taken = lock(&self.of.taken);
         taken.total -= self.count;
-        if let Some(own) = taken.by_key.remove(&self.key).filter(|own| *own > self.count) {
+        if let Some(own) = taken
+            .by_key
+            .remove(&self.key)
+            .filter(|own| *own > self.count)
+        {
             taken.by_key.insert(self.key.clone(), own - self.count);
         }
     }
@@ -176,31 +214,61 @@ mod tests {
     #[test]
     fn all_limits_together_fit_the_open_files() {
         assert!(Limits::within(FILES_MIN - 1, false).is_err());
-        for (files, has_tokens) in
-            [FILES_MIN, 1024, 16_384, usize::MAX].into_iter().flat_map(|n| [(n, false), (n, true)])
+        for (files, has_tokens) in [FILES_MIN, 1024, 16_384, usize::MAX]
+            .into_iter()
+            .flat_map(|n| [(n, false), (n, true)])
         {
-            let Limits { connections, calls, streams, sessions, keys } = Limits::within(files, has_tokens).unwrap();
-            assert!(FILES_RESERVED + connections + streams + (streams + sessions + keys) * FILES_OF_CLIENT <= files);
-            assert!([calls, streams, sessions, keys].iter().all(|max| (1..=EACH_MAX).contains(max)), "{files}");
+            let Limits {
+                connections,
+                calls,
+                streams,
+                sessions,
+                keys,
+            } = Limits::within(files, has_tokens).unwrap();
+            assert!(
+                FILES_RESERVED
+                    + connections
+                    + streams
+                    + (streams + sessions + keys) * FILES_OF_CLIENT
+                    <= files
+            );
+            assert!(
+                [calls, streams, sessions, keys]
+                    .iter()
+                    .all(|max| (1..=EACH_MAX).contains(max)),
+                "{files}"
+            );
         }
     }
 
     #[test]
     fn a_key_leaves_slots_for_others() {
         let slots = Slots::new("streams", 8);
-        let all_of = |key: KeyFile| (0..9).filter_map(|_| slots.take(&key, 1).ok()).collect::<Vec<_>>();
+        let all_of = |key: KeyFile| {
+            (0..9)
+                .filter_map(|_| slots.take(&key, 1).ok())
+                .collect::<Vec<_>>()
+        };
         let [first, second] = ["a", "b"].map(|name| all_of(Some(Path::new(name).into())));
         assert_eq!((first.len(), second.len()), (4, 2));
         drop((first, second));
         assert_eq!(all_of(None).len(), 8);
-        assert_eq!(slots.report(), json!({ "used": 0, "max": 8, "refused": 13 }));
+        assert_eq!(
+            slots.report(),
+            json!({ "used": 0, "max": 8, "refused": 13 })
+        );
     }
 
     #[test]
     fn bytes_count_until_their_last_clone_is_dropped() {
-        let (slots, key) = (Slots::new("bytes", 100), Some(Path::new("a").into()));
+        let slots = Slots::new("bytes", 100);
+        let key = Some(Path::new("a").into());
         assert!(slots.try_take(&key, 51).is_none() && slots.try_take(&None, 101).is_none());
-        let rest = slots.try_take(&key, 50).unwrap().attach(vec![0; 50]).slice(49..);
+        let rest = slots
+            .try_take(&key, 50)
+            .unwrap()
+            .attach(vec![0; 50])
+            .slice(49..);
         assert_eq!(slots.used_by(&key), 50);
         drop(rest);
         assert!(slots.try_take(&None, 100).is_some());

@@ -27,21 +27,22 @@ pub(crate) fn describe(app: &AnyApp, has_tokens: bool) -> Value {
                 keys for 24 hours. Each client key has its own."),
             "schema": { "type": "string", "minLength": 1, "maxLength": 255 },
         });
-        let responses =
-            json!({ "200": { "description": "The reply", "content": content("Reply") }, "default": problem });
+        let responses = json!({ "200": { "description": "The reply", "content": content("Reply") }, "default": problem });
         let key = Vec::from_iter((codec.with_key)(&[], "key").map(|_| key));
         json!({ "operationId": id, "summary": summary, "parameters": key, "requestBody": body, "responses": responses })
     };
     let stream = |first: &str| {
         let description = format!(
-            "A stream of server-sent events. {first}`message` has an Event. `missed` has the number of messages that \
-             were lost. `unreadable` says why this server cannot decode a message. `end` is the last one, and has an End."
+            "A stream of server-sent events. {first}`message` has an Event. `missed` has the \
+             number of messages that were lost. `unreadable` says why this server cannot decode a \
+             message. `end` is the last one, and has an End."
         );
         let content = json!({ "text/event-stream": { "schema": { "type": "string" } } });
         json!({ "200": { "description": description, "content": content }, "default": problem })
     };
     let with_reply = stream("`reply` comes first and has the reply. ");
-    let done = |description: &str| json!({ "204": { "description": description }, "default": problem });
+    let done =
+        |description: &str| json!({ "204": { "description": description }, "default": problem });
     let secret = json!([{ "name": "session", "in": "path", "required": true, "schema": { "type": "string" } }]);
     let open = json!({
         "operationId": "openSession",
@@ -133,7 +134,8 @@ pub(crate) fn describe(app: &AnyApp, has_tokens: bool) -> Value {
 
 /// Returns the types of the server itself, and those of the service.
 fn schemas(app: &AnyApp) -> Map<String, Value> {
-    let (text, count) = (json!({ "type": "string" }), json!({ "type": "integer", "format": "int64" }));
+    let text = json!({ "type": "string" });
+    let count = json!({ "type": "integer", "format": "int64" });
     let one_of = |words: &[&str]| json!({ "type": "string", "enum": words });
     let object = |required: &[&str], all: Value| json!({ "type": "object", "properties": all, "required": required });
     let expiry = json!({
@@ -142,19 +144,50 @@ fn schemas(app: &AnyApp) -> Map<String, Value> {
     let problem = json!({ "title": text, "status": count, "detail": text, "executed": reference("ProblemExecuted") });
     let limit = json!({ "used": count, "max": count, "refused": count, "displaced": count, "dropped": count });
     let own = [
-        ("End", object(&["reason", "detail"], json!({ "reason": reference("EndReason"), "detail": text }))),
-        ("EndReason", one_of(&["closed", "expired", "lost", "refused", "replaced", "stopping"])),
-        ("Problem", object(&["title", "status", "detail", "executed"], problem)),
+        (
+            "End",
+            object(
+                &["reason", "detail"],
+                json!({ "reason": reference("EndReason"), "detail": text }),
+            ),
+        ),
+        (
+            "EndReason",
+            one_of(&[
+                "closed", "expired", "lost", "refused", "replaced", "stopping",
+            ]),
+        ),
+        (
+            "Problem",
+            object(&["title", "status", "detail", "executed"], problem),
+        ),
         ("ProblemExecuted", one_of(&["yes", "no", "perhaps"])),
-        ("HttpSessionOptions", object(&[], json!({ "expiry": expiry }))),
-        ("HttpSession", object(&["session", "expiry"], json!({ "session": text, "expiry": expiry }))),
-        ("HttpLimits", json!({ "type": "object", "additionalProperties": reference("HttpLimit") })),
+        (
+            "HttpSessionOptions",
+            object(&[], json!({ "expiry": expiry })),
+        ),
+        (
+            "HttpSession",
+            object(
+                &["session", "expiry"],
+                json!({ "session": text, "expiry": expiry }),
+            ),
+        ),
+        (
+            "HttpLimits",
+            json!({ "type": "object", "additionalProperties": reference("HttpLimit") }),
+        ),
         ("HttpLimit", object(&["used", "max"], limit)),
     ];
     let mut all = Map::from_iter(own.map(|(name, schema)| (name.to_owned(), schema)));
     match &*app.codec().schemas {
         Some(schemas) => components::add(&mut all, schemas),
-        None => all.extend(ROOTS.map(|name| (name.to_owned(), json!({ "type": "string", "format": "binary" })))),
+        None => all.extend(ROOTS.map(|name| {
+            (
+                name.to_owned(),
+                json!({ "type": "string", "format": "binary" }),
+            )
+        })),
     }
     all
 }

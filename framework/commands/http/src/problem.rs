@@ -28,11 +28,17 @@ impl Problem {
         let mut detail = detail.into();
         if detail.len() > DETAIL_MAX {
             // The cause is at the start, and the remedy at the end.
-            let (start, end) =
-                (&detail.as_bytes()[..DETAIL_MAX / 2], &detail.as_bytes()[detail.len() - DETAIL_MAX / 4..]);
+            let start = &detail.as_bytes()[..DETAIL_MAX / 2];
+            let end = &detail.as_bytes()[detail.len() - DETAIL_MAX / 4..];
             detail = [start, end].map(String::from_utf8_lossy).join(" … ");
         }
-        Self { status, title, detail, executed: Executed::No, allow: None }
+        Self {
+            status,
+            title,
+            detail,
+            executed: Executed::No,
+            allow: None,
+        }
     }
 
     pub(crate) fn executed(self, executed: Executed) -> Self {
@@ -42,7 +48,11 @@ impl Problem {
     /// Marks the request as sent but not answered. A write may have been executed. A read changes
     /// nothing, so it counts as not executed.
     pub(crate) fn unanswered(self, class: Class) -> Self {
-        self.executed(if class == Class::Read { Executed::No } else { Executed::Maybe })
+        self.executed(if class == Class::Read {
+            Executed::No
+        } else {
+            Executed::Maybe
+        })
     }
 
     pub(crate) fn invalid(detail: impl Into<String>) -> Self {
@@ -51,8 +61,14 @@ impl Problem {
 
     /// Explains that the encoding of a request exceeds the cluster's limit.
     pub(crate) fn too_long(limit: usize) -> Self {
-        let detail = format!("the cluster accepts {limit} bytes; split the request, or raise `limits.request_max`");
-        Self::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too long", detail)
+        let detail = format!(
+            "the cluster accepts {limit} bytes; split the request, or raise `limits.request_max`"
+        );
+        Self::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "the request is too long",
+            detail,
+        )
     }
 
     /// Adapts this error, which says that there is no memory for a reply, to the request's `class`.
@@ -62,7 +78,10 @@ impl Problem {
         if class == Class::Read {
             return self;
         }
-        let detail = format!("the request was executed; repeat it only with its Idempotency-Key: {}", self.detail);
+        let detail = format!(
+            "the request was executed; repeat it only with its Idempotency-Key: {}",
+            self.detail
+        );
         Self::new(StatusCode::BAD_GATEWAY, "the reply is lost", detail).executed(Executed::Yes)
     }
 
@@ -75,14 +94,19 @@ impl Problem {
     }
 
     pub(crate) fn wrong_method(allowed: &'static str, detail: impl Into<String>) -> Self {
-        Self { allow: Some(allowed), ..Self::new(StatusCode::METHOD_NOT_ALLOWED, "wrong method", detail) }
+        Self {
+            allow: Some(allowed),
+            ..Self::new(StatusCode::METHOD_NOT_ALLOWED, "wrong method", detail)
+        }
     }
 
     /// Returns the error response for when the server cannot create a client of the cluster for the
     /// caller.
     pub(crate) fn no_client(error: &ConnectError) -> Self {
         match error.kind() {
-            ConnectErrorKind::Key => Self::forbidden("the client key cannot be used", error.to_string()),
+            ConnectErrorKind::Key => {
+                Self::forbidden("the client key cannot be used", error.to_string())
+            }
             _ => Self::unavailable("the server cannot create a client", error.to_string()),
         }
     }
@@ -90,11 +114,13 @@ impl Problem {
     /// Explains why the cluster has not accepted a request, which was not executed.
     pub(crate) fn not_accepted(last_error: LastError) -> Self {
         match last_error {
-            LastError::Key(refusal) => Self::forbidden("the cluster refuses the client key", refusal.to_string()),
+            LastError::Key(refusal) => {
+                Self::forbidden("the cluster refuses the client key", refusal.to_string())
+            }
             LastError::NoReply => Self::unavailable(
                 "earlier requests got no reply in time",
-                "this request was not sent; repeat it later. `hovercraft doctor` checks the cluster, but not the link \
-                 between this server and the nodes",
+                "this request was not sent; repeat it later. `hovercraft doctor` checks the \
+                 cluster, but not the link between this server and the nodes",
             ),
             other => Self::unavailable("the cluster does not accept requests", other.to_string()),
         }
@@ -105,18 +131,41 @@ impl Problem {
         use CallErrorKind as Kind;
 
         let (status, title) = match (error.kind(), error.executed()) {
-            (Kind::Unavailable, _) => return Self::not_accepted(error.diagnosis().unwrap_or(LastError::NoReply)),
-            (Kind::Overloaded, _) => (StatusCode::SERVICE_UNAVAILABLE, "the cluster did not admit the request in time"),
-            (Kind::Unauthenticated, _) => (StatusCode::FORBIDDEN, "the cluster refuses the client key"),
-            (Kind::PermissionDenied, _) => (StatusCode::FORBIDDEN, "the client key has no write permission"),
-            (Kind::OverQuota, _) => (StatusCode::INSUFFICIENT_STORAGE, "the quota is exceeded"),
-            (Kind::RequestTooLarge, _) => (StatusCode::PAYLOAD_TOO_LARGE, "the request is too long"),
-            (Kind::IdempotencyKeyReused, _) => (StatusCode::UNPROCESSABLE_ENTITY, "idempotency key reused"),
-            (Kind::Refused | Kind::Skipped, _) => (StatusCode::CONFLICT, "the cluster refuses the request"),
-            (Kind::Service | Kind::QueryPanicked | Kind::Misclassified | Kind::ReplyTooLarge, _) => {
-                (StatusCode::INTERNAL_SERVER_ERROR, "the service returned an error")
+            (Kind::Unavailable, _) => {
+                return Self::not_accepted(error.diagnosis().unwrap_or(LastError::NoReply));
             }
-            (_, Executed::No) => (StatusCode::SERVICE_UNAVAILABLE, "the request was not executed"),
+            (Kind::Overloaded, _) => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the cluster did not admit the request in time",
+            ),
+            (Kind::Unauthenticated, _) => {
+                (StatusCode::FORBIDDEN, "the cluster refuses the client key")
+            }
+            (Kind::PermissionDenied, _) => (
+                StatusCode::FORBIDDEN,
+                "the client key has no write permission",
+            ),
+            (Kind::OverQuota, _) => (StatusCode::INSUFFICIENT_STORAGE, "the quota is exceeded"),
+            (Kind::RequestTooLarge, _) => {
+                (StatusCode::PAYLOAD_TOO_LARGE, "the request is too long")
+            }
+            (Kind::IdempotencyKeyReused, _) => {
+                (StatusCode::UNPROCESSABLE_ENTITY, "idempotency key reused")
+            }
+            (Kind::Refused | Kind::Skipped, _) => {
+                (StatusCode::CONFLICT, "the cluster refuses the request")
+            }
+            (
+                Kind::Service | Kind::QueryPanicked | Kind::Misclassified | Kind::ReplyTooLarge,
+                _,
+            ) => (
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "the service returned an error",
+            ),
+            (_, Executed::No) => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the request was not executed",
+            ),
             (_, Executed::Maybe) => (StatusCode::GATEWAY_TIMEOUT, "no reply in time"),
             (_, Executed::Yes) => (StatusCode::BAD_GATEWAY, "the reply is lost"),
         };
@@ -124,18 +173,28 @@ impl Problem {
             return Self::new(status, title, error.reason()).executed(error.executed());
         }
 
-        let cause = error.diagnosis().map_or_else(|| error.reason().to_owned(), |diagnosis| diagnosis.to_string());
+        let cause = error.diagnosis().map_or_else(
+            || error.reason().to_owned(),
+            |diagnosis| diagnosis.to_string(),
+        );
         let remedy = match class {
             Class::Read => "You can repeat the request",
             Class::Write => {
-                "You can repeat the request with the same Idempotency-Key; without one, read the state first"
+                "You can repeat the request with the same Idempotency-Key; without one, read the \
+                 state first"
             }
         };
         Self::new(status, title, format!("{cause}. {remedy}")).unanswered(class)
     }
 
     pub(crate) fn response(self) -> Response<Body> {
-        let Self { status, title, detail, executed, allow } = self;
+        let Self {
+            status,
+            title,
+            detail,
+            executed,
+            allow,
+        } = self;
         let executed = match executed {
             Executed::Yes => "yes",
             Executed::No => "no",
@@ -143,7 +202,11 @@ impl Problem {
         };
         let body = json!({ "title": title, "status": status.as_u16(), "detail": detail, "executed": executed });
         let mut response = response(status, "application/problem+json", format!("{body}\n"));
-        let mut set = |name, value| _ = response.headers_mut().insert(name, HeaderValue::from_static(value));
+        let mut set = |name, value| {
+            _ = response
+                .headers_mut()
+                .insert(name, HeaderValue::from_static(value))
+        };
         if let Some(allow) = allow {
             set(ALLOW, allow);
         }
@@ -153,7 +216,13 @@ impl Problem {
             _ => {}
         }
         // A caller that was turned away must not keep a connection.
-        if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN, StatusCode::SERVICE_UNAVAILABLE].contains(&status) {
+        if [
+            StatusCode::UNAUTHORIZED,
+            StatusCode::FORBIDDEN,
+            StatusCode::SERVICE_UNAVAILABLE,
+        ]
+        .contains(&status)
+        {
             set(CONNECTION, "close");
         }
         response
@@ -166,8 +235,17 @@ mod tests {
 
     #[test]
     fn an_overload_tells_the_caller_to_repeat_its_write_later() {
-        let problem = Problem::of(&CallError::new(CallErrorKind::Overloaded, Executed::No, "busy"), Class::Write);
-        assert_eq!((problem.title, problem.executed), ("the cluster did not admit the request in time", Executed::No));
+        let problem = Problem::of(
+            &CallError::new(CallErrorKind::Overloaded, Executed::No, "busy"),
+            Class::Write,
+        );
+        assert_eq!(
+            (problem.title, problem.executed),
+            (
+                "the cluster did not admit the request in time",
+                Executed::No
+            )
+        );
         let response = problem.response();
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(response.headers()[RETRY_AFTER], "1");
@@ -176,28 +254,78 @@ mod tests {
     #[test]
     fn a_response_says_whether_the_call_was_executed() {
         for (kind, class, of_call, status, executed) in [
-            (CallErrorKind::Skipped, Class::Write, Executed::No, 409, Executed::No),
-            (CallErrorKind::QueryPanicked, Class::Read, Executed::No, 500, Executed::No),
-            (CallErrorKind::ReplyTooLarge, Class::Write, Executed::Yes, 500, Executed::Yes),
-            (CallErrorKind::ReplyLost, Class::Write, Executed::Yes, 502, Executed::Yes),
-            (CallErrorKind::Timeout, Class::Write, Executed::Maybe, 504, Executed::Maybe),
-            (CallErrorKind::Timeout, Class::Read, Executed::Maybe, 504, Executed::No),
+            (
+                CallErrorKind::Skipped,
+                Class::Write,
+                Executed::No,
+                409,
+                Executed::No,
+            ),
+            (
+                CallErrorKind::QueryPanicked,
+                Class::Read,
+                Executed::No,
+                500,
+                Executed::No,
+            ),
+            (
+                CallErrorKind::ReplyTooLarge,
+                Class::Write,
+                Executed::Yes,
+                500,
+                Executed::Yes,
+            ),
+            (
+                CallErrorKind::ReplyLost,
+                Class::Write,
+                Executed::Yes,
+                502,
+                Executed::Yes,
+            ),
+            (
+                CallErrorKind::Timeout,
+                Class::Write,
+                Executed::Maybe,
+                504,
+                Executed::Maybe,
+            ),
+            (
+                CallErrorKind::Timeout,
+                Class::Read,
+                Executed::Maybe,
+                504,
+                Executed::No,
+            ),
         ] {
             let problem = Problem::of(&CallError::new(kind, of_call, "reason"), class);
-            assert_eq!((problem.status.as_u16(), problem.executed), (status, executed), "{kind:?}");
+            assert_eq!(
+                (problem.status.as_u16(), problem.executed),
+                (status, executed),
+                "{kind:?}"
+            );
         }
     }
 
     #[test]
     fn a_write_whose_reply_has_no_room_counts_as_executed() {
-        let lost = [Class::Read, Class::Write].map(|class| Problem::unavailable("full", "").for_reply(class));
-        assert_eq!(lost.map(|of| (of.status.as_u16(), of.executed)), [(503, Executed::No), (502, Executed::Yes)]);
+        let lost = [Class::Read, Class::Write]
+            .map(|class| Problem::unavailable("full", "").for_reply(class));
+        assert_eq!(
+            lost.map(|of| (of.status.as_u16(), of.executed)),
+            [(503, Executed::No), (502, Executed::Yes)]
+        );
     }
 
     #[test]
     fn a_long_detail_keeps_its_start_and_its_end() {
-        assert_eq!(Problem::invalid("a".repeat(DETAIL_MAX)).detail.len(), DETAIL_MAX);
+        assert_eq!(
+            Problem::invalid("a".repeat(DETAIL_MAX)).detail.len(),
+            DETAIL_MAX
+        );
         let detail = Problem::invalid(format!("a{}z", "ä".repeat(DETAIL_MAX / 2))).detail;
-        assert!(detail.len() < DETAIL_MAX && detail.starts_with("aä") && detail.ends_with("äz"), "{detail}");
+        assert!(
+            detail.len() < DETAIL_MAX && detail.starts_with("aä") && detail.ends_with("äz"),
+            "{detail}"
+        );
     }
 }

@@ -57,7 +57,11 @@ pub(crate) struct Routes {
 
 impl Routes {
     pub(crate) fn new(state: Arc<State>) -> Self {
-        Self { state, sessions: Sessions::default(), readiness: Readiness::default() }
+        Self {
+            state,
+            sessions: Sessions::default(),
+            readiness: Readiness::default(),
+        }
     }
 
     /// Answers a request.
@@ -66,8 +70,14 @@ impl Routes {
         let (reply, origin) = if let Some(reply) = self.readiness.answer(&self.state, &head).await {
             (reply, None)
         } else {
-            match self.state.sites().check(&head, peer.local, peer.tls.as_deref()) {
-                Ok(Some(origin)) if head.method == Method::OPTIONS => (Ok(preflight()), Some(origin)),
+            match self
+                .state
+                .sites()
+                .check(&head, peer.local, peer.tls.as_deref())
+            {
+                Ok(Some(origin)) if head.method == Method::OPTIONS => {
+                    (Ok(preflight()), Some(origin))
+                }
                 Ok(origin) => (self.admit(peer, head, body).await, origin),
                 Err(problem) => (Err(problem), None),
             }
@@ -77,7 +87,10 @@ impl Routes {
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         // A reply may have bytes of any client, which a browser must not take for a page or a
         // script.
-        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        headers.insert(
+            header::X_CONTENT_TYPE_OPTIONS,
+            HeaderValue::from_static("nosniff"),
+        );
         if let Some(origin) = origin {
             headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         }
@@ -88,18 +101,25 @@ impl Routes {
     /// request that it has not admitted.
     async fn admit(&self, peer: &Peer, head: Parts, body: Incoming) -> Handled {
         if peer.is_other_user {
-            let detail =
-                "this server acts with the key of its user; to serve others too, start it with --tokens or --any-user";
+            let detail = "this server acts with the key of its user; to serve others too, start \
+                          it with --tokens or --any-user";
             return Err(Problem::forbidden("not the user of this server", detail));
         }
         let caller = self.state.authenticate(&head.headers)?;
         peer.connection.prove(caller.key());
         let body = Budget::new(&self.state, caller.key()).read(body).await?;
         // Keep-alives have no limit, so they must not protect connections from being displaced.
-        let _busy = (!head.uri.path().ends_with("/keep-alive")).then(|| peer.connection.busy(caller.key()));
-        Exchange { state: &self.state, sessions: &self.sessions, connection: &peer.connection, caller, head }
-            .route(body)
-            .await
+        let _busy =
+            (!head.uri.path().ends_with("/keep-alive")).then(|| peer.connection.busy(caller.key()));
+        Exchange {
+            state: &self.state,
+            sessions: &self.sessions,
+            connection: &peer.connection,
+            caller,
+            head,
+        }
+        .route(body)
+        .await
     }
 }
 
@@ -109,11 +129,17 @@ fn preflight() -> Response<Body> {
     let mut response = no_content();
     for (name, value) in [
         ("access-control-allow-methods", "GET, POST, DELETE"),
-        ("access-control-allow-headers", "authorization, content-type, idempotency-key, last-event-id"),
+        (
+            "access-control-allow-headers",
+            "authorization, content-type, idempotency-key, last-event-id",
+        ),
         ("access-control-allow-private-network", "true"),
         ("access-control-max-age", "600"),
     ] {
-        response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));
+        response.headers_mut().insert(
+            HeaderName::from_static(name),
+            HeaderValue::from_static(value),
+        );
     }
     response
 }
@@ -134,34 +160,50 @@ impl Exchange<'_> {
 
     async fn route(&self, body: Bytes) -> Handled {
         let session = |secret| self.sessions.find(secret, &self.caller);
-        let only = |allowed| Err(Problem::wrong_method(allowed, format!("this path accepts only {allowed}")));
+        let only = |allowed| {
+            Err(Problem::wrong_method(
+                allowed,
+                format!("this path accepts only {allowed}"),
+            ))
+        };
         let path: Vec<&str> = self.head.uri.path().split('/').skip(1).collect();
         match (&self.head.method, &path[..]) {
             (&Method::POST, ["call"]) => self.call(body, None).await,
             (&Method::POST, ["sessions"]) => self.open_session(expiry(&body)?).await,
-            (&Method::POST, ["sessions", secret, "call"]) => self.call(body, Some(session(secret)?)).await,
+            (&Method::POST, ["sessions", secret, "call"]) => {
+                self.call(body, Some(session(secret)?)).await
+            }
             // These two take no slot, so that a flood of calls cannot make sessions expire.
             (&Method::POST, ["sessions", secret, "keep-alive"]) => {
                 session(secret)?.keep_alive().await.map(|()| no_content())
             }
-            (&Method::DELETE, ["sessions", secret]) => session(secret)?.close().await.map(|()| no_content()),
+            (&Method::DELETE, ["sessions", secret]) => {
+                session(secret)?.close().await.map(|()| no_content())
+            }
             (&Method::GET, ["sessions", secret, "events"]) => self.read_events(&*session(secret)?),
             (&Method::POST, ["events"]) => self.begin_stream(body).await,
             (&Method::GET, ["events"]) => {
                 let text = query_parameter(self.head.uri.query().unwrap_or_default(), "request")
-                    .ok_or_else(|| Problem::invalid("name the request that begins the stream: /events?request=…"))?;
+                    .ok_or_else(|| {
+                        Problem::invalid(
+                            "name the request that begins the stream: /events?request=…",
+                        )
+                    })?;
                 self.begin_stream(text.into()).await
             }
             (&Method::GET, ["limits"]) => Ok(json_response(StatusCode::OK, &self.state.report())),
-            (&Method::GET, ["openapi.json"]) => {
-                Ok(response(StatusCode::OK, "application/json", self.state.description()))
-            }
+            (&Method::GET, ["openapi.json"]) => Ok(response(
+                StatusCode::OK,
+                "application/json",
+                self.state.description(),
+            )),
             (_, ["call" | "sessions"] | ["sessions", _, "call" | "keep-alive"]) => only("POST"),
             (_, ["sessions", _]) => only("DELETE"),
             (_, ["limits" | "openapi.json"] | ["sessions", _, "events"]) => only("GET"),
             (_, ["events"]) => only("GET, POST"),
             _ => {
-                let detail = "GET /openapi.json describes the paths, such as POST /call and POST /sessions";
+                let detail =
+                    "GET /openapi.json describes the paths, such as POST /call and POST /sessions";
                 Err(Problem::new(StatusCode::NOT_FOUND, "no such path", detail))
             }
         }
@@ -178,19 +220,39 @@ impl Exchange<'_> {
         let reply = match session {
             Some(session) => session.call(&call).await?,
             None => {
-                call.send(&self.state.shared_client(&self.caller).map_err(|error| Problem::no_client(&error))?).await?
+                call.send(
+                    &self
+                        .state
+                        .shared_client(&self.caller)
+                        .map_err(|error| Problem::no_client(&error))?,
+                )
+                .await?
             }
         };
-        let reply = self.budget().hold(reply.into()).map_err(|full| full.for_reply(call.class()))?;
+        let reply = self
+            .budget()
+            .hold(reply.into())
+            .map_err(|full| full.for_reply(call.class()))?;
         Ok(response(StatusCode::OK, call.codec().media_type, reply))
     }
 
     async fn open_session(&self, expiry: Duration) -> Handled {
-        let (room, key) = (self.state.room(), self.caller.key());
-        let (slot, _call) = (room.sessions.take(key, 1)?, room.calls.take(key, 1)?);
-        let held = Session::open(self.state, &self.caller, (Lifetime::Requests, expiry), Arc::new(slot)).await?;
+        let room = self.state.room();
+        let key = self.caller.key();
+        let slot = room.sessions.take(key, 1)?;
+        let _call = room.calls.take(key, 1)?;
+        let held = Session::open(
+            self.state,
+            &self.caller,
+            (Lifetime::Requests, expiry),
+            Arc::new(slot),
+        )
+        .await?;
         let secret = self.sessions.insert(held);
-        Ok(json_response(StatusCode::CREATED, &json!({ "session": secret, "expiry": expiry.as_secs_f64() })))
+        Ok(json_response(
+            StatusCode::CREATED,
+            &json!({ "session": secret, "expiry": expiry.as_secs_f64() }),
+        ))
     }
 
     fn read_events(&self, session: &Session) -> Handled {
@@ -198,7 +260,13 @@ impl Exchange<'_> {
         let slot = self.state.room().streams.take(self.caller.key(), 1)?;
         let reader = session.read_after(last)?;
         self.connection.become_stream(Arc::new(slot));
-        Ok(events::stream(Arc::clone(self.state), self.caller.clone(), COMMENT, reader, None))
+        Ok(events::stream(
+            Arc::clone(self.state),
+            self.caller.clone(),
+            COMMENT,
+            reader,
+            None,
+        ))
     }
 
     /// Opens a session with the cluster, sends the request `text` in it, and streams the session's
@@ -206,7 +274,10 @@ impl Exchange<'_> {
     async fn begin_stream(&self, text: Bytes) -> Handled {
         let call = Call::parse(self.budget(), text, None)?;
         if call.class() == Class::Write && self.head.method == Method::GET {
-            return Err(Problem::wrong_method("POST", "this request writes; send it as the body of POST /events"));
+            return Err(Problem::wrong_method(
+                "POST",
+                "this request writes; send it as the body of POST /events",
+            ));
         }
         if idempotency_key(&self.head.headers)?.is_some() {
             return Err(Problem::invalid(
@@ -214,30 +285,59 @@ impl Exchange<'_> {
             ));
         }
         if self.last_event_id()?.is_some() {
-            let detail = "it has ended with its connection; to resume streams, open a session with POST /sessions";
-            return Err(Problem::new(StatusCode::GONE, "the session has ended", detail));
+            let detail = "it has ended with its connection; to resume streams, open a session \
+                          with POST /sessions";
+            return Err(Problem::new(
+                StatusCode::GONE,
+                "the session has ended",
+                detail,
+            ));
         }
         let slot = Arc::new(self.state.room().streams.take(self.caller.key(), 1)?);
         // From here on the slot pays for the connection, so streams that open slowly delay no call.
         self.connection.become_stream(Arc::clone(&slot));
         let begin = async {
-            let held = Session::open(self.state, &self.caller, (Lifetime::Connection, EXPIRY_DEFAULT), slot).await?;
+            let held = Session::open(
+                self.state,
+                &self.caller,
+                (Lifetime::Connection, EXPIRY_DEFAULT),
+                slot,
+            )
+            .await?;
             let first = event("reply", None, &held.session().call(&call).await?);
-            let first = self.budget().hold(first).map_err(|full| full.for_reply(call.class()))?;
+            let first = self
+                .budget()
+                .hold(first)
+                .map_err(|full| full.for_reply(call.class()))?;
             let reader = held.session().read_after(0)?;
-            Ok(events::stream(Arc::clone(self.state), self.caller.clone(), first, reader, Some(held)))
+            Ok(events::stream(
+                Arc::clone(self.state),
+                self.caller.clone(),
+                first,
+                reader,
+                Some(held),
+            ))
         };
         let mut response = begin.await.unwrap_or_else(Problem::response);
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        response
+            .headers_mut()
+            .insert(header::CONNECTION, HeaderValue::from_static("close"));
         Ok(response)
     }
 
     fn last_event_id(&self) -> Result<Option<u64>, Problem> {
-        let Some(value) = self.head.headers.get("last-event-id").filter(|value| !value.is_empty()) else {
+        let Some(value) = self
+            .head
+            .headers
+            .get("last-event-id")
+            .filter(|value| !value.is_empty())
+        else {
             return Ok(None);
         };
         let id = value.to_str().ok().and_then(|text| text.parse().ok());
-        id.map(Some).ok_or_else(|| Problem::invalid("Last-Event-ID is the id of an event, which is a number"))
+        id.map(Some).ok_or_else(|| {
+            Problem::invalid("Last-Event-ID is the id of an event, which is a number")
+        })
     }
 }
 
@@ -250,12 +350,21 @@ fn expiry(body: &[u8]) -> Result<Duration, Problem> {
     }
     let invalid = || {
         let (least, most) = EXPIRY_RANGE.into_inner();
-        Problem::invalid(format!("the body is empty, or {{\"expiry\": SECONDS}} with {least} to {most} seconds"))
+        Problem::invalid(format!(
+            "the body is empty, or {{\"expiry\": SECONDS}} with {least} to {most} seconds"
+        ))
     };
-    let body = if body.trim_ascii().is_empty() { b"{}" } else { body };
+    let body = if body.trim_ascii().is_empty() {
+        b"{}"
+    } else {
+        body
+    };
     let options: Options = serde_json::from_slice(body).map_err(|_| invalid())?;
     let seconds = options.expiry.unwrap_or(EXPIRY_DEFAULT.as_secs_f64());
-    EXPIRY_RANGE.contains(&seconds).then(|| Duration::from_secs_f64(seconds)).ok_or_else(invalid)
+    EXPIRY_RANGE
+        .contains(&seconds)
+        .then(|| Duration::from_secs_f64(seconds))
+        .ok_or_else(invalid)
 }
 
 fn json_response(status: StatusCode, value: &Value) -> Response<Body> {
@@ -268,12 +377,22 @@ mod tests {
 
     #[test]
     fn an_expiry_time_is_optional_and_bounded() {
-        let seconds = |body: &str| expiry(body.as_bytes()).ok().map(|expiry| expiry.as_secs_f64());
+        let seconds = |body: &str| {
+            expiry(body.as_bytes())
+                .ok()
+                .map(|expiry| expiry.as_secs_f64())
+        };
         assert_eq!(
             ["", "{}", r#"{"expiry": 1}"#, r#"{"expiry": 120.0}"#].map(seconds),
             [10.0, 10.0, 1.0, 120.0].map(Some)
         );
-        for wrong in ["5", r#"{"expiry": 0.9}"#, r#"{"expiry": 121}"#, r#"{"expiry": "5"}"#, r#"{"expires": 5}"#] {
+        for wrong in [
+            "5",
+            r#"{"expiry": 0.9}"#,
+            r#"{"expiry": 121}"#,
+            r#"{"expiry": "5"}"#,
+            r#"{"expires": 5}"#,
+        ] {
             assert_eq!(seconds(wrong), None, "{wrong}");
         }
     }

@@ -85,22 +85,42 @@ impl Server {
     /// # Errors
     /// A sentence about the file that cannot be used, or about the threads or the client that
     /// cannot be created.
-    pub(crate) fn new(app: &'static AnyApp, options: ClientOptions, access: Access) -> Result<Self, String> {
+    pub(crate) fn new(
+        app: &'static AnyApp,
+        options: ClientOptions,
+        access: Access,
+    ) -> Result<Self, String> {
         if access.tokens.is_some() && options.keys == KeySource::Insecure {
             return Err(
-                "tokens stand for client keys, but this cluster has `insecure = true` and checks no key".to_owned()
+                "tokens stand for client keys, but this cluster has `insecure = true` and checks \
+                 no key"
+                    .to_owned(),
             );
         }
         let limits = Limits::within(raise_open_files(), access.tokens.is_some())?;
-        let tokens = access.tokens.map(|path| Tokens::load(&path, limits.keys)).transpose()?;
-        let tls = access.tls.map(|(chain, key)| Tls::load(&chain, &key, &["http/1.1"])).transpose()?;
+        let tokens = access
+            .tokens
+            .map(|path| Tokens::load(&path, limits.keys))
+            .transpose()?;
+        let tls = access
+            .tls
+            .map(|(chain, key)| Tls::load(&chain, &key, &["http/1.1"]))
+            .transpose()?;
         let runtime = Runtime::new().map_err(|error| error.to_string())?;
         let _context = runtime.enter();
         let state = Arc::new(State::new(app, options, access.sites, tokens, limits));
         if !state.has_tokens() {
-            state.shared_client(&Caller::default()).map_err(|error| error.to_string())?;
+            state
+                .shared_client(&Caller::default())
+                .map_err(|error| error.to_string())?;
         }
-        Ok(Self { state, tls, is_private: access.is_private, stop: Arc::default(), runtime })
+        Ok(Self {
+            state,
+            tls,
+            is_private: access.is_private,
+            stop: Arc::default(),
+            runtime,
+        })
     }
 
     /// Returns a function with which any thread ends [`run`](Self::run).
@@ -115,7 +135,13 @@ impl Server {
     /// # Errors
     /// The system cannot watch the listener.
     pub(crate) fn run(self, listener: std::net::TcpListener) -> io::Result<()> {
-        let Self { state, mut tls, is_private, stop, runtime } = self;
+        let Self {
+            state,
+            mut tls,
+            is_private,
+            stop,
+            runtime,
+        } = self;
         let routes = Arc::new(Routes::new(Arc::clone(&state)));
         listener.set_nonblocking(true)?;
         runtime.block_on(async {
@@ -150,20 +176,32 @@ impl Server {
 }
 
 /// Answers the requests of one connection.
-async fn serve(routes: &Routes, peer: &Peer, stream: TcpStream, mut stopping: watch::Receiver<bool>) -> io::Result<()> {
+async fn serve(
+    routes: &Routes,
+    peer: &Peer,
+    stream: TcpStream,
+    mut stopping: watch::Receiver<bool>,
+) -> io::Result<()> {
     // Replies are short, and their clients wait for them.
     stream.set_nodelay(true)?;
     limit_write_stalls(stream.as_fd(), WRITE_TIMEOUT)?;
     limit_unsent_bytes(stream.as_fd(), UNSENT_MAX)?;
     let transport: Box<dyn Transport> = match &peer.tls {
-        Some(tls) => {
-            Box::new(tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls.config()).accept(stream)).await??)
-        }
+        Some(tls) => Box::new(
+            tokio::time::timeout(
+                HANDSHAKE_TIMEOUT,
+                TlsAcceptor::from(tls.config()).accept(stream),
+            )
+            .await??,
+        ),
         None => Box::new(stream),
     };
-    let service = service_fn(|request| async { Ok::<_, Infallible>(routes.answer(peer, request).await) });
+    let service =
+        service_fn(|request| async { Ok::<_, Infallible>(routes.answer(peer, request).await) });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_header_size(HEADER_MAX);
+    http.timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_header_size(HEADER_MAX);
     // Without vectored writes hyper copies a body, and the copy would be outside the budget.
     http.max_buf_size(HEADER_MAX).writev(true);
     let mut connection = pin!(http.serve_connection(TokioIo::new(transport), service));

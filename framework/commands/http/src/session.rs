@@ -69,9 +69,17 @@ impl End {
             Self::Silent => ("expired", "the caller has not kept the session alive"),
             Self::ByCluster => ("expired", "the cluster no longer knows the session"),
             Self::Lost(LastError::Key(refusal)) => return ("refused", refusal.to_string()),
-            Self::Lost(last_error) => return ("lost", format!("the server has lost the cluster: {last_error}")),
+            Self::Lost(last_error) => {
+                return (
+                    "lost",
+                    format!("the server has lost the cluster: {last_error}"),
+                );
+            }
             Self::Stopping => ("stopping", "the server stops"),
-            Self::Replaced => ("replaced", "another stream reads the events of this session"),
+            Self::Replaced => (
+                "replaced",
+                "another stream reads the events of this session",
+            ),
             Self::Unauthorized => ("refused", "the server no longer accepts the token"),
         };
         (reason, detail.to_owned())
@@ -81,11 +89,22 @@ impl End {
     /// stream ends.
     pub(crate) fn event(self) -> Bytes {
         let (reason, detail) = self.explain();
-        event("end", None, json!({ "reason": reason, "detail": detail }).to_string().as_bytes()).into()
+        event(
+            "end",
+            None,
+            json!({ "reason": reason, "detail": detail })
+                .to_string()
+                .as_bytes(),
+        )
+        .into()
     }
 
     fn problem(self) -> Problem {
-        Problem::new(StatusCode::GONE, "the session has ended", format!("{}; open another one", self.explain().1))
+        Problem::new(
+            StatusCode::GONE,
+            "the session has ended",
+            format!("{}; open another one", self.explain().1),
+        )
     }
 }
 
@@ -148,17 +167,44 @@ impl Session {
     ) -> Result<Held, Problem> {
         let options = state.options_for(caller);
         if options.frontend == Frontend::Router {
-            let detail = "a router sends each request to another server, so it has no sessions; use POST /call";
-            return Err(Problem::new(StatusCode::NOT_IMPLEMENTED, "no sessions", detail));
+            let detail = "a router sends each request to another server, so it has no sessions; \
+                          use POST /call";
+            return Err(Problem::new(
+                StatusCode::NOT_IMPLEMENTED,
+                "no sessions",
+                detail,
+            ));
         }
-        let options = ClientOptions { session_expiry: Some(expiry), acts_for: ActsFor::OneCaller, ..options };
+        let options = ClientOptions {
+            session_expiry: Some(expiry),
+            acts_for: ActsFor::OneCaller,
+            ..options
+        };
         let client = AsyncClient::connect(&options).map_err(|error| Problem::no_client(&error))?;
         let backlog = state.room().backlogs.open(caller.key());
-        let progress = Progress { backlog, streams: 0, delivered: None, end: None, is_end_confirmed: None };
-        let (heard, progress) = (Mutex::new(Instant::now()), watch::Sender::new(progress));
-        let (caller, codec) = (caller.clone(), Mutex::new(state.app().codec()));
-        let session = Arc::new(Self { client, caller, expiry, lifetime, heard, codec, progress, _slot: slot });
-        let (stopping, (opened, is_open)) = (state.stopping(), oneshot::channel());
+        let progress = Progress {
+            backlog,
+            streams: 0,
+            delivered: None,
+            end: None,
+            is_end_confirmed: None,
+        };
+        let heard = Mutex::new(Instant::now());
+        let progress = watch::Sender::new(progress);
+        let caller = caller.clone();
+        let codec = Mutex::new(state.app().codec());
+        let session = Arc::new(Self {
+            client,
+            caller,
+            expiry,
+            lifetime,
+            heard,
+            codec,
+            progress,
+            _slot: slot,
+        });
+        let stopping = state.stopping();
+        let (opened, is_open) = oneshot::channel();
         let held = Held(Arc::clone(&session));
         // A task of its own completes the opening even if the caller leaves. Only then it knows the
         // session, and can end it.
@@ -179,7 +225,12 @@ impl Session {
     /// Collects the messages that the service pushes to this session, until the session ends. Then
     /// tells the cluster that the session has ended. A stopping server instead lets a session with
     /// `Lifetime::Requests` expire.
-    async fn run(&self, mut messages: Subscription, mut stopping: watch::Receiver<bool>, timeout: Duration) {
+    async fn run(
+        &self,
+        mut messages: Subscription,
+        mut stopping: watch::Receiver<bool>,
+        timeout: Duration,
+    ) {
         let mut burst = 0;
         let end = loop {
             if burst > BURST_BYTES {
@@ -202,15 +253,18 @@ impl Session {
                 _ = stopping.wait_for(|is_stopping| *is_stopping) => break End::Stopping,
             }
         };
-        let (end, began) = (self.end(end), Instant::now());
+        let end = self.end(end);
+        let began = Instant::now();
         match end {
             End::Closed => self.client.close().await,
             // The caller was promised its expiry time, after which the cluster ends the session.
             End::Stopping if self.lifetime == Lifetime::Requests => {}
             _ => self.client.abandon().await,
         }
-        let is_confirmed = began.elapsed() < timeout && !matches!(self.client.last_error(), LastError::Key(_));
-        self.progress.send_modify(|progress| progress.is_end_confirmed = Some(is_confirmed));
+        let is_confirmed =
+            began.elapsed() < timeout && !matches!(self.client.last_error(), LastError::Key(_));
+        self.progress
+            .send_modify(|progress| progress.is_end_confirmed = Some(is_confirmed));
     }
 
     /// Handles an event from the cluster client that serves this HTTP session. Returns the number
@@ -219,9 +273,13 @@ impl Session {
     fn take(&self, event: Option<Event>) -> Result<usize, End> {
         let codec = *lock(&self.codec);
         match event.ok_or(End::Stopping)? {
-            Event::Message { number, body } => return Ok(self.keep(number, (codec.show_event)(&body))),
+            Event::Message { number, body } => {
+                return Ok(self.keep(number, (codec.show_event)(&body)));
+            }
             Event::Unreadable { number, reason } => return Ok(self.keep(number, Err(reason))),
-            Event::Missed { count } => self.progress.send_modify(|progress| progress.backlog.miss(count)),
+            Event::Missed { count } => self
+                .progress
+                .send_modify(|progress| progress.backlog.miss(count)),
             Event::ContactLost { .. } => return Err(End::Lost(self.client.last_error())),
             Event::SessionEnded => {
                 let last_error = self.client.last_error();
@@ -243,14 +301,23 @@ impl Session {
         let event = match text {
             Ok(text) => event("message", Some(number), &text),
             Err(reason) => {
-                tracing::warn!(number, reason, "this program cannot decode a message of the service; upgrade it");
+                tracing::warn!(
+                    number,
+                    reason,
+                    "this program cannot decode a message of the service; upgrade it"
+                );
                 event("unreadable", Some(number), reason.as_bytes())
             }
         };
         let len = event.len();
         self.progress.send_modify(|progress| {
-            let open = progress.delivered.as_ref().filter(|delivered| delivered.has_changed().is_ok());
-            progress.backlog.push(number, event, open.map(|delivered| *delivered.borrow()));
+            let open = progress
+                .delivered
+                .as_ref()
+                .filter(|delivered| delivered.has_changed().is_ok());
+            progress
+                .backlog
+                .push(number, event, open.map(|delivered| *delivered.borrow()));
         });
         len
     }
@@ -285,7 +352,11 @@ impl Session {
             _ = self.ended() => false,
         };
         self.check_open()?;
-        if is_confirmed { Ok(()) } else { Err(Problem::not_accepted(self.client.last_error())) }
+        if is_confirmed {
+            Ok(())
+        } else {
+            Err(Problem::not_accepted(self.client.last_error()))
+        }
     }
 
     /// Closes the session for its caller, and waits until the cluster has confirmed that.
@@ -297,8 +368,14 @@ impl Session {
         if self.wait(|progress| progress.is_end_confirmed).await {
             return Ok(());
         }
-        let detail = format!("{}. The session ends after its expiry time at the latest", self.client.last_error());
-        Err(Problem::new(StatusCode::GATEWAY_TIMEOUT, "no reply in time", detail).executed(Executed::Maybe))
+        let detail = format!(
+            "{}. The session ends after its expiry time at the latest",
+            self.client.last_error()
+        );
+        Err(
+            Problem::new(StatusCode::GATEWAY_TIMEOUT, "no reply in time", detail)
+                .executed(Executed::Maybe),
+        )
     }
 
     /// Starts a stream of the session's events after the id `last`. Any earlier stream ends,
@@ -310,13 +387,18 @@ impl Session {
                 "Last-Event-ID is {last}, but this session has had {newest} messages"
             )));
         }
-        let (mut number, (last, delivered)) = (0, watch::channel(last));
+        let mut number = 0;
+        let (last, delivered) = watch::channel(last);
         self.progress.send_modify(|progress| {
             progress.delivered = Some(delivered);
             progress.streams += 1;
             number = progress.streams;
         });
-        Ok(Reader { progress: self.progress.subscribe(), number, last })
+        Ok(Reader {
+            progress: self.progress.subscribe(),
+            number,
+            last,
+        })
     }
 
     /// Completes when the session has ended.
@@ -325,19 +407,26 @@ impl Session {
     }
 
     fn check_open(&self) -> Result<(), Problem> {
-        self.progress.borrow().end.map_or(Ok(()), |end| Err(end.problem()))
+        self.progress
+            .borrow()
+            .end
+            .map_or(Ok(()), |end| Err(end.problem()))
     }
 
     /// Ends the session, unless it has already ended. Returns the reason that was recorded first.
     fn end(&self, mut end: End) -> End {
-        self.progress.send_modify(|progress| end = *progress.end.get_or_insert(end));
+        self.progress
+            .send_modify(|progress| end = *progress.end.get_or_insert(end));
         end
     }
 
     async fn wait<T>(&self, get: fn(&Progress) -> Option<T>) -> T {
         let mut changes = self.progress.subscribe();
         let progress = changes.wait_for(|progress| get(progress).is_some()).await;
-        progress.ok().and_then(|progress| get(&progress)).expect("this session has the sender")
+        progress
+            .ok()
+            .and_then(|progress| get(&progress))
+            .expect("this session has the sender")
     }
 }
 

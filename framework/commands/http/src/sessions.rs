@@ -21,7 +21,9 @@ impl Sessions {
     /// to the session.
     pub(crate) fn insert(&self, held: Held) -> String {
         let secret = secret::draw();
-        let (name, session, table) = (Fingerprint::of(&secret), Arc::clone(held.session()), Arc::clone(&self.0));
+        let name = Fingerprint::of(&secret);
+        let session = Arc::clone(held.session());
+        let table = Arc::clone(&self.0);
         lock(&table).insert(name, held);
         tokio::spawn(async move {
             session.ended().await;
@@ -33,10 +35,16 @@ impl Sessions {
     /// Finds the session with this secret, if it belongs to the caller. A successful lookup
     /// postpones the session's expiry.
     pub(crate) fn find(&self, secret: &str, caller: &Caller) -> Result<Arc<Session>, Problem> {
-        let session = lock(&self.0).get(&Fingerprint::of(secret)).map(|held| Arc::clone(held.session()));
-        session.filter(|session| session.belongs_to(caller)).inspect(|session| session.hear()).ok_or_else(|| {
-            let detail = "the session has ended, or belongs to another server or another client key; open a new one";
-            Problem::new(StatusCode::NOT_FOUND, "no such session", detail)
-        })
+        let session = lock(&self.0)
+            .get(&Fingerprint::of(secret))
+            .map(|held| Arc::clone(held.session()));
+        session
+            .filter(|session| session.belongs_to(caller))
+            .inspect(|session| session.hear())
+            .ok_or_else(|| {
+                let detail = "the session has ended, or belongs to another server or another \
+                              client key; open a new one";
+                Problem::new(StatusCode::NOT_FOUND, "no such session", detail)
+            })
     }
 }

@@ -29,6 +29,9 @@ mod tests {
     #[test]
     fn events_have_one_field_for_each_line() {
         assert_eq!(event("reply", None, b"3"), b"event: reply\ndata: 3\n\n");
-        assert_eq!(event("message", Some(7), b"a\nb"), b"event: message\nid: 7\ndata: a\ndata: b\n\n");
+        assert_eq!(
+            event("message", Some(7), b"a\nb"),
+            b"event: message\nid: 7\ndata: a\ndata: b\n\n"
+        );
     }
 }

@@ -92,7 +92,10 @@ impl State {
 
     /// Returns a caller for each key with which this server acts, in a stable order.
     pub(crate) fn one_caller_per_key(&self) -> Vec<Caller> {
-        self.tokens.as_ref().map_or_else(|| vec![Caller::default()], |tokens| lock(tokens).one_caller_per_key())
+        self.tokens.as_ref().map_or_else(
+            || vec![Caller::default()],
+            |tokens| lock(tokens).one_caller_per_key(),
+        )
     }
 
     pub(crate) const fn has_tokens(&self) -> bool {
@@ -107,19 +110,26 @@ impl State {
     /// Returns the body of `GET /openapi.json`.
     pub(crate) fn description(&self) -> Bytes {
         self.description
-            .get_or_init(|| format!("{:#}\n", openapi::describe(self.app, self.has_tokens())).into())
+            .get_or_init(|| {
+                format!("{:#}\n", openapi::describe(self.app, self.has_tokens())).into()
+            })
             .clone()
     }
 
     /// Returns the sender of a request with these headers.
     pub(crate) fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, Problem> {
-        self.tokens.as_ref().map_or_else(|| Ok(Caller::default()), |tokens| lock(tokens).authenticate(headers))
+        self.tokens.as_ref().map_or_else(
+            || Ok(Caller::default()),
+            |tokens| lock(tokens).authenticate(headers),
+        )
     }
 
     /// Whether the bearer token of an already authenticated `caller` is still valid. Always true on
     /// a server without tokens.
     pub(crate) fn admits(&self, caller: &Caller) -> bool {
-        self.tokens.as_ref().is_none_or(|tokens| lock(tokens).admits(caller))
+        self.tokens
+            .as_ref()
+            .is_none_or(|tokens| lock(tokens).admits(caller))
     }
 
     /// Options of a client with the key of this caller. The nodes enforce the rights of that key.
@@ -133,7 +143,10 @@ impl State {
 
     /// Returns the client for this caller's calls outside sessions. All callers with the same key
     /// file share it, so the service sees no client identity in these calls.
-    pub(crate) fn shared_client(&self, caller: &Caller) -> Result<AsyncClient<Bytes>, ConnectError> {
+    pub(crate) fn shared_client(
+        &self,
+        caller: &Caller,
+    ) -> Result<AsyncClient<Bytes>, ConnectError> {
         let mut clients = lock(&self.clients);
         if let Some(client) = clients.get(caller.key()) {
             return Ok(client.clone());
@@ -141,14 +154,24 @@ impl State {
         if let Some(tokens) = self.tokens.as_ref().map(lock) {
             clients.retain(|key, _| key.as_ref().is_some_and(|key| tokens.names(key)));
         }
-        let client = AsyncClient::connect(&ClientOptions { acts_for: ActsFor::Anyone, ..self.options_for(caller) })?;
+        let client = AsyncClient::connect(&ClientOptions {
+            acts_for: ActsFor::Anyone,
+            ..self.options_for(caller)
+        })?;
         clients.insert(caller.key().clone(), client.clone());
         Ok(client)
     }
 
     /// Returns the body of `GET /limits`: each limit of the server, and how much of it is in use.
     pub(crate) fn report(&self) -> Value {
-        let Room { connections, calls, streams, sessions, bodies, backlogs } = &self.room;
+        let Room {
+            connections,
+            calls,
+            streams,
+            sessions,
+            bodies,
+            backlogs,
+        } = &self.room;
         json!({
             "connections": connections.report(),
             "calls": calls.report(),
@@ -170,7 +193,11 @@ impl State {
         self.stopping.send_replace(true);
         self.stopping.closed().await;
         let clients = std::mem::take(&mut *lock(&self.clients));
-        for closing in clients.values().map(|client| tokio::spawn(client.close())).collect::<Vec<_>>() {
+        for closing in clients
+            .values()
+            .map(|client| tokio::spawn(client.close()))
+            .collect::<Vec<_>>()
+        {
             _ = closing.await;
         }
     }

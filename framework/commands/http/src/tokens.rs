@@ -38,23 +38,41 @@ impl Tokens {
         let file = FileWatch::new(path);
         let table = read(path, keys_max)?;
         for key in table.values() {
-            KeySource::File(key.to_path_buf()).load().map_err(|error| error.to_string())?;
+            KeySource::File(key.to_path_buf())
+                .load()
+                .map_err(|error| error.to_string())?;
         }
-        Ok(Self { file, keys_max, table: Some(table) })
+        Ok(Self {
+            file,
+            keys_max,
+            table: Some(table),
+        })
     }
 
     /// Returns the caller whose token is in these headers.
     pub(crate) fn authenticate(&mut self, headers: &HeaderMap) -> Result<Caller, Problem> {
-        let unauthorized = |detail| Problem::new(StatusCode::UNAUTHORIZED, "no valid token", detail);
-        let credentials = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.split_once(' '));
-        let Some((_, token)) = credentials.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) else {
-            return Err(unauthorized("this server needs the header `Authorization: Bearer TOKEN`"));
+        let unauthorized =
+            |detail| Problem::new(StatusCode::UNAUTHORIZED, "no valid token", detail);
+        let credentials = headers
+            .get(AUTHORIZATION)
+            .and_then(|value| value.to_str().ok()?.split_once(' '));
+        let Some((_, token)) =
+            credentials.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+        else {
+            return Err(unauthorized(
+                "this server needs the header `Authorization: Bearer TOKEN`",
+            ));
         };
         let token = Fingerprint::of(token.trim());
         let Some(table) = self.table() else {
-            return Err(Problem::unavailable("the server cannot read its tokens", "its log names the cause"));
+            return Err(Problem::unavailable(
+                "the server cannot read its tokens",
+                "its log names the cause",
+            ));
         };
-        let key = table.get(&token).ok_or_else(|| unauthorized("this server does not know the token"))?;
+        let key = table
+            .get(&token)
+            .ok_or_else(|| unauthorized("this server does not know the token"))?;
         Ok(Caller::with_token(token, Arc::clone(key)))
     }
 
@@ -66,20 +84,35 @@ impl Tokens {
 
     /// Whether any valid bearer token maps to the key file `key`.
     pub(crate) fn names(&self, key: &Path) -> bool {
-        self.table.iter().flat_map(Table::values).any(|named| **named == *key)
+        self.table
+            .iter()
+            .flat_map(Table::values)
+            .any(|named| **named == *key)
     }
 
     /// Returns a caller for each key file, in the order of their paths.
     pub(crate) fn one_caller_per_key(&mut self) -> Vec<Caller> {
-        let by_key: BTreeMap<_, _> = self.table().into_iter().flatten().map(|(token, key)| (key, *token)).collect();
-        by_key.into_iter().map(|(key, token)| Caller::with_token(token, Arc::clone(key))).collect()
+        let by_key: BTreeMap<_, _> = self
+            .table()
+            .into_iter()
+            .flatten()
+            .map(|(token, key)| (key, *token))
+            .collect();
+        by_key
+            .into_iter()
+            .map(|(key, token)| Caller::with_token(token, Arc::clone(key)))
+            .collect()
     }
 
     fn table(&mut self) -> Option<&Table> {
         if self.file.has_changed() {
             self.table = read(self.file.path(), self.keys_max)
-                .inspect(|table| tracing::info!(tokens = table.len(), "the file of tokens was read again"))
-                .inspect_err(|error| tracing::error!("no token is accepted until this is corrected: {error}"))
+                .inspect(|table| {
+                    tracing::info!(tokens = table.len(), "the file of tokens was read again")
+                })
+                .inspect_err(|error| {
+                    tracing::error!("no token is accepted until this is corrected: {error}")
+                })
                 .ok();
         } else if self.table.is_none() {
             // The cause may lie outside the file, as with the permissions of its directory.
@@ -91,8 +124,12 @@ impl Tokens {
 
 fn read(path: &Path, keys_max: usize) -> Result<Table, String> {
     let directory = path.parent().unwrap_or(Path::new(""));
-    parse(&hovercraft_config::trusted::read_credentials(path, true)?, directory, keys_max)
-        .map_err(|why| format!("{}: {why}", path.display()))
+    parse(
+        &hovercraft_config::trusted::read_credentials(path, true)?,
+        directory,
+        keys_max,
+    )
+    .map_err(|why| format!("{}: {why}", path.display()))
 }
 
 /// Parses `text`, in which each line has a bearer token and the path of a client's key file.
@@ -105,20 +142,32 @@ fn parse(text: &str, directory: &Path, keys_max: usize) -> Result<Table, String>
             continue;
         }
         let Some((token, key)) = line.split_once(char::is_whitespace) else {
-            return Err(format!("line {number} has one word; write a token, a space, and the path of a key file"));
+            return Err(format!(
+                "line {number} has one word; write a token, a space, and the path of a key file"
+            ));
         };
         if token.len() < TOKEN_LEN_MIN {
             return Err(format!(
-                "the token in line {number} has fewer than {TOKEN_LEN_MIN} characters; draw one with `openssl rand -hex 16`"
+                "the token in line {number} has fewer than {TOKEN_LEN_MIN} characters; draw one \
+                 with `openssl rand -hex 16`"
             ));
         }
-        if table.insert(Fingerprint::of(token), directory.join(key.trim_start()).into()).is_some() {
-            return Err(format!("the token in line {number} occurs twice; remove one of the lines"));
+        if table
+            .insert(
+                Fingerprint::of(token),
+                directory.join(key.trim_start()).into(),
+            )
+            .is_some()
+        {
+            return Err(format!(
+                "the token in line {number} occurs twice; remove one of the lines"
+            ));
         }
     }
     match table.values().collect::<BTreeSet<_>>().len() {
         keys if keys > keys_max => Err(format!(
-            "it names {keys} key files, and this server has room for {keys_max}; raise `ulimit -n`, or use several servers"
+            "it names {keys} key files, and this server has room for {keys_max}; raise `ulimit \
+             -n`, or use several servers"
         )),
         _ => Ok(table),
     }
@@ -131,10 +180,17 @@ mod tests {
     #[test]
     fn each_line_has_a_long_token_and_a_key_file() {
         let parse = |text: &str| parse(text, Path::new("/etc/keys"), 2);
-        let good = "# The shop\n0123456789abcdef  shop key\n\n0123456789abcdeg\t/b.key\n0123456789abcdeh /b.key\n";
+        let good = "# The shop\n0123456789abcdef  shop \
+                    key\n\n0123456789abcdeg\t/b.key\n0123456789abcdeh /b.key\n";
         let table = parse(good).unwrap();
-        assert_eq!(*table[&Fingerprint::of("0123456789abcdef")], *Path::new("/etc/keys/shop key"));
-        assert_eq!(*table[&Fingerprint::of("0123456789abcdeg")], *Path::new("/b.key"));
+        assert_eq!(
+            *table[&Fingerprint::of("0123456789abcdef")],
+            *Path::new("/etc/keys/shop key")
+        );
+        assert_eq!(
+            *table[&Fingerprint::of("0123456789abcdeg")],
+            *Path::new("/b.key")
+        );
         for (line, why) in [
             ("0123456789abcdei", "line 6 has one word"),
             ("0123456789abcde /b.key", "fewer than 16"),

@@ -25,7 +25,10 @@ impl CaseArgs {
     pub(crate) fn case(&self, simulation: &Simulation) -> Result<Case, Failure> {
         #[cfg(feature = "mutations")]
         hovercraft_core::mutation::set(self.mutation);
-        Ok(Case { seed: self.seed, overrides: self.departures.overrides(simulation)? })
+        Ok(Case {
+            seed: self.seed,
+            overrides: self.departures.overrides(simulation)?,
+        })
     }
 }
 
@@ -54,9 +57,12 @@ impl OverrideArgs {
         if let Some(mode) = self.mode {
             overrides.set_mode(mode.into());
         }
-        let wrong = |option: &'static str| move |why: String| Failure::usage(format!("{option}: {why}"));
+        let wrong =
+            |option: &'static str| move |why: String| Failure::usage(format!("{option}: {why}"));
         for name in &self.without {
-            overrides.leave_out(&simulation.features(), name).map_err(wrong("--without"))?;
+            overrides
+                .leave_out(&simulation.features(), name)
+                .map_err(wrong("--without"))?;
         }
         for setting in &self.with {
             overrides.set(setting).map_err(wrong("--with"))?;
@@ -93,20 +99,33 @@ mod tests {
     }
 
     fn parse(line: &str) -> Result<Case, String> {
-        let line = Line::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string())?;
-        line.selection.case(&crate::target::registers()).map_err(|failure| failure.to_string())
+        let line =
+            Line::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string())?;
+        line.selection
+            .case(&crate::target::registers())
+            .map_err(|failure| failure.to_string())
     }
 
     #[test]
     fn printed_arguments_can_be_parsed() {
         for arguments in [
             "--seed 7",
-            "--seed 7 --mode raft --without loss,splits --with fault-time=120000us,nodes=3 --faults pause1,kill2",
+            "--seed 7 --mode raft --without loss,splits --with fault-time=120000us,nodes=3 \
+             --faults pause1,kill2",
             "--seed 7 --faults none",
         ] {
-            assert_eq!(parse(&format!("x {arguments}")).expect("right").to_string(), arguments);
+            assert_eq!(
+                parse(&format!("x {arguments}")).expect("right").to_string(),
+                arguments
+            );
         }
-        for wrong in ["--without snow", "--with snow=1", "--with nodes=0", "--faults snow1", "--mode snow"] {
+        for wrong in [
+            "--without snow",
+            "--with snow=1",
+            "--with nodes=0",
+            "--faults snow1",
+            "--mode snow",
+        ] {
             assert!(parse(&format!("x --seed 7 {wrong}")).is_err(), "{wrong}");
         }
     }

@@ -45,7 +45,13 @@ mod tests {
         let mut locations = BTreeMap::new();
         for guard in guard::all() {
             let other = locations.insert(guard.name(), guard.location());
-            assert_eq!(other, None, "{} is also at {}", guard.name(), guard.location());
+            assert_eq!(
+                other,
+                None,
+                "{} is also at {}",
+                guard.name(),
+                guard.location()
+            );
         }
     }
 }

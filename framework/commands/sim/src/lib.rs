@@ -47,18 +47,19 @@ pub use self::target::Simulations;
 /// failure.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit codes: 0 no failure, 1 an invariant was violated or an error was logged, 2 invalid arguments, 3 no \
-    recovery after the faults, 4 panic, 5 the history was too complex to check.\n\n\
-    Examples:\n  \
-        hovercraft sim run --seed 7                the seed also chooses the mode and the size\n  \
-        hovercraft sim run --seed 7 --mode hovercraft --with nodes=3\n  \
-        hovercraft sim replay --seed 7             repeat the run and print its last events\n  \
-        hovercraft sim replay --seed 7 --html run.html  also write a page with a diagram\n  \
-        hovercraft sim run --seed 7 --without loss,kills --with clients=1\n  \
-        hovercraft sim swarm --minutes 5           as many runs as possible in 5 minutes\n  \
-        hovercraft sim swarm --hours 12 --resume swarm.json  continue a long swarm, and save what fails\n  \
-        hovercraft sim swarm --runs 1000 --seed 1  always the same 1000 runs\n  \
-        hovercraft sim swarm --mode raft           only clusters in mode raft"
+    after_help = "Exit codes: 0 no failure, 1 an invariant was violated or an error was logged, 2 \
+                  invalid arguments, 3 no recovery after the faults, 4 panic, 5 the history was \
+                  too complex to check.\n\n\
+    Examples:\n  hovercraft sim run --seed 7                the seed also chooses the mode and the \
+                  size\n  hovercraft sim run --seed 7 --mode hovercraft --with nodes=3\n  \
+                  hovercraft sim replay --seed 7             repeat the run and print its last \
+                  events\n  hovercraft sim replay --seed 7 --html run.html  also write a page with \
+                  a diagram\n  hovercraft sim run --seed 7 --without loss,kills --with \
+                  clients=1\n  hovercraft sim swarm --minutes 5           as many runs as possible \
+                  in 5 minutes\n  hovercraft sim swarm --hours 12 --resume swarm.json  continue a \
+                  long swarm, and save what fails\n  hovercraft sim swarm --runs 1000 --seed 1  \
+                  always the same 1000 runs\n  hovercraft sim swarm --mode raft           only \
+                  clusters in mode raft"
 )]
 struct Args {
     #[command(subcommand)]

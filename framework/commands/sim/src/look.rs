@@ -29,7 +29,10 @@ pub(crate) struct RecordingArgs {
 const DATAGRAMS_MAX: usize = 50_000;
 
 fn parse_count(text: &str) -> Result<usize, String> {
-    text.parse().ok().filter(|count| *count > 0).ok_or_else(|| "expected a number greater than 0".to_owned())
+    text.parse()
+        .ok()
+        .filter(|count| *count > 0)
+        .ok_or_else(|| "expected a number greater than 0".to_owned())
 }
 
 impl RecordingArgs {

@@ -7,7 +7,9 @@ use std::process::ExitCode;
 use std::sync::{Condvar, Mutex, OnceLock, mpsc};
 use std::time::Duration;
 
-use hovercraft_commands::output::{EXIT_FAILED, Failure, counted, grouped, say, tell, tell_progress};
+use hovercraft_commands::output::{
+    EXIT_FAILED, Failure, counted, grouped, say, tell, tell_progress,
+};
 use r2p2_udp::Clock;
 use simulator::swarm::{Case, Explorer, Overrides, Report, Verdict};
 
@@ -57,12 +59,19 @@ pub(crate) struct Swarm {
 fn parse_minutes(text: &str) -> Result<Duration, String> {
     let wrong = || "expected minutes greater than 0, such as 5 or 0.5".to_owned();
     let minutes: f64 = text.parse().map_err(|_| wrong())?;
-    if minutes > 0.0 { Duration::try_from_secs_f64(minutes * 60.0).map_err(|_| wrong()) } else { Err(wrong()) }
+    if minutes > 0.0 {
+        Duration::try_from_secs_f64(minutes * 60.0).map_err(|_| wrong())
+    } else {
+        Err(wrong())
+    }
 }
 
 fn parse_hours(text: &str) -> Result<Duration, String> {
-    let hours = parse_minutes(text).map_err(|_| "expected hours greater than 0, such as 12 or 0.5".to_owned())?;
-    hours.checked_mul(60).ok_or_else(|| "expected fewer hours".to_owned())
+    let hours = parse_minutes(text)
+        .map_err(|_| "expected hours greater than 0, such as 12 or 0.5".to_owned())?;
+    hours
+        .checked_mul(60)
+        .ok_or_else(|| "expected fewer hours".to_owned())
 }
 
 impl Swarm {
@@ -77,7 +86,12 @@ impl Swarm {
         let mut swarm_seed = self.seed.unwrap_or_else(rand_seed);
         let mut saved = None;
         if let Some(path) = &self.resume {
-            let file = Saved::open(path, self.seed, &target.swarm_options(&overrides), swarm_seed)?;
+            let file = Saved::open(
+                path,
+                self.seed,
+                &target.swarm_options(&overrides),
+                swarm_seed,
+            )?;
             swarm_seed = file.seed();
             saved = Some(Mutex::new(file));
         }
@@ -87,23 +101,41 @@ impl Swarm {
             say(format!("{}\n", summary.guards.table()));
         }
         if let Some(saved) = saved {
-            let saved = saved.into_inner().expect("no thread panicked while it held the lock");
+            let saved = saved
+                .into_inner()
+                .expect("no thread panicked while it held the lock");
             saved.save()?;
             Self::tell(target, &summary, &overrides, None);
             let failed = saved.failed_count();
-            say(format!("{} runs since the first start, {} failed", grouped(saved.next()), grouped(failed)));
+            say(format!(
+                "{} runs since the first start, {} failed",
+                grouped(saved.next()),
+                grouped(failed)
+            ));
             return Ok(ExitCode::from(if failed == 0 { 0 } else { EXIT_FAILED }));
         }
-        let failed = failed.map(|report| (Case { seed: report.seed, overrides: overrides.clone() }, report));
+        let failed = failed.map(|report| {
+            (
+                Case {
+                    seed: report.seed,
+                    overrides: overrides.clone(),
+                },
+                report,
+            )
+        });
         if !self.json {
             Self::tell(target, &summary, &overrides, failed.as_ref());
         }
-        let shrunk = failed.as_ref().and_then(|(case, report)| self.smaller.of(target, case, report, self.json));
+        let shrunk = failed
+            .as_ref()
+            .and_then(|(case, report)| self.smaller.of(target, case, report, self.json));
         match (&failed, &shrunk) {
             _ if self.json => {
                 let mut json = summary.to_json(swarm_seed);
-                json["failed"] =
-                    failed.as_ref().map(|(case, report)| report::to_json(target, case, report, shrunk.as_ref())).into();
+                json["failed"] = failed
+                    .as_ref()
+                    .map(|(case, report)| report::to_json(target, case, report, shrunk.as_ref()))
+                    .into();
                 say(json);
             }
             (Some((case, _)), Some(shrunk)) => report::tell_shrunk(target, case, shrunk),
@@ -126,34 +158,54 @@ impl Swarm {
         saved: Option<&Mutex<Saved>>,
     ) -> Result<(Summary, Option<Report>), Failure> {
         let clock = Clock::new();
-        let runs_max = self.runs.unwrap_or(if self.limit().is_some() { u64::MAX } else { 1000 });
+        let runs_max = self.runs.unwrap_or(if self.limit().is_some() {
+            u64::MAX
+        } else {
+            1000
+        });
         let first = saved.map_or(0, |saved| saved.lock().expect(UNPOISONED).next());
         let runs_max = runs_max.saturating_add(first);
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         if !self.json {
-            let runs =
-                self.runs.or((self.limit().is_none()).then_some(runs_max - first)).map(|runs| counted(runs, "run"));
+            let runs = self
+                .runs
+                .or((self.limit().is_none()).then_some(runs_max - first))
+                .map(|runs| counted(runs, "run"));
             let time = self.limit().map(|time| format!("{time:?}"));
             let bounds: Vec<String> = [runs, time].into_iter().flatten().collect();
             let options = target.swarm_options(overrides);
             let threads = counted(threads as u64, "thread");
-            say(format!("swarm with seed {swarm_seed}{options}: {} on {threads}", bounds.join(" or ")));
+            say(format!(
+                "swarm with seed {swarm_seed}{options}: {} on {threads}",
+                bounds.join(" or ")
+            ));
         }
-        let (seeds, summary) = (Seeds::new(swarm_seed, first), Mutex::new(Summary::default()));
+        let seeds = Seeds::new(swarm_seed, first);
+        let summary = Mutex::new(Summary::default());
         // The first failed run, or the first error of the file, ends the swarm.
-        let (failed, broken) = (OnceLock::new(), OnceLock::new());
+        let failed = OnceLock::new();
+        let broken = OnceLock::new();
         let (done, progress) = mpsc::channel::<()>();
         std::thread::scope(|scope| {
             for _ in 0..threads {
                 let done = done.clone();
-                let (seeds, summary, failed, clock, broken) = (&seeds, &summary, &failed, &clock, &broken);
+                let seeds = &seeds;
+                let summary = &summary;
+                let failed = &failed;
+                let clock = &clock;
+                let broken = &broken;
                 scope.spawn(move || {
                     let _done = done;
                     while failed.get().is_none() && broken.get().is_none() {
-                        let late = self.limit().is_some_and(|limit| clock.now().since(r2p2::Instant::ZERO) >= limit);
+                        let late = self
+                            .limit()
+                            .is_some_and(|limit| clock.now().since(r2p2::Instant::ZERO) >= limit);
                         let next = if late { None } else { seeds.begin(runs_max) };
                         let Some((number, seed)) = next else { break };
-                        let case = Case { seed, overrides: overrides.clone() };
+                        let case = Case {
+                            seed,
+                            overrides: overrides.clone(),
+                        };
                         let report = target.simulation.run(&case);
                         seeds.end(number, &report);
                         let mut summary = summary.lock().expect(UNPOISONED);
@@ -166,9 +218,17 @@ impl Swarm {
                             let has_failed = report.verdict != Verdict::Clean;
                             let failure = has_failed.then_some((&case, &report));
                             if has_failed {
-                                say(format!("{}: {}", report.verdict.name(), target.replay_command(&case)));
+                                say(format!(
+                                    "{}: {}",
+                                    report.verdict.name(),
+                                    target.replay_command(&case)
+                                ));
                             }
-                            if let Err(error) = saved.lock().expect(UNPOISONED).ended(target, number, failure) {
+                            if let Err(error) = saved
+                                .lock()
+                                .expect(UNPOISONED)
+                                .ended(target, number, failure)
+                            {
                                 _ = broken.set(error);
                             }
                         } else if report.has_failed() {
@@ -180,15 +240,20 @@ impl Swarm {
             drop(done);
             // Nothing is ever sent: the channel closes when the last thread ends.
             let mut minutes = 0;
-            while progress.recv_timeout(Duration::from_millis(500)) == Err(mpsc::RecvTimeoutError::Timeout) {
+            while progress.recv_timeout(Duration::from_millis(500))
+                == Err(mpsc::RecvTimeoutError::Timeout)
+            {
                 let elapsed = clock.now().since(r2p2::Instant::ZERO);
                 if let Some(saved) = saved {
                     if elapsed.as_secs() / 60 > minutes {
                         minutes = elapsed.as_secs() / 60;
                         let runs = grouped(summary.lock().expect(UNPOISONED).runs);
                         let saved = saved.lock().expect(UNPOISONED);
-                        let (all, failed) = (grouped(saved.next()), grouped(saved.failed_count()));
-                        say(format!("{minutes} min: {runs} runs now, {all} in all, {failed} failed"));
+                        let all = grouped(saved.next());
+                        let failed = grouped(saved.failed_count());
+                        say(format!(
+                            "{minutes} min: {runs} runs now, {all} in all, {failed} failed"
+                        ));
                         // The next minute tries again, and the end reports a failure.
                         _ = saved.save();
                     }
@@ -196,8 +261,11 @@ impl Swarm {
                 }
                 if !self.json && io::stderr().is_terminal() {
                     let summary = summary.lock().expect(UNPOISONED);
-                    let (runs, delivered) = (grouped(summary.runs), grouped(summary.delivered));
-                    tell_progress(format_args!("\r{runs} runs, {delivered} datagrams, {elapsed:.0?} "));
+                    let runs = grouped(summary.runs);
+                    let delivered = grouped(summary.delivered);
+                    tell_progress(format_args!(
+                        "\r{runs} runs, {delivered} datagrams, {elapsed:.0?} "
+                    ));
                 }
             }
         });
@@ -210,18 +278,34 @@ impl Swarm {
         Ok((summary.into_inner().expect(UNPOISONED), failed.into_inner()))
     }
 
-    fn tell(target: Target<'_>, summary: &Summary, overrides: &Overrides, failed: Option<&(Case, Report)>) {
+    fn tell(
+        target: Target<'_>,
+        summary: &Summary,
+        overrides: &Overrides,
+        failed: Option<&(Case, Report)>,
+    ) {
         for table in summary.tables() {
             say(format!("{table}\n"));
         }
         if let Some((count, shares)) = summary.failovers() {
-            let shares = shares.map(|(name, gap)| format!("{name} {gap:.3?}")).join(", ");
-            say(format!("failovers: {}; time until clients got replies again: {shares}", grouped(count as u64)));
+            let shares = shares
+                .map(|(name, gap)| format!("{name} {gap:.3?}"))
+                .join(", ");
+            say(format!(
+                "failovers: {}; time until clients got replies again: {shares}",
+                grouped(count as u64)
+            ));
         }
         say(&summary.exercised);
         for &seed in &summary.undecided {
-            let case = Case { seed, overrides: overrides.clone() };
-            say(format!("undecided, the history is too complex to check: {}", target.replay_command(&case)));
+            let case = Case {
+                seed,
+                overrides: overrides.clone(),
+            };
+            say(format!(
+                "undecided, the history is too complex to check: {}",
+                target.replay_command(&case)
+            ));
         }
         match failed {
             Some((case, report)) => {
@@ -252,7 +336,10 @@ struct Seeds {
 
 impl Seeds {
     fn new(swarm: u64, first: u64) -> Self {
-        Self { state: Mutex::new((Explorer::new(swarm, first), first)), ended: Condvar::new() }
+        Self {
+            state: Mutex::new((Explorer::new(swarm, first), first)),
+            ended: Condvar::new(),
+        }
     }
 
     /// Returns the number and the random seed of the next simulation run, or `None` once `end` runs

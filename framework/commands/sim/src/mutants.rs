@@ -54,9 +54,16 @@ struct Ended {
 impl Mutants {
     pub(crate) fn run(&self) -> Result<ExitCode, Failure> {
         let target = self.target.target()?;
-        let mutations = if self.only.is_empty() { Mutation::ALL.to_vec() } else { self.only.clone() };
+        let mutations = if self.only.is_empty() {
+            Mutation::ALL.to_vec()
+        } else {
+            self.only.clone()
+        };
         let ended = self.hunt(target.simulation, &mutations);
-        let missed = ended.iter().filter(|ended| ended.hunt.found.is_none()).count();
+        let missed = ended
+            .iter()
+            .filter(|ended| ended.hunt.found.is_none())
+            .count();
         if self.json {
             let mutations: Vec<Value> = ended.iter().map(|ended| ended.to_json(target)).collect();
             say(json!({ "seed": self.seed, "mutations": mutations, "missed": missed }));
@@ -87,50 +94,82 @@ impl Mutants {
     fn hunt(&self, simulation: &Simulation, mutations: &[Mutation]) -> Vec<Ended> {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         let limit = Duration::from_secs(self.seconds_per_mutant.into());
-        let (clock, next) = (Clock::new(), AtomicUsize::new(0));
+        let clock = Clock::new();
+        let next = AtomicUsize::new(0);
         let ended = Mutex::new(Vec::new());
         std::thread::scope(|scope| {
             for _ in 0..threads {
                 scope.spawn(|| {
-                    while let Some(&mutation) = mutations.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    while let Some(&mutation) = mutations.get(next.fetch_add(1, Ordering::Relaxed))
+                    {
                         let began = clock.now();
                         let real = || clock.now().since(began);
-                        let first = simulation.recorded_seed(mutation.name()).filter(|_| !self.fresh);
+                        let first = simulation
+                            .recorded_seed(mutation.name())
+                            .filter(|_| !self.fresh);
                         let hunt = mutants::hunt(simulation, mutation, first, self.seed, |runs| {
                             self.progress(clock.now(), mutation, runs);
                             real() < limit
                         });
                         let hunted = Ended { hunt, real: real() };
-                        let mut ended = ended.lock().expect("no thread panics while it holds the lock");
+                        let mut ended = ended
+                            .lock()
+                            .expect("no thread panics while it holds the lock");
                         ended.push(hunted);
                         if let (false, Some(hunted)) = (self.json, ended.last()) {
                             clear_progress();
-                            tell(format_args!("{:>3}/{} {}", ended.len(), mutations.len(), hunted.line()));
+                            tell(format_args!(
+                                "{:>3}/{} {}",
+                                ended.len(),
+                                mutations.len(),
+                                hunted.line()
+                            ));
                         }
                     }
                 });
             }
         });
-        let mut ended = ended.into_inner().expect("no thread panicked while it held the lock");
-        ended.sort_by_key(|ended| mutations.iter().position(|mutation| *mutation == ended.hunt.mutation));
+        let mut ended = ended
+            .into_inner()
+            .expect("no thread panicked while it held the lock");
+        ended.sort_by_key(|ended| {
+            mutations
+                .iter()
+                .position(|mutation| *mutation == ended.hunt.mutation)
+        });
         ended
     }
 
     fn progress(&self, now: Instant, mutation: Mutation, runs: u64) {
         if !self.json && io::stderr().is_terminal() && runs.is_multiple_of(8) {
             clear_progress();
-            tell_progress(format_args!("{:.0?}: {mutation}, {} runs", now.since(Instant::ZERO), grouped(runs)));
+            tell_progress(format_args!(
+                "{:.0?}: {mutation}, {} runs",
+                now.since(Instant::ZERO),
+                grouped(runs)
+            ));
         }
     }
 }
 
 impl Ended {
     fn found_by(&self) -> String {
-        self.hunt.found.as_ref().map_or("NOT DETECTED".to_owned(), |report| mutants::kind(&report.verdict))
+        self.hunt
+            .found
+            .as_ref()
+            .map_or("NOT DETECTED".to_owned(), |report| {
+                mutants::kind(&report.verdict)
+            })
     }
 
     fn line(&self) -> String {
-        format!("{}: {} after {} runs, {:.1?}", self.hunt.mutation, self.found_by(), grouped(self.hunt.runs), self.real)
+        format!(
+            "{}: {} after {} runs, {:.1?}",
+            self.hunt.mutation,
+            self.found_by(),
+            grouped(self.hunt.runs),
+            self.real
+        )
     }
 
     fn replay(&self, target: Target<'_>) -> Option<String> {
@@ -153,7 +192,8 @@ impl Ended {
     }
 
     fn to_json(&self, target: Target<'_>) -> Value {
-        let (hunt, found) = (&self.hunt, self.hunt.found.as_ref());
+        let hunt = &self.hunt;
+        let found = self.hunt.found.as_ref();
         json!({
             "mutation": hunt.mutation.name(),
             "section": hunt.mutation.section(),

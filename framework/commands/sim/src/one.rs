@@ -70,10 +70,15 @@ impl Replay {
         }
         let simulation = target.simulation;
         let (report, recording) = match self.look.datagrams() {
-            Some(datagrams) => {
-                run_again(simulation, || simulation.record(&case, datagrams), |(report, _)| report.has_failed())
-            }
-            None => (run_again(simulation, || simulation.run(&case), Report::has_failed), None),
+            Some(datagrams) => run_again(
+                simulation,
+                || simulation.record(&case, datagrams),
+                |(report, _)| report.has_failed(),
+            ),
+            None => (
+                run_again(simulation, || simulation.run(&case), Report::has_failed),
+                None,
+            ),
         };
         if self.json {
             say(report::to_json(target, &case, &report, None));

@@ -36,7 +36,10 @@ pub(crate) fn exit_code(verdict: &Verdict) -> ExitCode {
 /// if the run failed or is undecided.
 pub(crate) fn tell(target: Target<'_>, case: &Case, report: &Report, recent: bool) {
     if recent || report.verdict != Verdict::Clean {
-        say(format!("last events (the run took {:.3} ms of virtual time):", report.time.as_secs_f64() * 1e3));
+        say(format!(
+            "last events (the run took {:.3} ms of virtual time):",
+            report.time.as_secs_f64() * 1e3
+        ));
         for line in &report.recent[report.recent.len().saturating_sub(RECENT)..] {
             say(line);
         }
@@ -54,26 +57,46 @@ pub(crate) fn tell(target: Target<'_>, case: &Case, report: &Report, recent: boo
     }
     say(&report.verdict);
     if report.verdict != Verdict::Clean {
-        say(format!("seed {}; replay with: {}", report.seed, target.replay_command(case)));
-        say(format!("diagram of the run: {} --html run.html", target.replay_command(case)));
+        say(format!(
+            "seed {}; replay with: {}",
+            report.seed,
+            target.replay_command(case)
+        ));
+        say(format!(
+            "diagram of the run: {} --html run.html",
+            target.replay_command(case)
+        ));
     }
 }
 
 /// Prints the smallest run that fails in the same way.
 pub(crate) fn tell_shrunk(target: Target<'_>, case: &Case, shrunk: &Shrunk) {
-    let (before, after) = (case.options(), shrunk.case.options());
-    let Shrunk { report, tried, complete, .. } = shrunk;
+    let before = case.options();
+    let after = shrunk.case.options();
+    let Shrunk {
+        report,
+        tried,
+        complete,
+        ..
+    } = shrunk;
     if shrunk.case == *case {
-        say(format!("no smaller run fails in the same way ({tried} tried)"));
+        say(format!(
+            "no smaller run fails in the same way ({tried} tried)"
+        ));
         return;
     }
     say(format!(
         "smaller run with the same failure, found after {tried} runs{}:",
-        if *complete { "" } else { " (search stopped early)" }
+        if *complete {
+            ""
+        } else {
+            " (search stopped early)"
+        }
     ));
     say(target.simulation.describe(&shrunk.case));
     say(format!(
-        "{} of {} faults, {} of {} clients, {} of {} nodes, {} of {} operations each, {:?} of {:?} fault time",
+        "{} of {} faults, {} of {} clients, {} of {} nodes, {} of {} operations each, {:?} of \
+         {:?} fault time",
         after.faults().len(),
         before.faults().len(),
         after.clients.count(),
@@ -86,10 +109,18 @@ pub(crate) fn tell_shrunk(target: Target<'_>, case: &Case, shrunk: &Shrunk) {
         before.schedule.fault_time
     ));
     say(&report.verdict);
-    say(format!("replay with: {}", target.replay_command(&shrunk.case)));
+    say(format!(
+        "replay with: {}",
+        target.replay_command(&shrunk.case)
+    ));
 }
 
-pub(crate) fn to_json(target: Target<'_>, case: &Case, report: &Report, shrunk: Option<&Shrunk>) -> Value {
+pub(crate) fn to_json(
+    target: Target<'_>,
+    case: &Case,
+    report: &Report,
+    shrunk: Option<&Shrunk>,
+) -> Value {
     let detail = (report.verdict != Verdict::Clean).then(|| report.verdict.to_string());
     json!({
         "seed": report.seed,
@@ -150,7 +181,12 @@ mod tests {
     fn the_json_has_verdict_and_trace() {
         let registers = crate::target::registers();
         let report = registers.run(&Case::of(swarm::seed_of(1, 2)));
-        let json = to_json(Target::new(&registers), &Case::of(report.seed), &report, None);
+        let json = to_json(
+            Target::new(&registers),
+            &Case::of(report.seed),
+            &report,
+            None,
+        );
         assert_eq!(json["verdict"], "clean");
         assert_eq!(json["trace"], format!("{:016x}", report.trace));
     }

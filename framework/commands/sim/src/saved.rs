@@ -35,26 +35,45 @@ pub(crate) struct Saved {
 impl Saved {
     /// Reads the saved progress of a long series of simulated runs from `path`. Starts a new series
     /// if the file does not exist.
-    pub(crate) fn open(path: &Path, seed: Option<u64>, options: &str, new_seed: u64) -> Result<Self, Failure> {
+    pub(crate) fn open(
+        path: &Path,
+        seed: Option<u64>,
+        options: &str,
+        new_seed: u64,
+    ) -> Result<Self, Failure> {
         let path = path.to_owned();
         let overrides = options.to_owned();
         let shown = path.display().to_string();
         let text = match hovercraft_config::trusted::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                let new = Self { path, seed: seed.unwrap_or(new_seed), overrides, ..Self::default() };
+                let new = Self {
+                    path,
+                    seed: seed.unwrap_or(new_seed),
+                    overrides,
+                    ..Self::default()
+                };
                 new.save()?;
                 return Ok(new);
             }
             Err(error) => return Err(Failure::new(format!("cannot read {shown}: {error}"))),
         };
-        let malformed = |_| Failure::usage(format!("{shown} is not the file of a swarm; choose another name"));
-        let saved = Self { path, ..serde_json::from_str(&text).map_err(malformed)? };
+        let malformed = |_| {
+            Failure::usage(format!(
+                "{shown} is not the file of a swarm; choose another name"
+            ))
+        };
+        let saved = Self {
+            path,
+            ..serde_json::from_str(&text).map_err(malformed)?
+        };
         if seed.is_some_and(|seed| seed != saved.seed) || saved.overrides != overrides {
-            return Err(Failure::usage(format!("{shown} belongs to another swarm")).todo(format!(
-                "It was started with `--seed {}{}`. Use these options, or another file.",
-                saved.seed, saved.overrides
-            )));
+            return Err(
+                Failure::usage(format!("{shown} belongs to another swarm")).todo(format!(
+                    "It was started with `--seed {}{}`. Use these options, or another file.",
+                    saved.seed, saved.overrides
+                )),
+            );
         }
         Ok(saved)
     }
@@ -84,7 +103,9 @@ impl Saved {
         while self.ended.remove(&self.next) {
             self.next += 1;
         }
-        let Some((case, report)) = failed else { return Ok(()) };
+        let Some((case, report)) = failed else {
+            return Ok(());
+        };
         let replay = target.replay_command(case);
         // A continued swarm repeats the runs that had ended behind one that was interrupted.
         if self.failed.iter().any(|known| known["replay"] == replay) {
@@ -107,7 +128,8 @@ impl Saved {
         let part = self.path.with_extension("part");
         let written = hovercraft_config::trusted::write(&part, format!("{json:#}\n"))
             .and_then(|()| std::fs::rename(&part, &self.path));
-        written.map_err(|error| Failure::new(format!("cannot write {}: {error}", self.path.display())))
+        written
+            .map_err(|error| Failure::new(format!("cannot write {}: {error}", self.path.display())))
     }
 }
 
@@ -119,7 +141,8 @@ mod tests {
 
     #[test]
     fn a_swarm_continues_where_it_ended_and_keeps_failed_runs() {
-        let path = std::env::temp_dir().join(format!("hovercraft-swarm-{}.json", std::process::id()));
+        let path =
+            std::env::temp_dir().join(format!("hovercraft-swarm-{}.json", std::process::id()));
         let registers = crate::target::registers();
         let target = Target::new(&registers);
         let mut saved = Saved::open(&path, None, "", 7).expect("the file is new");
@@ -127,11 +150,24 @@ mod tests {
         let report = registers.run(&Case::of(swarm::seed_of(1, 1)));
         saved.ended(target, 1, None).expect("nothing is written");
         assert_eq!(saved.next(), 0);
-        saved.ended(target, 0, Some((&case, &report))).expect("the directory is writable");
+        saved
+            .ended(target, 0, Some((&case, &report)))
+            .expect("the directory is writable");
         let again = Saved::open(&path, None, "", 8).expect("the file is valid");
-        assert_eq!((again.seed(), again.next(), again.failed_count(), again.failed.len()), (7, 2, 1, 1));
+        assert_eq!(
+            (
+                again.seed(),
+                again.next(),
+                again.failed_count(),
+                again.failed.len()
+            ),
+            (7, 2, 1, 1)
+        );
         assert!(Saved::open(&path, Some(8), "", 8).is_err(), "another seed");
-        assert!(Saved::open(&path, None, " --app locks", 8).is_err(), "another service");
+        assert!(
+            Saved::open(&path, None, " --app locks", 8).is_err(),
+            "another service"
+        );
         std::fs::write(&path, "[]").expect("the directory is writable");
         assert!(Saved::open(&path, None, "", 8).is_err(), "not a swarm");
         std::fs::remove_file(&path).expect("the file exists");

@@ -21,14 +21,25 @@ pub(crate) struct ShrinkArgs {
     #[arg(long)]
     no_shrink: bool,
     /// Time limit for the reduction in seconds.
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, conflicts_with = "no_shrink")]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 60,
+        conflicts_with = "no_shrink"
+    )]
     shrink_time: u64,
 }
 
 impl ShrinkArgs {
     /// Returns the smallest run with the same failure that a limited search finds. `None` if the
     /// run did not fail, or with `--no-shrink`.
-    pub(crate) fn of(&self, target: Target<'_>, case: &Case, report: &Report, silent: bool) -> Option<Shrunk> {
+    pub(crate) fn of(
+        &self,
+        target: Target<'_>,
+        case: &Case,
+        report: &Report,
+        silent: bool,
+    ) -> Option<Shrunk> {
         if self.no_shrink || !report.has_failed() {
             return None;
         }

@@ -55,7 +55,11 @@ impl Count {
     /// Returns the total and the number of runs as two table cells. A total of zero is printed as
     /// "never", to stand out.
     fn cells(self) -> [String; 2] {
-        if self.sum == 0 { ["never".to_owned(), String::new()] } else { [grouped(self.sum), grouped(self.runs)] }
+        if self.sum == 0 {
+            ["never".to_owned(), String::new()]
+        } else {
+            [grouped(self.sum), grouped(self.runs)]
+        }
     }
 }
 
@@ -81,7 +85,13 @@ impl Summary {
         }
         for (kind, fates) in report.traffic.iter() {
             let counts = self.messages.entry(kind).or_default();
-            let fates = [fates.delivered, fates.reordered, fates.lost, fates.duplicated, fates.corrupted];
+            let fates = [
+                fates.delivered,
+                fates.reordered,
+                fates.lost,
+                fates.duplicated,
+                fates.corrupted,
+            ];
             for (count, fate) in counts.iter_mut().zip(fates) {
                 count.add(fate);
             }
@@ -98,7 +108,10 @@ impl Summary {
         gaps.sort_unstable();
         let last = gaps.len().checked_sub(1)?;
         let shares = [("p50", 50), ("p90", 90), ("p99", 99), ("longest", 100)];
-        Some((gaps.len(), shares.map(|(name, share)| (name, gaps[last * share / 100]))))
+        Some((
+            gaps.len(),
+            shares.map(|(name, share)| (name, gaps[last * share / 100])),
+        ))
     }
 
     /// Tables of injected faults, messages and reached states.
@@ -112,7 +125,12 @@ impl Summary {
             let counts = self.messages.get(kind).copied().unwrap_or_default();
             let [delivered, runs] = counts[0].cells();
             let others = counts[1..].iter().map(|count| count.cells()[0].clone());
-            messages.row([kind.to_owned(), delivered].into_iter().chain(others).chain([runs]));
+            messages.row(
+                [kind.to_owned(), delivered]
+                    .into_iter()
+                    .chain(others)
+                    .chain([runs]),
+            );
         }
         let mut states = Table::new(&["reached state", "total", "runs"]);
         for (mode, runs) in &self.modes {
@@ -126,8 +144,13 @@ impl Summary {
     }
 
     pub(crate) fn to_json(&self, swarm_seed: u64) -> Value {
-        let by_fate = |counts: [Count; 5]| FATES.into_iter().zip(counts).collect::<BTreeMap<_, _>>();
-        let messages: BTreeMap<_, _> = self.messages.iter().map(|(kind, counts)| (kind, by_fate(*counts))).collect();
+        let by_fate =
+            |counts: [Count; 5]| FATES.into_iter().zip(counts).collect::<BTreeMap<_, _>>();
+        let messages: BTreeMap<_, _> = self
+            .messages
+            .iter()
+            .map(|(kind, counts)| (kind, by_fate(*counts)))
+            .collect();
         json!({
             "seed": swarm_seed,
             "runs": self.runs,
@@ -157,21 +180,31 @@ mod tests {
 
     #[test]
     fn totals_include_every_run() {
-        let seed =
-            (0..).map(|number| swarm::seed_of(1, number)).find(|seed| swarm::Options::draw(*seed).cluster.nodes >= 3);
-        let report =
-            crate::target::registers().run(&swarm::Case::of(seed.expect("some seed draws three nodes or more")));
+        let seed = (0..)
+            .map(|number| swarm::seed_of(1, number))
+            .find(|seed| swarm::Options::draw(*seed).cluster.nodes >= 3);
+        let report = crate::target::registers().run(&swarm::Case::of(
+            seed.expect("some seed draws three nodes or more"),
+        ));
         let mut summary = Summary::default();
         summary.add(&report);
         summary.add(&report);
         assert_eq!((summary.runs, summary.delivered), (2, 2 * report.delivered));
         assert_eq!(summary.faults.len(), report::injected_faults(&report).len());
         let [_, messages, states] = summary.tables().map(|table| table.to_string());
-        assert!(messages.lines().any(|line| line.starts_with("feedback") && line.contains("never")), "{messages}");
+        assert!(
+            messages
+                .lines()
+                .any(|line| line.starts_with("feedback") && line.contains("never")),
+            "{messages}"
+        );
         assert_eq!(messages.lines().count(), 1 + KINDS.len());
         assert_eq!(states.lines().count(), 1 + 1 + STATES.len());
         let json = summary.to_json(1);
         assert_eq!(json["messages"]["append"]["delivered"]["runs"], 2);
-        assert_eq!(json["counters"]["writes_applied"]["count"], 2 * report.tally["writes_applied"]);
+        assert_eq!(
+            json["counters"]["writes_applied"]["count"],
+            2 * report.tally["writes_applied"]
+        );
     }
 }

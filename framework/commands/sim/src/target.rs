@@ -36,20 +36,33 @@ impl Simulations {
 /// Returns the simulation of the service with this name, or with `None` the default simulation.
 fn simulation_of(app: Option<&str>) -> Option<&'static Simulation> {
     let simulations = SIMULATIONS.get()?;
-    simulations.default.as_ref().filter(|_| app.is_none()).or_else(|| {
-        let app = app.or(catalog().default_app())?;
-        simulations.of_apps.iter().find(|(name, _)| name == app).map(|(_, simulation)| simulation)
-    })
+    simulations
+        .default
+        .as_ref()
+        .filter(|_| app.is_none())
+        .or_else(|| {
+            let app = app.or(catalog().default_app())?;
+            simulations
+                .of_apps
+                .iter()
+                .find(|(name, _)| name == app)
+                .map(|(_, simulation)| simulation)
+        })
 }
 
 /// Returns the services that have a simulation.
 fn simulated() -> impl Iterator<Item = &'static AnyApp> {
-    catalog().apps.iter().filter(|app| simulation_of(Some(&app.name)).is_some())
+    catalog()
+        .apps
+        .iter()
+        .filter(|app| simulation_of(Some(&app.name)).is_some())
 }
 
 /// Returns the help of `--app`, whose default depends on the application.
 fn app_help() -> String {
-    let has_own_default = SIMULATIONS.get().is_some_and(|simulations| simulations.default.is_some());
+    let has_own_default = SIMULATIONS
+        .get()
+        .is_some_and(|simulations| simulations.default.is_some());
     let default = match catalog().default_app() {
         Some(app) if !has_own_default => app,
         _ => "a built-in test service",
@@ -76,7 +89,8 @@ impl TargetArgs {
     pub(crate) fn target(&self) -> Result<Target<'_>, Failure> {
         let app = self.app.as_deref();
         let simulation = simulation_of(app);
-        let simulation = simulation.ok_or_else(|| Failure::usage("this program has no service to simulate"))?;
+        let simulation =
+            simulation.ok_or_else(|| Failure::usage("this program has no service to simulate"))?;
         Ok(Target { simulation, app })
     }
 }
@@ -85,20 +99,33 @@ impl<'a> Target<'a> {
     /// Selects `simulation` as the service to simulate, as if no `--app` option was given.
     #[cfg(test)]
     pub(crate) const fn new(simulation: &'a Simulation) -> Self {
-        Self { simulation, app: None }
+        Self {
+            simulation,
+            app: None,
+        }
     }
 
     /// Returns the options that select the runs of a swarm besides its seed, with a space before
     /// each.
     pub(crate) fn swarm_options(&self, overrides: &Overrides) -> String {
-        let app = self.app.map(|app| format!(" --app {app}")).unwrap_or_default();
+        let app = self
+            .app
+            .map(|app| format!(" --app {app}"))
+            .unwrap_or_default();
         format!("{app}{overrides}")
     }
 
     /// Returns the command that repeats a run.
     pub(crate) fn replay_command(&self, case: &Case) -> String {
-        let app = self.app.map(|app| format!("--app {app} ")).unwrap_or_default();
-        let command = format!("{} sim replay {app}{}", program_name(), self.simulation.arguments(case));
+        let app = self
+            .app
+            .map(|app| format!("--app {app} "))
+            .unwrap_or_default();
+        let command = format!(
+            "{} sim replay {app}{}",
+            program_name(),
+            self.simulation.arguments(case)
+        );
         #[cfg(feature = "mutations")]
         if let Some(mutation) = hovercraft_core::mutation::active() {
             return format!("{command} --mutation {mutation}");
@@ -126,8 +153,14 @@ mod tests {
     #[test]
     fn the_options_of_a_swarm_name_its_service() {
         let simulation = registers();
-        let locks = Target { simulation: &simulation, app: Some("locks") };
+        let locks = Target {
+            simulation: &simulation,
+            app: Some("locks"),
+        };
         assert_eq!(locks.swarm_options(&Overrides::default()), " --app locks");
-        assert_eq!(Target::new(&simulation).swarm_options(&Overrides::default()), "");
+        assert_eq!(
+            Target::new(&simulation).swarm_options(&Overrides::default()),
+            ""
+        );
     }
 }

@@ -15,12 +15,15 @@ use crate::output::{Failure, say};
 /// All nodes of a cluster have the same key file. Clusters on one machine create theirs by
 /// themselves. Clients on other machines get files of their own, which can be limited.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  \
-        hovercraft key new cluster.key                                create the key of a cluster\n  \
-        hovercraft key client alice --cluster cluster.key --read      a client that can only read\n  \
-        hovercraft key gateway --cluster cluster.key                  for a gateway on another machine\n\n\
-        Copy the files to their machines over a secure connection, and write `key_file = \"FILE\"` into the \
-        configuration there.")]
+#[command(
+    after_help = "Examples:\n  hovercraft key new cluster.key                                \
+                        create the key of a cluster\n  hovercraft key client alice --cluster \
+                        cluster.key --read      a client that can only read\n  hovercraft key \
+                        gateway --cluster cluster.key                  for a gateway on another \
+                        machine\n\n\
+        Copy the files to their machines over a secure connection, and write `key_file = \"FILE\"` \
+                        into the configuration there."
+)]
 pub(crate) struct Args {
     #[command(subcommand)]
     command: Command,
@@ -112,16 +115,29 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             keys::create_cluster(file).map_err(Failure::new)?;
             created(file, "the nodes and their operators");
         }
-        Command::Client { name, cluster, read, operate, expires, out } => {
-            let out = out.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.key")));
+        Command::Client {
+            name,
+            cluster,
+            read,
+            operate,
+            expires,
+            out,
+        } => {
+            let out = out
+                .clone()
+                .unwrap_or_else(|| PathBuf::from(format!("{name}.key")));
             let rights = match (read, operate) {
                 (true, _) => 0,
                 (_, true) => ClientKey::WRITE | ClientKey::OPERATE,
                 _ => ClientKey::WRITE,
             };
             let lifetime = expires.map(|days| Duration::from_secs(u64::from(days) * 86_400));
-            let number = keys::create_client(cluster, &out, name, rights, lifetime).map_err(Failure::new)?;
-            created(&out, &format!("the processes of this client (key number {number})"));
+            let number =
+                keys::create_client(cluster, &out, name, rights, lifetime).map_err(Failure::new)?;
+            created(
+                &out,
+                &format!("the processes of this client (key number {number})"),
+            );
         }
         Command::Gateway(RoleArgs { cluster, out }) => {
             let out = out.as_deref().unwrap_or(Path::new("gateway.key"));
@@ -134,21 +150,30 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             created(out, "aggregators");
         }
         Command::Metrics { cluster } => {
-            let keys = KeySource::File(cluster.clone()).load().map_err(Failure::new)?;
+            let keys = KeySource::File(cluster.clone())
+                .load()
+                .map_err(Failure::new)?;
             let token = keys.and_then(|keys| keys.metrics_token());
-            say(token.ok_or_else(|| Failure::new("this key file is for a client, which cannot read metrics"))?);
+            say(token.ok_or_else(|| {
+                Failure::new("this key file is for a client, which cannot read metrics")
+            })?);
         }
         Command::Replace { step, cluster } => {
             let (rotation, next) = match step {
                 Step::Add => (Rotation::Add, "`hovercraft key replace use`"),
-                Step::Use => (Rotation::Use, "give new files to clients, and run `hovercraft key replace drop`"),
-                Step::Drop => {
-                    (Rotation::Drop, "take a new backup: those from before `use` need the old file, or --trust")
-                }
+                Step::Use => (
+                    Rotation::Use,
+                    "give new files to clients, and run `hovercraft key replace drop`",
+                ),
+                Step::Drop => (
+                    Rotation::Drop,
+                    "take a new backup: those from before `use` need the old file, or --trust",
+                ),
             };
             keys::rotate(cluster, rotation).map_err(Failure::new)?;
             say(format_args!(
-                "{} is changed; copy it to all machines and restart the nodes one by one; give new files to network roles, then {next}",
+                "{} is changed; copy it to all machines and restart the nodes one by one; give \
+                 new files to network roles, then {next}",
                 cluster.display()
             ));
         }
@@ -159,6 +184,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 fn created(file: &Path, owner: &str) {
     let path = file.display();
     say(format_args!(
-        "{path} is for {owner}; keep it secret, and write key_file = \"{path}\" into their configuration"
+        "{path} is for {owner}; keep it secret, and write key_file = \"{path}\" into their \
+         configuration"
     ));
 }

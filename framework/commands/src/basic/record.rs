@@ -16,9 +16,10 @@ use crate::versions::{DIRECTORY, record};
 /// An existing file of this version is kept. The command fails if today's code behaves differently
 /// from that file, because such a change needs a higher VERSION.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  \
-        hovercraft record\n  \
-        hovercraft record --force    while no cluster or backup has this version")]
+#[command(
+    after_help = "Examples:\n  hovercraft record\n  hovercraft record --force    while no cluster \
+                  or backup has this version"
+)]
 pub(crate) struct Args {
     /// Directory of the recorded versions.
     #[arg(default_value = DIRECTORY)]
@@ -32,7 +33,16 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let app = args.service.app()?;
-    let candidate = app.candidate.as_ref().ok_or_else(|| Failure::usage("this service runs only in a node"))?;
-    say(record(candidate, &app.name, app.requests.as_ref(), &args.directory, args.force)?);
+    let candidate = app
+        .candidate
+        .as_ref()
+        .ok_or_else(|| Failure::usage("this service runs only in a node"))?;
+    say(record(
+        candidate,
+        &app.name,
+        app.requests.as_ref(),
+        &args.directory,
+        args.force,
+    )?);
     Ok(ExitCode::SUCCESS)
 }

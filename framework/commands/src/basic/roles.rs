@@ -21,10 +21,9 @@ use crate::signals::StopSignals;
 /// such as the C implementation, and for floods (docs/internals/protocol/flow-control.md).
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "The gateway keeps no durable state and can be restarted at any time. While it is down, clients send to the \
-    nodes directly after about a second.\n\n\
-    Example:\n  \
-        hovercraft gateway --config cluster.toml"
+    after_help = "The gateway keeps no durable state and can be restarted at any time. While it \
+                  is down, clients send to the nodes directly after about a second.\n\nExample:\n  \
+                  hovercraft gateway --config cluster.toml"
 )]
 pub(crate) struct GatewayArgs {
     /// The cluster's configuration file (TOML). It must have a section for the process that this
@@ -40,11 +39,10 @@ pub(crate) struct GatewayArgs {
 /// (docs/internals/protocol/aggregator.md).
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "The aggregator keeps no durable state and can be restarted at any time. While it is down, the cluster works \
-    as in mode hovercraft.\n\n\
-    Examples:\n  \
-        hovercraft aggregator --config cluster.toml\n  \
-        hovercraft aggregator --config one.toml --config two.toml    for two groups"
+    after_help = "The aggregator keeps no durable state and can be restarted at any time. While \
+                  it is down, the cluster works as in mode hovercraft.\n\nExamples:\n  hovercraft \
+                  aggregator --config cluster.toml\n  hovercraft aggregator --config one.toml \
+                  --config two.toml    for two groups"
 )]
 pub(crate) struct AggregatorArgs {
     /// Configuration of the cluster (TOML); repeat the option for several groups.
@@ -58,8 +56,7 @@ pub(crate) struct AggregatorArgs {
 /// = "unreplicated" and a section [router]. The servers register with the router, and reply to the
 /// clients directly (docs/internals/protocol/flow-control.md).
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Example:\n  \
-        hovercraft router --config workers.toml")]
+#[command(after_help = "Example:\n  hovercraft router --config workers.toml")]
 pub(crate) struct RouterArgs {
     /// Configuration with the section of this process (TOML).
     #[arg(long, value_name = "FILE")]
@@ -68,7 +65,9 @@ pub(crate) struct RouterArgs {
 
 pub(crate) fn gateway(args: &GatewayArgs) -> Result<ExitCode, Failure> {
     let address = |config: &ClusterConfig| Some(config.gateway?.address);
-    run(std::slice::from_ref(&args.config), address, |configs| roles::gateway(&configs[0]))
+    run(std::slice::from_ref(&args.config), address, |configs| {
+        roles::gateway(&configs[0])
+    })
 }
 
 pub(crate) fn aggregator(args: &AggregatorArgs) -> Result<ExitCode, Failure> {
@@ -77,7 +76,9 @@ pub(crate) fn aggregator(args: &AggregatorArgs) -> Result<ExitCode, Failure> {
 
 pub(crate) fn router(args: &RouterArgs) -> Result<ExitCode, Failure> {
     let address = |config: &ClusterConfig| Some(config.router.as_ref()?.address);
-    run(std::slice::from_ref(&args.config), address, |configs| roles::router(&configs[0]))
+    run(std::slice::from_ref(&args.config), address, |configs| {
+        roles::router(&configs[0])
+    })
 }
 
 /// `address` returns `None` if the configuration does not have the role, which `start` then
@@ -88,8 +89,11 @@ fn run(
     start: impl FnOnce(&[ClusterConfig]) -> Result<StartedRole, RoleStartError>,
 ) -> Result<ExitCode, Failure> {
     logging::start();
-    let configs: Vec<ClusterConfig> =
-        configs.iter().map(ClusterConfig::load).collect::<Result<_, _>>().map_err(Failure::usage)?;
+    let configs: Vec<ClusterConfig> = configs
+        .iter()
+        .map(ClusterConfig::load)
+        .collect::<Result<_, _>>()
+        .map_err(Failure::usage)?;
     let signals = StopSignals::listen()?;
     if let Some(address) = address(&configs[0]) {
         bypass::attach_and_drop_capabilities(&configs[0], address)?;
@@ -103,10 +107,13 @@ fn run(
         | RoleStartError::DifferentInterfaces { .. } => Failure::usage(error),
         error => Failure::new(error.to_string()),
     })?;
-    let (name, stopper) = (role.name(), role.stopper());
+    let name = role.name();
+    let stopper = role.stopper();
     signals.forward(move || stopper.stop())?;
     match role.wait() {
         Ok(()) => Ok(ExitCode::SUCCESS),
-        Err(error) => Err(Failure::new(format!("the {name} stopped because of an error: {error}"))),
+        Err(error) => Err(Failure::new(format!(
+            "the {name} stopped because of an error: {error}"
+        ))),
     }
 }

@@ -17,7 +17,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_config::ClientOptions;
-use hovercraft_runtime::client::{CallError, CallErrorKind, Class, Completion, Executed, PipelinedClient, Ticket};
+use hovercraft_runtime::client::{
+    CallError, CallErrorKind, Class, Completion, Executed, PipelinedClient, Ticket,
+};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 use rand::rngs::SmallRng;
@@ -99,10 +101,16 @@ pub struct Record {
 impl Record {
     fn add(&mut self, other: Self) {
         self.history.append(other.history);
-        other.outcomes.into_iter().for_each(|(outcome, count)| *self.outcomes.entry(outcome).or_default() += count);
+        other
+            .outcomes
+            .into_iter()
+            .for_each(|(outcome, count)| *self.outcomes.entry(outcome).or_default() += count);
         self.unanswered = self.unanswered.take().or(other.unanswered);
         self.errors.extend(other.errors);
-        other.replies.into_iter().for_each(|(from, count)| *self.replies.entry(from).or_default() += count);
+        other
+            .replies
+            .into_iter()
+            .for_each(|(from, count)| *self.replies.entry(from).or_default() += count);
         self.retransmitted += other.retransmitted;
         self.bundled += other.bundled;
         self.crashes += other.crashes;
@@ -158,7 +166,10 @@ impl Shared {
         let last = self.last_reply.fetch_max(now.as_nanos(), Ordering::Relaxed);
         let length = Duration::from_nanos(now.as_nanos().saturating_sub(last));
         if length > GAP_MIN {
-            let mut longest = self.longest_gap.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut longest = self
+                .longest_gap
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             if length > longest.length {
                 *longest = Gap { length, until: now };
             }
@@ -193,14 +204,23 @@ impl Clients {
         });
         let (results, records) = mpsc::channel();
         let start = |number| {
-            let ((tasks, queue), shared, results) = (mpsc::channel(), Arc::clone(&shared), results.clone());
+            let (tasks, queue) = mpsc::channel();
+            let shared = Arc::clone(&shared);
+            let results = results.clone();
             thread::spawn(move || {
                 let mut worker = Worker::new(number, &shared);
-                queue.iter().try_for_each(|task| results.send(worker.execute(task)).map_err(drop))
+                queue
+                    .iter()
+                    .try_for_each(|task| results.send(worker.execute(task)).map_err(drop))
             });
             tasks
         };
-        Self { tasks: (0..shared.plan.clients).map(start).collect(), shared, records, working: 0 }
+        Self {
+            tasks: (0..shared.plan.clients).map(start).collect(),
+            shared,
+            records,
+            working: 0,
+        }
     }
 
     /// Begins a round in which all clients submit the operations of `load`.
@@ -219,8 +239,13 @@ impl Clients {
     fn assign(&mut self, clients: usize, task: impl Fn(Instant) -> Task) {
         // The time since the last task is not a gap.
         let now = self.shared.plan.clock.now();
-        self.shared.last_reply.store(now.as_nanos(), Ordering::SeqCst);
-        self.tasks.iter().take(clients).for_each(|tasks| _ = tasks.send(task(now)));
+        self.shared
+            .last_reply
+            .store(now.as_nanos(), Ordering::SeqCst);
+        self.tasks
+            .iter()
+            .take(clients)
+            .for_each(|tasks| _ = tasks.send(task(now)));
         self.working += clients.min(self.tasks.len());
     }
 
@@ -245,7 +270,10 @@ impl Clients {
     pub fn finish(&mut self) -> Record {
         self.pause();
         let mut all = Record::default();
-        self.records.iter().take(std::mem::take(&mut self.working)).for_each(|record| all.add(record));
+        self.records
+            .iter()
+            .take(std::mem::take(&mut self.working))
+            .for_each(|record| all.add(record));
         all
     }
 
@@ -254,14 +282,23 @@ impl Clients {
     pub fn judge(&mut self, load: &dyn CheckedLoad, history: ClientHistory) -> Judgement {
         load.judge(history, &mut |requests| {
             self.read(&requests);
-            let Record { history, errors, .. } = self.finish();
-            errors.into_iter().next().map_or(Ok(history), |error| Err(Failure::new(error)))
+            let Record {
+                history, errors, ..
+            } = self.finish();
+            errors
+                .into_iter()
+                .next()
+                .map_or(Ok(history), |error| Err(Failure::new(error)))
         })
     }
 
     /// Number of answered operations so far, by client.
     pub fn answered(&self) -> Vec<u64> {
-        self.shared.answered.iter().map(|count| count.load(Ordering::Relaxed)).collect()
+        self.shared
+            .answered
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed))
+            .collect()
     }
 
     /// Number of answered operations of all clients so far.
@@ -276,7 +313,11 @@ impl Clients {
 
     /// The longest period without a reply so far, if one was longer than 10 ms.
     pub fn longest_gap(&self) -> Gap {
-        *self.shared.longest_gap.lock().unwrap_or_else(PoisonError::into_inner)
+        *self
+            .shared
+            .longest_gap
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the time of the fault for [`recovered`](Self::recovered). Call this only once.
@@ -287,7 +328,9 @@ impl Clients {
     /// Time of the first reply to an operation that was submitted after the
     /// [fault](Self::note_fault).
     pub fn recovered(&self) -> Option<Instant> {
-        Some(self.shared.recovered.load(Ordering::SeqCst)).filter(|at| *at != u64::MAX).map(Instant::from_nanos)
+        Some(self.shared.recovered.load(Ordering::SeqCst))
+            .filter(|at| *at != u64::MAX)
+            .map(Instant::from_nanos)
     }
 }
 
@@ -316,8 +359,17 @@ struct Worker<'a> {
 impl<'a> Worker<'a> {
     fn new(number: u64, shared: &'a Shared) -> Self {
         let seed = shared.plan.crashes.map_or(0, |(_, seed)| seed);
-        let (options, rng) = ((shared.plan.options)(number), SmallRng::seed_from_u64(seed ^ number));
-        Self { number, shared, options, rng, client: None, waiting: BTreeMap::new(), record: Record::default() }
+        let options = (shared.plan.options)(number);
+        let rng = SmallRng::seed_from_u64(seed ^ number);
+        Self {
+            number,
+            shared,
+            options,
+            rng,
+            client: None,
+            waiting: BTreeMap::new(),
+            record: Record::default(),
+        }
     }
 
     /// Runs this client's part of the workload, or a list of reads, and returns what the client has
@@ -327,19 +379,29 @@ impl<'a> Worker<'a> {
             Task::Work(load, began) => self.work(&mut *load.client(self.number + 1), began),
             Task::Read(requests) => self.read(requests),
         });
-        if let Err(error) = std::panic::catch_unwind(execute).unwrap_or_else(|_| Err(io::Error::other("panicked"))) {
-            self.record.errors.push(format!("client {}: {error}", self.number + 1));
+        if let Err(error) =
+            std::panic::catch_unwind(execute).unwrap_or_else(|_| Err(io::Error::other("panicked")))
+        {
+            self.record
+                .errors
+                .push(format!("client {}: {error}", self.number + 1));
         }
         self.abandon_all();
         std::mem::take(&mut self.record)
     }
 
     fn work(&mut self, load: &mut dyn CheckedClient, began: Instant) -> io::Result<()> {
-        let (shared, plan, mut own) = (self.shared, &self.shared.plan, 0);
+        let shared = self.shared;
+        let plan = &self.shared.plan;
+        let mut own = 0;
         while !shared.is_paused.load(Ordering::Relaxed) {
             while self.waiting.len() < plan.in_flight {
                 let all = shared.submitted.load(Ordering::Relaxed);
-                if !(plan.may_submit)(Progress { elapsed: plan.clock.now().since(began), own, all }) {
+                if !(plan.may_submit)(Progress {
+                    elapsed: plan.clock.now().since(began),
+                    own,
+                    all,
+                }) {
                     shared.was_limited.store(true, Ordering::Relaxed);
                     break;
                 }
@@ -349,7 +411,10 @@ impl<'a> Worker<'a> {
                 self.submit(class, request)?;
             }
             self.wait(|request, reply| load.answered(request, reply))?;
-            if plan.crashes.is_some_and(|(once_in, _)| self.rng.random_ratio(1, once_in)) {
+            if plan
+                .crashes
+                .is_some_and(|(once_in, _)| self.rng.random_ratio(1, once_in))
+            {
                 self.abandon_all();
                 self.client = None;
                 self.record.crashes += 1;
@@ -358,16 +423,23 @@ impl<'a> Worker<'a> {
         while !self.waiting.is_empty() {
             self.wait(|request, reply| load.answered(request, reply))?;
         }
-        self.record.epochs.extend(self.client.as_ref().map(PipelinedClient::epoch));
+        self.record
+            .epochs
+            .extend(self.client.as_ref().map(PipelinedClient::epoch));
         Ok(())
     }
 
     fn read(&mut self, requests: Vec<Bytes>) -> io::Result<()> {
-        let previous = self.client.take_if(|_| self.shared.plan.reads_with_new_client);
+        let previous = self
+            .client
+            .take_if(|_| self.shared.plan.reads_with_new_client);
         let mut requests = requests.into_iter().peekable();
         while requests.peek().is_some() || !self.waiting.is_empty() {
             let room = READS_IN_FLIGHT - self.waiting.len();
-            requests.by_ref().take(room).try_for_each(|request| self.submit(Class::Read, request))?;
+            requests
+                .by_ref()
+                .take(room)
+                .try_for_each(|request| self.submit(Class::Read, request))?;
             self.wait(|_, _| {})?;
         }
         // The previous client continues in the next round.
@@ -377,14 +449,18 @@ impl<'a> Worker<'a> {
 
     /// Gives up all operations in flight. Their outcome stays unknown.
     fn abandon_all(&mut self) {
-        *self.record.outcomes.entry("abandoned").or_default() += std::mem::take(&mut self.waiting).len() as u64;
+        *self.record.outcomes.entry("abandoned").or_default() +=
+            std::mem::take(&mut self.waiting).len() as u64;
     }
 
     fn client(&mut self) -> io::Result<&mut PipelinedClient> {
         let client = match &mut self.client {
             Some(client) => client,
             none => {
-                let options = self.options.as_ref().map_err(|error| io::Error::other(error.to_string()))?;
+                let options = self
+                    .options
+                    .as_ref()
+                    .map_err(|error| io::Error::other(error.to_string()))?;
                 none.insert(PipelinedClient::connect(options).map_err(io::Error::other)?)
             }
         };
@@ -393,8 +469,14 @@ impl<'a> Worker<'a> {
 
     fn submit(&mut self, class: Class, request: Bytes) -> io::Result<()> {
         let call = self.shared.plan.clock.now();
-        let ticket = self.client()?.submit_as(class, &request).map_err(io::Error::other)?;
-        let recorded = self.record.history.call(self.number + 1, call, (class, request.clone()));
+        let ticket = self
+            .client()?
+            .submit_as(class, &request)
+            .map_err(io::Error::other)?;
+        let recorded = self
+            .record
+            .history
+            .call(self.number + 1, call, (class, request.clone()));
         self.waiting.insert(ticket, (recorded, request, call));
         Ok(())
     }
@@ -406,15 +488,21 @@ impl<'a> Worker<'a> {
             return Err(io::ErrorKind::Interrupted.into());
         }
         let client = self.client()?;
-        let (before, completions) = (client.counters().bundled, client.wait(PACE)?);
+        let before = client.counters().bundled;
+        let completions = client.wait(PACE)?;
         let bundled = client.counters().bundled - before;
         self.record.bundled += bundled;
-        let (now, record) = (self.shared.plan.clock.now(), &mut self.record);
+        let now = self.shared.plan.clock.now();
+        let record = &mut self.record;
         for completion in completions {
             let waiting = self.waiting.remove(&completion.ticket);
-            let (recorded, request, call) = waiting.ok_or_else(|| io::Error::other("an operation completed twice"))?;
+            let (recorded, request, call) =
+                waiting.ok_or_else(|| io::Error::other("an operation completed twice"))?;
             record.retransmitted += u64::from(completion.attempts.saturating_sub(1));
-            completion.from.into_iter().for_each(|from| *record.replies.entry(from).or_default() += 1);
+            completion
+                .from
+                .into_iter()
+                .for_each(|from| *record.replies.entry(from).or_default() += 1);
             let outcome = match &completion.result {
                 Ok(reply) => {
                     self.shared.note_reply(self.number, call, now);
@@ -429,7 +517,10 @@ impl<'a> Worker<'a> {
                         Executed::Maybe => {}
                     }
                     name_of_expected(error).unwrap_or_else(|| {
-                        record.errors.push(format!("the request {} has failed: {error}", request.escape_ascii()));
+                        record.errors.push(format!(
+                            "the request {} has failed: {error}",
+                            request.escape_ascii()
+                        ));
                         "failed"
                     })
                 }
@@ -453,7 +544,9 @@ fn name_of_expected(error: &CallError) -> Option<&'static str> {
         Kind::SessionExpired => "session expired",
         Kind::ClusterReplaced => "cluster replaced",
         Kind::Timeout | Kind::Unauthenticated if error.executed() == Executed::Maybe => "unknown",
-        Kind::Unavailable | Kind::Overloaded | Kind::Unauthenticated | Kind::RequestTooLarge => "not executed",
+        Kind::Unavailable | Kind::Overloaded | Kind::Unauthenticated | Kind::RequestTooLarge => {
+            "not executed"
+        }
         _ => return None,
     })
 }

@@ -66,6 +66,9 @@ impl Judgement {
     /// Whether the history is linearizable, without lost or duplicated writes, and `reason` reports
     /// neither a violation nor an inconclusive check.
     pub fn passed(&self) -> bool {
-        self.linearizable && self.lost_acknowledged == 0 && self.duplicated == 0 && self.reason.is_none()
+        self.linearizable
+            && self.lost_acknowledged == 0
+            && self.duplicated == 0
+            && self.reason.is_none()
     }
 }

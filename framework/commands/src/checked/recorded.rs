@@ -1,7 +1,9 @@
 //! A service that records its calls, so that a copy can execute them again.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use hovercraft_core::service::{BoxError, Metrics, RecordedContext, Reply, SessionEnd, StateMachine, decode, encode};
+use hovercraft_core::service::{
+    BoxError, Metrics, RecordedContext, Reply, SessionEnd, StateMachine, decode, encode,
+};
 use hovercraft_core::{Class, ClientId, Context, QueryContext};
 use serde::{Deserialize, Serialize};
 
@@ -46,11 +48,18 @@ pub(crate) struct Recorded<M> {
 
 impl<M> Recorded<M> {
     pub(crate) fn new(machine: M) -> Self {
-        Self { machine, executed: Vec::new() }
+        Self {
+            machine,
+            executed: Vec::new(),
+        }
     }
 
     fn record(&mut self, at: &QueryContext, call: Call, operation: Option<u64>) {
-        self.executed.push(Executed { context: RecordedContext(*at), call, operation });
+        self.executed.push(Executed {
+            context: RecordedContext(*at),
+            call,
+            operation,
+        });
     }
 
     /// Writes the recorded calls of the service into `reply`, starting with call number `first`,
@@ -125,7 +134,9 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
         let at = **context;
         self.record(&at, Call::Write(body.to_vec()), Some(number));
         let body = request.slice(HEAD_LEN..);
-        reply_at(&at, reply, |reply| self.machine.apply(&body, context, reply));
+        reply_at(&at, reply, |reply| {
+            self.machine.apply(&body, context, reply)
+        });
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
@@ -133,7 +144,9 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
             Some((OPERATION, ..)) => {
                 let body = request.slice(HEAD_LEN..);
                 let context = &context.with_reply_max(context.reply_max().saturating_sub(RESERVED));
-                reply_at(context, reply, |reply| self.machine.query(&body, context, reply));
+                reply_at(context, reply, |reply| {
+                    self.machine.query(&body, context, reply)
+                });
             }
             Some((RECORD, first, _)) => self.report(first, reply),
             _ => reply.refuse("only `demo` uses this cluster"),

@@ -53,7 +53,11 @@ impl CheckedLoad for Replay {
     }
 
     fn client(&self, id: u64) -> Box<dyn CheckedClient + '_> {
-        Box::new(Client { load: self, id, rng: SmallRng::seed_from_u64(id) })
+        Box::new(Client {
+            load: self,
+            id,
+            rng: SmallRng::seed_from_u64(id),
+        })
     }
 
     fn judge(
@@ -63,23 +67,40 @@ impl CheckedLoad for Replay {
     ) -> Judgement {
         match fetch(read) {
             Ok(executed) => self.replay(&history, &executed),
-            Err(why) => Judgement { linearizable: false, undecided: true, reason: Some(why), ..judgement(0) },
+            Err(why) => Judgement {
+                linearizable: false,
+                undecided: true,
+                reason: Some(why),
+                ..judgement(0)
+            },
         }
     }
 }
 
 fn judgement(entries: usize) -> Judgement {
     let parts_name = "log entries executed again";
-    Judgement { linearizable: true, counted: "write", parts: entries, parts_name, ..Judgement::default() }
+    Judgement {
+        linearizable: true,
+        counted: "write",
+        parts: entries,
+        parts_name,
+        ..Judgement::default()
+    }
 }
 
 /// Fetches all recorded calls of the service from the cluster.
-fn fetch(read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>) -> Result<Vec<Executed>, String> {
+fn fetch(
+    read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>,
+) -> Result<Vec<Executed>, String> {
     let mut all = Vec::new();
     loop {
-        let history = read(vec![join(RECORD, all.len() as u64, &[])]).map_err(|failure| failure.to_string())?;
-        let reply = history.operations().find_map(|operation| operation.output.clone());
-        let mut reply = reply.ok_or("the cluster did not return the writes that it has executed")?;
+        let history = read(vec![join(RECORD, all.len() as u64, &[])])
+            .map_err(|failure| failure.to_string())?;
+        let reply = history
+            .operations()
+            .find_map(|operation| operation.output.clone());
+        let mut reply =
+            reply.ok_or("the cluster did not return the writes that it has executed")?;
         if reply.is_empty() {
             return Ok(all);
         }
@@ -122,35 +143,64 @@ impl Replay {
         show_request: fn(&[u8]) -> String,
         show_reply: fn(&[u8]) -> String,
     ) -> Self {
-        Self { draw, replica: Box::new(replica), show_request, show_reply, operations: AtomicU64::new(0) }
+        Self {
+            draw,
+            replica: Box::new(replica),
+            show_request,
+            show_reply,
+            operations: AtomicU64::new(0),
+        }
     }
 
     /// Replays the recorded calls on a new copy of the service, and compares the results with the
     /// clients' `history`.
     fn replay(&self, history: &ClientHistory, executed: &[Executed]) -> Judgement {
-        let writes = || executed.iter().filter_map(|executed| Some((executed.operation?, executed.index())));
+        let writes = || {
+            executed
+                .iter()
+                .filter_map(|executed| Some((executed.operation?, executed.index())))
+        };
         let mut judgement = judgement(writes().count());
         let mut answered = Vec::new();
         for operation in history.operations() {
-            let (Some(ret), Some(reply)) = (operation.ret, &operation.output) else { continue };
-            let (class, request) = &operation.input;
-            let decoded: Result<(RecordedContext, Vec<u8>), _> = decode(reply);
-            let (Some((_, number, _)), Ok((RecordedContext(context), reply))) = (split(request), decoded) else {
-                judgement.reason.get_or_insert_with(|| format!("a reply of {} bytes is malformed", reply.len()));
+            let (Some(ret), Some(reply)) = (operation.ret, &operation.output) else {
                 continue;
             };
-            let (call, writes) = (operation.call, *class == Class::Write);
-            answered.push(Answered { call, ret, context, number, request: request.slice(HEAD_LEN..), reply, writes });
+            let (class, request) = &operation.input;
+            let decoded: Result<(RecordedContext, Vec<u8>), _> = decode(reply);
+            let (Some((_, number, _)), Ok((RecordedContext(context), reply))) =
+                (split(request), decoded)
+            else {
+                judgement.reason.get_or_insert_with(|| {
+                    format!("a reply of {} bytes is malformed", reply.len())
+                });
+                continue;
+            };
+            let call = operation.call;
+            let writes = *class == Class::Write;
+            answered.push(Answered {
+                call,
+                ret,
+                context,
+                number,
+                request: request.slice(HEAD_LEN..),
+                reply,
+                writes,
+            });
         }
 
         let mut places: BTreeMap<u64, u64> = BTreeMap::new();
         for (number, index) in writes() {
             judgement.duplicated += i128::from(places.insert(number, index).is_some());
         }
-        let is_lost = |write: &&Answered| write.writes && places.get(&write.number) != Some(&write.context.index());
+        let is_lost = |write: &&Answered| {
+            write.writes && places.get(&write.number) != Some(&write.context.index())
+        };
         judgement.lost_acknowledged = answered.iter().filter(is_lost).count() as i128;
 
-        let violation = self.wrong_reply(&mut answered, executed).or_else(|| self.wrong_order(&mut answered));
+        let violation = self
+            .wrong_reply(&mut answered, executed)
+            .or_else(|| self.wrong_order(&mut answered));
         judgement.linearizable = violation.is_none();
         judgement.reason = violation.or(judgement.reason);
         judgement
@@ -162,7 +212,9 @@ impl Replay {
         answered.sort_unstable_by_key(Answered::position);
         let mut replica = (self.replica)();
         // A service may fill its reply up to the limit, so that has to be the node's.
-        let mut execute = |context: QueryContext, call: &Call| replica.execute(context, call, context.reply_max());
+        let mut execute = |context: QueryContext, call: &Call| {
+            replica.execute(context, call, context.reply_max())
+        };
         let mut calls = executed.iter().peekable();
         let mut last = None;
         for operation in answered.iter() {
@@ -174,7 +226,9 @@ impl Replay {
             }
             let read;
             let expected = match &last {
-                Some((index, reply)) if operation.writes && *index == operation.context.index() => reply,
+                Some((index, reply)) if operation.writes && *index == operation.context.index() => {
+                    reply
+                }
                 // The write is not in the record, so it counts as lost.
                 _ if operation.writes => continue,
                 _ => {
@@ -184,9 +238,10 @@ impl Replay {
             };
             if expected.as_bytes() != operation.reply {
                 return Some(format!(
-                    "the reply to {} at log entry {} was {}, but a new copy of the service that has executed the same \
-                     writes replies {}. A service may depend only on its state, the request and the context: look for \
-                     the order of a HashMap, a clock, random numbers, or a global variable",
+                    "the reply to {} at log entry {} was {}, but a new copy of the service that \
+                     has executed the same writes replies {}. A service may depend only on its \
+                     state, the request and the context: look for the order of a HashMap, a \
+                     clock, random numbers, or a global variable",
                     (self.show_request)(&operation.request),
                     operation.context.index(),
                     (self.show_reply)(&operation.reply),
@@ -200,7 +255,8 @@ impl Replay {
     /// Describes the first violation of real-time order: an operation that took effect before
     /// another, although it began after the other had ended. `None` if there is none.
     fn wrong_order(&self, answered: &mut [Answered]) -> Option<String> {
-        let mut by_end: Vec<(Instant, (u64, bool))> = answered.iter().map(|it| (it.ret, it.position())).collect();
+        let mut by_end: Vec<(Instant, (u64, bool))> =
+            answered.iter().map(|it| (it.ret, it.position())).collect();
         by_end.sort_unstable();
         answered.sort_unstable_by_key(|operation| operation.call);
         let mut ended = by_end.into_iter().peekable();
@@ -211,7 +267,8 @@ impl Replay {
             }
             if operation.position() < latest {
                 return Some(format!(
-                    "{} took effect at log entry {}, although an operation at entry {} had ended before it began",
+                    "{} took effect at log entry {}, although an operation at entry {} had ended \
+                     before it began",
                     (self.show_request)(&operation.request),
                     operation.context.index(),
                     latest.0
@@ -239,11 +296,20 @@ mod tests {
 
     impl StateMachine for Sum {
         fn classify(request: &[u8]) -> Class {
-            if request.is_empty() { Class::Read } else { Class::Write }
+            if request.is_empty() {
+                Class::Read
+            } else {
+                Class::Write
+            }
         }
         fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
             self.0 += u64::from(request[0]);
-            let seen = (context.is_operator(), context.client_key(), context.reply_max(), reply.remaining());
+            let seen = (
+                context.is_operator(),
+                context.client_key(),
+                context.reply_max(),
+                reply.remaining(),
+            );
             reply.write(&encode(&(self.0, seen)));
         }
         fn query(&self, _: &Bytes, _: &QueryContext, reply: &mut Reply) {
@@ -272,7 +338,13 @@ mod tests {
             let draw: Draw = Arc::new(|_, _| (Class::Write, Bytes::from_static(b"\x01")));
             let show = |bytes: &[u8]| format!("{bytes:?}");
             let load = Replay::new(draw, || Replica::new(Sum::default()), show, show);
-            Self { load, machine: Recorded::new(Sum::default()), history: ClientHistory::new(), index: 0, time: 0 }
+            Self {
+                load,
+                machine: Recorded::new(Sum::default()),
+                history: ClientHistory::new(),
+                index: 0,
+                time: 0,
+            }
         }
 
         fn at(&mut self) -> Instant {
@@ -287,24 +359,37 @@ mod tests {
             if Recorded::<Sum>::classify(request) == Class::Write {
                 self.index += 1;
                 let mut effects = Effects::default();
-                let at = QueryContext::at(self.index).with_seed(7).with_reply_max(REPLY_MAX);
-                let mut context = Context::new(at.with_client_key(3).with_operator_rights(), &mut effects);
+                let at = QueryContext::at(self.index)
+                    .with_seed(7)
+                    .with_reply_max(REPLY_MAX);
+                let mut context =
+                    Context::new(at.with_client_key(3).with_operator_rights(), &mut effects);
                 StateMachine::apply(&mut self.machine, request, &mut context, &mut reply);
             } else {
-                StateMachine::query(&self.machine, request, &QueryContext::at(self.index), &mut reply);
+                StateMachine::query(
+                    &self.machine,
+                    request,
+                    &QueryContext::at(self.index),
+                    &mut reply,
+                );
             }
             Bytes::copy_from_slice(reply.as_bytes())
         }
 
         fn request(&mut self, body: &'static [u8]) -> (Class, Bytes) {
             let number = self.load.operations.fetch_add(1, Ordering::Relaxed);
-            let class = if body.is_empty() { Class::Read } else { Class::Write };
+            let class = if body.is_empty() {
+                Class::Read
+            } else {
+                Class::Write
+            };
             (class, join(OPERATION, number, body))
         }
 
         /// An operation whose reply arrives before the next one begins.
         fn done(&mut self, body: &'static [u8]) -> Bytes {
-            let (request, call) = (self.request(body), self.at());
+            let request = self.request(body);
+            let call = self.at();
             let ticket = self.history.call(1, call, request.clone());
             let reply = self.execute(&request.1);
             let ret = self.at();
@@ -338,7 +423,9 @@ mod tests {
         run.execute(&unknown.1);
         let snapshot = run.machine.snapshot();
         run.machine = Recorded::new(Sum::default());
-        run.machine.restore(&snapshot).expect("the snapshot is valid");
+        run.machine
+            .restore(&snapshot)
+            .expect("the snapshot is valid");
         run.done(b"");
         let judgement = run.judge();
         assert!(judgement.passed(), "{judgement:?}");
@@ -371,24 +458,28 @@ mod tests {
         run.done(b"");
         let judgement = run.judge();
         assert!(!judgement.linearizable);
-        assert!(
-            judgement
-                .reason
-                .is_some_and(|why| why.contains("was [0, 0, 0, 0, 0, 0, 0, 2],") && why.contains("HashMap"))
-        );
+        assert!(judgement.reason.is_some_and(
+            |why| why.contains("was [0, 0, 0, 0, 0, 0, 0, 2],") && why.contains("HashMap")
+        ));
     }
 
     #[test]
     fn a_stale_read_is_found() {
         let mut run = Run::new();
         run.done(b"\x01");
-        let (request, stale) = (run.request(b""), run.load.operations.load(Ordering::Relaxed));
+        let request = run.request(b"");
+        let stale = run.load.operations.load(Ordering::Relaxed);
         let reply = run.execute(&request.1);
         run.done(b"\x01");
-        let (call, ret) = (run.at(), run.at());
+        let call = run.at();
+        let ret = run.at();
         let ticket = run.history.call(stale, call, request);
         run.history.ret(ticket, ret, reply);
         let judgement = run.judge();
-        assert!(judgement.reason.is_some_and(|why| why.contains("had ended before it began")));
+        assert!(
+            judgement
+                .reason
+                .is_some_and(|why| why.contains("had ended before it began"))
+        );
     }
 }

@@ -15,17 +15,31 @@ use crate::output;
 pub(super) fn with_sections(program: clap::Command, commands: &[Command]) -> clap::Command {
     let mut rows = Vec::new();
     for command in commands {
-        if let Some(shown) = program.find_subcommand(command.name()).filter(|found| !found.is_hide_set()) {
-            let about = shown.get_about().map(ToString::to_string).unwrap_or_default();
+        if let Some(shown) = program
+            .find_subcommand(command.name())
+            .filter(|found| !found.is_hide_set())
+        {
+            let about = shown
+                .get_about()
+                .map(ToString::to_string)
+                .unwrap_or_default();
             rows.push((command.section(), command.name(), about));
         }
     }
     // Clap adds this command only when it parses.
-    rows.push((Section::Other, "help", "Print this message, or the help of a command".to_owned()));
+    rows.push((
+        Section::Other,
+        "help",
+        "Print this message, or the help of a command".to_owned(),
+    ));
 
     let header = *program.get_styles().get_header();
     let literal = *program.get_styles().get_literal();
-    let width = rows.iter().map(|(_, name, _)| name.len()).max().unwrap_or(0);
+    let width = rows
+        .iter()
+        .map(|(_, name, _)| name.len())
+        .max()
+        .unwrap_or(0);
     let mut sections = Vec::new();
     for rows in rows.chunk_by(|one, next| one.0 == next.0) {
         let mut text = format!("{header}{}:{header:#}", heading(rows[0].0));
@@ -55,8 +69,14 @@ const fn heading(section: Section) -> &'static str {
 /// Returns the text at the end of the help: the examples and the exit codes.
 pub(super) fn examples() -> String {
     let catalog = catalog();
-    let built_in = [("up", "run 3 nodes on this machine until Ctrl-C"), ("status", "the state of every node")];
-    let own = catalog.examples.iter().map(|(arguments, does)| (arguments.as_str(), does.as_str()));
+    let built_in = [
+        ("up", "run 3 nodes on this machine until Ctrl-C"),
+        ("status", "the state of every node"),
+    ];
+    let own = catalog
+        .examples
+        .iter()
+        .map(|(arguments, does)| (arguments.as_str(), does.as_str()));
     let mut all: Vec<(&str, &str)> = own.collect();
     if all.is_empty() {
         all.extend(built_in);
@@ -66,8 +86,8 @@ pub(super) fn examples() -> String {
         format!("  {command:<35}  {does}").trim_end().to_owned()
     });
     format!(
-        "Examples:\n{}\n\n\
-         Exit codes: 0 success, 1 the command or a check failed, 2 invalid arguments or configuration.",
+        "Examples:\n{}\n\nExit codes: 0 success, 1 the command or a check failed, 2 invalid \
+         arguments or configuration.",
         lines.collect::<Vec<_>>().join("\n")
     )
 }
@@ -92,7 +112,11 @@ pub(super) fn explain_usage(message: clap::Error) -> ExitCode {
 fn render_help(message: &clap::Error, stream: &impl IsTerminal) -> String {
     let text = message.render();
     let has_colours = stream.is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let text = if has_colours { text.ansi().to_string() } else { text.to_string() };
+    let text = if has_colours {
+        text.ansi().to_string()
+    } else {
+        text.to_string()
+    };
     wrap(&text)
 }
 
@@ -105,15 +129,22 @@ pub(super) fn wrap(help: &str) -> String {
 /// Points to the right command if the user has looked for it elsewhere, as in `cluster members`, or
 /// under the name that it has in other systems.
 pub(super) fn with_tip(mut error: clap::Error) -> clap::Error {
-    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else { return error };
+    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
+        return error;
+    };
     let program = program_name();
     let tip = match name.as_str() {
         "status" | "members" | "member" | "endpoint" | "health" => {
             format!("`{program} status` shows the members and their state")
         }
-        "init" | "backup" | "restore" | "snapshot" => format!("a similar command exists: `{program} cluster {name}`"),
+        "init" | "backup" | "restore" | "snapshot" => {
+            format!("a similar command exists: `{program} cluster {name}`")
+        }
         _ => return error,
     };
-    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    error.insert(
+        ContextKind::Suggested,
+        ContextValue::StyledStrs(vec![tip.into()]),
+    );
     error
 }

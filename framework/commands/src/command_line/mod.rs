@@ -39,10 +39,21 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
     let mut all = vec![demo, Command::new("up", |args| up::run(&args))];
     all.append(&mut additional);
     let mut add = |section, commands: Vec<Command>| {
-        all.extend(commands.into_iter().map(|command| command.in_section(section)));
+        all.extend(
+            commands
+                .into_iter()
+                .map(|command| command.in_section(section)),
+        );
     };
     add(Section::Try, vec![Command::new("call", call::run)]);
-    add(Section::Develop, vec![sim, bench, Command::new("record", |args| record::run(&args))]);
+    add(
+        Section::Develop,
+        vec![
+            sim,
+            bench,
+            Command::new("record", |args| record::run(&args)),
+        ],
+    );
     add(
         Section::Run,
         vec![
@@ -66,7 +77,9 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
     add(
         Section::Other,
         vec![
-            Command::new("completions", |args| manual::completions(args, own_definition())),
+            Command::new("completions", |args| {
+                manual::completions(args, own_definition())
+            }),
             Command::new("manual", |args| manual::pages(args, own_definition())),
         ],
     );
@@ -121,9 +134,13 @@ fn execute(mut catalog: Catalog, mut arguments: Vec<OsString>) -> ExitCode {
 
 /// Runs the command that the parsed arguments name.
 fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Failure> {
-    let (name, matches) = matches.subcommand().expect("the definition requires a command");
-    let command =
-        commands.iter().find(|command| command.name() == name).expect("the definition has only these commands");
+    let (name, matches) = matches
+        .subcommand()
+        .expect("the definition requires a command");
+    let command = commands
+        .iter()
+        .find(|command| command.name() == name)
+        .expect("the definition has only these commands");
     let mut levels = std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1));
     let is_json = levels.any(|level| matches!(level.try_get_one("json"), Ok(Some(true))));
     command.run(matches).inspect_err(|failure| {
@@ -141,10 +158,17 @@ fn own_definition() -> clap::Command {
 /// Builds the clap definition of the command line for a program with these commands.
 fn definition(commands: &[Command]) -> clap::Command {
     let catalog = catalog();
-    let version = catalog.version.as_ref().map_or_else(String::new, |version| format!("{version} "));
+    let version = catalog
+        .version
+        .as_ref()
+        .map_or_else(String::new, |version| format!("{version} "));
     let version = format!("{version}({LIBRARY}, {})", Format::NEWEST);
-    let layouts = hovercraft_core::LAYOUTS.iter().chain(&hovercraft_runtime::storage::LAYOUTS);
-    let layouts: Vec<String> = layouts.map(|(name, number)| format!("{name} {number}")).collect();
+    let layouts = hovercraft_core::LAYOUTS
+        .iter()
+        .chain(&hovercraft_runtime::storage::LAYOUTS);
+    let layouts: Vec<String> = layouts
+        .map(|(name, number)| format!("{name} {number}"))
+        .collect();
     let mut command = clap::Command::new(naming::short_name())
         .long_version(format!("{version}\nlayouts: {}", layouts.join(", ")))
         .version(version)
@@ -156,9 +180,14 @@ fn definition(commands: &[Command]) -> clap::Command {
         command = command.bin_name(program_name());
     }
     if let Some(about) = &catalog.about {
-        command = command.about(about.lines().next().unwrap_or_default().to_owned()).long_about(about.to_owned());
+        command = command
+            .about(about.lines().next().unwrap_or_default().to_owned())
+            .long_about(about.to_owned());
     }
-    help::with_sections(naming::rename_in_help(command.after_help(help::examples()), program_name()), commands)
+    help::with_sections(
+        naming::rename_in_help(command.after_help(help::examples()), program_name()),
+        commands,
+    )
 }
 
 #[cfg(test)]
@@ -179,30 +208,51 @@ mod tests {
         let own = |name| Command::new(name, |_: Nothing| Ok(ExitCode::SUCCESS));
         let mut additional = vec![own("kv"), own("new").in_section(Section::Develop)];
         additional.extend(["lock", "http", "top", "sim", "bench"].map(own));
-        let help = definition(&all_commands(additional)).render_help().to_string();
+        let help = definition(&all_commands(additional))
+            .render_help()
+            .to_string();
 
-        let list = help.lines().skip_while(|line| *line != "Try:").take_while(|line| *line != "Options:");
-        let names: Vec<&str> = list.filter_map(|line| line.split_whitespace().next()).collect();
+        let list = help
+            .lines()
+            .skip_while(|line| *line != "Try:")
+            .take_while(|line| *line != "Options:");
+        let names: Vec<&str> = list
+            .filter_map(|line| line.split_whitespace().next())
+            .collect();
         // `demo` is hidden, because this program has no service.
-        let expected = "Try: up kv lock call Develop: new sim bench record Run: node aggregator gateway router http \
-                        Operate: status top doctor cluster key Other: completions manual help";
+        let expected = "Try: up kv lock call Develop: new sim bench record Run: node aggregator \
+                        gateway router http Operate: status top doctor cluster key Other: \
+                        completions manual help";
         assert_eq!(names.join(" "), expected, "{help}");
     }
 
     #[test]
     fn the_help_names_only_what_every_binary_has() {
         let commands = all_commands(Vec::new());
-        let exists = |name: &str| commands.iter().any(|command| command.name() == name && !command.is_left_out());
+        let exists = |name: &str| {
+            commands
+                .iter()
+                .any(|command| command.name() == name && !command.is_left_out())
+        };
 
-        let mut pending: Vec<_> =
-            commands.iter().map(|command| naming::rename_in_help(command.definition(), "TRIAL")).collect();
+        let mut pending: Vec<_> = commands
+            .iter()
+            .map(|command| naming::rename_in_help(command.definition(), "TRIAL"))
+            .collect();
         while let Some(mut command) = pending.pop() {
             command.build();
             pending.extend(command.get_subcommands().cloned());
             let help = command.render_long_help().to_string();
-            let words: Vec<&str> = help.split([' ', '\n', '`', '.', ',']).filter(|word| !word.is_empty()).collect();
+            let words: Vec<&str> = help
+                .split([' ', '\n', '`', '.', ','])
+                .filter(|word| !word.is_empty())
+                .collect();
             for pair in words.windows(2) {
-                assert!(pair[0] != "TRIAL" || exists(pair[1]), "there is no command `{}`:\n{help}", pair[1]);
+                assert!(
+                    pair[0] != "TRIAL" || exists(pair[1]),
+                    "there is no command `{}`:\n{help}",
+                    pair[1]
+                );
             }
             for bundled in ["--app", "kv", "Redis", "redis"] {
                 assert!(!words.contains(&bundled), "`{bundled}` is in:\n{help}");
@@ -213,7 +263,11 @@ mod tests {
     #[test]
     fn cluster_points_to_status() {
         for name in ["status", "members"] {
-            let parsed = definition(&all_commands(Vec::new())).try_get_matches_from(["hovercraft", "cluster", name]);
+            let parsed = definition(&all_commands(Vec::new())).try_get_matches_from([
+                "hovercraft",
+                "cluster",
+                name,
+            ]);
             let message = help::with_tip(parsed.expect_err(name)).to_string();
             assert!(message.contains("`hovercraft status`"), "{message}");
         }
@@ -221,8 +275,12 @@ mod tests {
 
     #[test]
     fn names_from_other_systems_point_to_the_command() {
-        for (name, command) in [("member", "`hovercraft status`"), ("backup", "`hovercraft cluster backup`")] {
-            let parsed = definition(&all_commands(Vec::new())).try_get_matches_from(["hovercraft", name]);
+        for (name, command) in [
+            ("member", "`hovercraft status`"),
+            ("backup", "`hovercraft cluster backup`"),
+        ] {
+            let parsed =
+                definition(&all_commands(Vec::new())).try_get_matches_from(["hovercraft", name]);
             let message = help::with_tip(parsed.expect_err(name)).to_string();
             assert!(message.contains(command), "{message}");
         }
@@ -232,11 +290,21 @@ mod tests {
     fn a_command_that_was_left_out_names_its_feature() {
         let commands = all_commands(Vec::new());
         let help = definition(&commands).render_help().to_string();
-        for arguments in [&["top"][..], &["http", "--help"], &["sim", "run", "--seed", "7"], &["bench", "-x"]] {
+        for arguments in [
+            &["top"][..],
+            &["http", "--help"],
+            &["sim", "run", "--seed", "7"],
+            &["bench", "-x"],
+        ] {
             let name = arguments[0];
-            let matches = definition(&commands).try_get_matches_from([&["book"], arguments].concat()).expect(name);
+            let matches = definition(&commands)
+                .try_get_matches_from([&["book"], arguments].concat())
+                .expect(name);
             let failure = dispatch(&commands, &matches).expect_err(name);
-            assert!(format!("{failure:?}").contains(&format!("the feature `{name}`")), "{failure:?}");
+            assert!(
+                format!("{failure:?}").contains(&format!("the feature `{name}`")),
+                "{failure:?}"
+            );
             assert!(!help.contains(&format!("\n  {name} ")), "{help}");
         }
     }

@@ -48,24 +48,41 @@ impl Invocation {
     /// If there is no subcommand, or if it is one of the host's.
     pub fn from_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let Some((name, stub)) = matches.subcommand() else {
-            return Err(clap::Error::raw(ErrorKind::MissingSubcommand, "a subcommand is required"));
+            return Err(clap::Error::raw(
+                ErrorKind::MissingSubcommand,
+                "a subcommand is required",
+            ));
         };
         let Ok(Some(path)) = stub.try_get_one::<String>(PATH) else {
-            return Err(clap::Error::raw(ErrorKind::InvalidSubcommand, format!("unrecognized subcommand '{name}'")));
+            return Err(clap::Error::raw(
+                ErrorKind::InvalidSubcommand,
+                format!("unrecognized subcommand '{name}'"),
+            ));
         };
 
         let mut arguments = Vec::new();
-        for (name, level) in std::iter::successors(Some((name, stub)), |(_, level)| level.subcommand()) {
+        for (name, level) in
+            std::iter::successors(Some((name, stub)), |(_, level)| level.subcommand())
+        {
             arguments.push(name.into());
             for id in word_ids().chain([REST.to_owned()]) {
-                arguments.extend(level.get_raw(&id).into_iter().flatten().map(OsStr::to_owned));
+                arguments.extend(
+                    level
+                        .get_raw(&id)
+                        .into_iter()
+                        .flatten()
+                        .map(OsStr::to_owned),
+                );
             }
             if let Some(escaped) = level.get_raw(ESCAPED) {
                 arguments.push("--".into());
                 arguments.extend(escaped.map(OsStr::to_owned));
             }
         }
-        Ok(Self { path: path.clone(), arguments })
+        Ok(Self {
+            path: path.clone(),
+            arguments,
+        })
     }
 
     /// Returns what a user types before the name of a command, such as `shop admin`.
@@ -83,7 +100,9 @@ impl Invocation {
 ///
 /// `completions` and `manual` are left out, because they do not know the host's command line.
 fn offered(optional: Vec<Command>) -> impl Iterator<Item = Command> {
-    all_commands(optional).into_iter().filter(|command| command.section() != Section::Other && !command.is_left_out())
+    all_commands(optional)
+        .into_iter()
+        .filter(|command| command.section() != Section::Other && !command.is_left_out())
 }
 
 /// Returns whether `name` is one of our commands in the parser that this thread has used last.
@@ -105,9 +124,18 @@ pub fn add_stubs(
             continue;
         }
 
-        let about = command.definition().get_about().cloned().unwrap_or_default();
+        let about = command
+            .definition()
+            .get_about()
+            .cloned()
+            .unwrap_or_default();
         let path = Arg::new(PATH).long(PATH).hide(true).help("Internal");
-        host = host.subcommand(clap::Command::new(command.name()).about(about).arg(path).defer(expand));
+        host = host.subcommand(
+            clap::Command::new(command.name())
+                .about(about)
+                .arg(path)
+                .defer(expand),
+        );
     }
     host.defer(hide_shadowed_stubs)
 }
@@ -140,7 +168,9 @@ fn hide_shadowed_stubs(host: clap::Command) -> clap::Command {
 /// full path and the host's global options.
 pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command {
     let name = stub.get_name().to_owned();
-    let Some(command) = offered(optional).find(|command| command.name() == name) else { return stub };
+    let Some(command) = offered(optional).find(|command| command.name() == name) else {
+        return stub;
+    };
     // The host may shadow this name at another level of its parser.
     SHADOWED.with_borrow_mut(|names| names.remove(&name));
 
@@ -151,9 +181,13 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
 
     // The usage of a command includes its path only if it was built as a subcommand.
     let real = naming::rename_in_help(command.definition(), &path);
-    let mut parent = clap::Command::new("parent").bin_name(&path).subcommand(real);
+    let mut parent = clap::Command::new("parent")
+        .bin_name(&path)
+        .subcommand(real);
     parent.build();
-    let real = parent.find_subcommand_mut(&name).expect("it was just added");
+    let real = parent
+        .find_subcommand_mut(&name)
+        .expect("it was just added");
 
     let mut ours = BTreeSet::new();
     collect_flags(real, &mut ours);
@@ -162,7 +196,13 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
         .disable_version_flag(ours.contains("--version"))
         .infer_long_args(false)
         .mut_arg(PATH, |arg| arg.default_value(path))
-        .mut_args(|arg| if flags(&arg).any(|flag| ours.contains(&flag)) { disable_option(arg) } else { arg });
+        .mut_args(|arg| {
+            if flags(&arg).any(|flag| ours.contains(&flag)) {
+                disable_option(arg)
+            } else {
+                arg
+            }
+        });
     mirror(stub, real)
 }
 
@@ -170,7 +210,11 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
 /// parser on which the host has called `build`, which expands the stubs before it names them.
 fn path_in(mut arguments: impl Iterator<Item = OsString>, name: &str) -> String {
     let executable = arguments.next().unwrap_or_default();
-    let executable = Path::new(&executable).file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let executable = Path::new(&executable)
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned();
 
     let mut path = executable.clone();
     for argument in arguments {
@@ -187,9 +231,19 @@ fn path_in(mut arguments: impl Iterator<Item = OsString>, name: &str) -> String 
 
 /// Returns all spellings of an option, such as `--help` and `-h`.
 fn flags(arg: &Arg) -> impl Iterator<Item = String> {
-    let longs = arg.get_all_aliases().into_iter().flatten().chain(arg.get_long());
-    let shorts = arg.get_all_short_aliases().into_iter().flatten().chain(arg.get_short());
-    longs.map(|long| format!("--{long}")).chain(shorts.map(|short| format!("-{short}")))
+    let longs = arg
+        .get_all_aliases()
+        .into_iter()
+        .flatten()
+        .chain(arg.get_long());
+    let shorts = arg
+        .get_all_short_aliases()
+        .into_iter()
+        .flatten()
+        .chain(arg.get_short());
+    longs
+        .map(|long| format!("--{long}"))
+        .chain(shorts.map(|short| format!("-{short}")))
 }
 
 fn collect_flags(command: &clap::Command, all: &mut BTreeSet<String>) {
@@ -203,7 +257,11 @@ fn collect_flags(command: &clap::Command, all: &mut BTreeSet<String>) {
 /// gets the value. Clap cannot remove an argument.
 fn disable_option(arg: Arg) -> Arg {
     let long = format!("hovercraft-host-{}", arg.get_id());
-    arg.long(long).alias(None).short(None).short_alias(None).hide(true)
+    arg.long(long)
+        .alias(None)
+        .short(None)
+        .short_alias(None)
+        .hide(true)
 }
 
 fn word_ids() -> impl Iterator<Item = String> {
@@ -216,19 +274,32 @@ fn mirror(stub: clap::Command, real: &mut clap::Command) -> clap::Command {
     let help = help::wrap(&real.render_long_help().ansi().to_string());
     let usage = real.render_usage().to_string();
 
-    let positional =
-        |id: String| Arg::new(id).value_parser(value_parser!(OsString)).hide(true).help("An argument of the command");
+    let positional = |id: String| {
+        Arg::new(id)
+            .value_parser(value_parser!(OsString))
+            .hide(true)
+            .help("An argument of the command")
+    };
     let mut stub = stub
         .override_help(help)
         .override_usage(usage.trim_start_matches("Usage: ").to_owned())
         .args(word_ids().map(|id| positional(id).allow_hyphen_values(true)))
-        .arg(positional(REST.to_owned()).num_args(1..).allow_hyphen_values(true))
+        .arg(
+            positional(REST.to_owned())
+                .num_args(1..)
+                .allow_hyphen_values(true),
+        )
         .arg(positional(ESCAPED.to_owned()).num_args(1..).last(true));
 
     // Clap adds `help` to the stub as it did to the real command.
-    for real in real.get_subcommands_mut().filter(|real| real.get_name() != "help") {
+    for real in real
+        .get_subcommands_mut()
+        .filter(|real| real.get_name() != "help")
+    {
         let about = real.get_about().cloned().unwrap_or_default();
-        let subcommand = clap::Command::new(real.get_name().to_owned()).about(about).hide(real.is_hide_set());
+        let subcommand = clap::Command::new(real.get_name().to_owned())
+            .about(about)
+            .hide(real.is_hide_set());
         stub = stub.subcommand(mirror(subcommand, real));
     }
     stub

@@ -27,8 +27,15 @@ const SKEW_MAX: f64 = 2.0;
 /// Name under which the health diagnosis reports an overload.
 pub const OVERLOADED: &str = "Overloaded";
 /// Findings that an outage replaces, because it lists their facts or implies them.
-const PART_OF_OUTAGE: [&str; 7] =
-    ["NodeDown", "NodeWaiting", "NodeBehind", "ServiceHalted", "LeaderFlapping", "OperationsSlow", OVERLOADED];
+const PART_OF_OUTAGE: [&str; 7] = [
+    "NodeDown",
+    "NodeWaiting",
+    "NodeBehind",
+    "ServiceHalted",
+    "LeaderFlapping",
+    "OperationsSlow",
+    OVERLOADED,
+];
 
 /// Whether less than a tenth of a disk is available.
 pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
@@ -39,31 +46,72 @@ pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
 /// has none, except for the advice [`OVERLOADED`].
 pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     let mut findings = Vec::from_iter(two_clusters(interval.nodes.iter().map(|node| &node.now)));
-    findings.extend(interval.nodes.iter().find_map(|node| unsafe_rollback(&node.now)));
+    findings.extend(
+        interval
+            .nodes
+            .iter()
+            .find_map(|node| unsafe_rollback(&node.now)),
+    );
     findings.extend(interval.leader().and_then(quota_nearly_full));
     for node in &interval.nodes {
         if node.now.is_waiting() {
             findings.push(waiting(node));
             continue;
         }
-        let rules =
-            [diverged, halted, slow_disk, full_disk, damaged_disk, failed_snapshot, clock_jump, clock, wrong_key];
+        let rules = [
+            diverged,
+            halted,
+            slow_disk,
+            full_disk,
+            damaged_disk,
+            failed_snapshot,
+            clock_jump,
+            clock,
+            wrong_key,
+        ];
         findings.extend(rules.iter().filter_map(|rule| rule(node)));
         findings.extend(missing_room(&node.now));
         findings.extend(quota_too_large(node));
         findings.extend(missed_requests(interval, node));
-        findings.extend(interval.leader().and_then(|leader| outdated(leader, node).or_else(|| behind(node))));
+        findings.extend(
+            interval
+                .leader()
+                .and_then(|leader| outdated(leader, node).or_else(|| behind(node))),
+        );
     }
-    let down = |name: String| Warning.of("NodeDown", format!("{name} does not answer")).todo(FIND_OUT_WHY);
+    let down = |name: String| {
+        Warning
+            .of("NodeDown", format!("{name} does not answer"))
+            .todo(FIND_OUT_WHY)
+    };
     findings.extend(interval.silent.iter().map(|id| down(format!("n{id}"))));
-    findings.extend(interval.leader().iter().flat_map(|leader| &leader.awaited).map(|id| {
-        Warning.of("NodeDown", format!("n{id} has lost its state and has not joined again")).todo(format!(
-            "Read its log, and start it if it does not run. If it is gone for good, run \
-                 `hovercraft cluster remove {id}`."
-        ))
-    }));
     findings.extend(
-        [elections, overload, slow_operations, upgrade, unused_aggregator].iter().filter_map(|rule| rule(interval)),
+        interval
+            .leader()
+            .iter()
+            .flat_map(|leader| &leader.awaited)
+            .map(|id| {
+                Warning
+                    .of(
+                        "NodeDown",
+                        format!("n{id} has lost its state and has not joined again"),
+                    )
+                    .todo(format!(
+                        "Read its log, and start it if it does not run. If it is gone for good, \
+                         run `hovercraft cluster remove {id}`."
+                    ))
+            }),
+    );
+    findings.extend(
+        [
+            elections,
+            overload,
+            slow_operations,
+            upgrade,
+            unused_aggregator,
+        ]
+        .iter()
+        .filter_map(|rule| rule(interval)),
     );
     // Under overload operations are slow, and nodes fetch requests that a full queue has dropped.
     if overload(interval).is_some() {
@@ -86,18 +134,29 @@ pub(crate) fn other_group<'a>(
     config: &ClusterConfig,
     reports: impl IntoIterator<Item = &'a StatusReport>,
 ) -> Option<Finding> {
-    let StatusReport { node, group, .. } = reports.into_iter().find(|report| report.group != config.group)?;
-    let what = format!("n{node} belongs to group {group}, but this file is for group {}", config.group);
-    let todo = "Correct `group` or the addresses. Clients and commands with this file ignore that node.";
+    let StatusReport { node, group, .. } = reports
+        .into_iter()
+        .find(|report| report.group != config.group)?;
+    let what = format!(
+        "n{node} belongs to group {group}, but this file is for group {}",
+        config.group
+    );
+    let todo =
+        "Correct `group` or the addresses. Clients and commands with this file ignore that node.";
     Some(Critical.of("configuration", what).todo(todo))
 }
 
 /// Reports a problem if nodes from the same configuration belong to different clusters.
 /// Unreplicated nodes behind a router are ignored, because each of them is a separate cluster by
 /// design.
-pub(crate) fn two_clusters<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<Finding> {
+pub(crate) fn two_clusters<'a>(
+    reports: impl IntoIterator<Item = &'a StatusReport>,
+) -> Option<Finding> {
     let mut clusters: BTreeMap<u64, Vec<&StatusReport>> = BTreeMap::new();
-    for report in reports.into_iter().filter(|report| report.cluster != 0 && report.mode != Mode::Unreplicated.name()) {
+    for report in reports
+        .into_iter()
+        .filter(|report| report.cluster != 0 && report.mode != Mode::Unreplicated.name())
+    {
         clusters.entry(report.cluster).or_default().push(report);
     }
     if clusters.len() < 2 {
@@ -105,14 +164,20 @@ pub(crate) fn two_clusters<'a>(reports: impl IntoIterator<Item = &'a StatusRepor
     }
 
     let describe = |(cluster, reports): (&u64, &Vec<&StatusReport>)| {
-        let nodes: Vec<_> = reports.iter().map(|report| format!("n{}", report.node)).collect();
+        let nodes: Vec<_> = reports
+            .iter()
+            .map(|report| format!("n{}", report.node))
+            .collect();
         let term = reports.iter().map(|report| report.term).max().unwrap_or(0);
         format!("{} to {cluster:016x}, in term {term}", nodes.join(", "))
     };
     let listed: Vec<_> = clusters.iter().map(describe).collect();
-    let what =
-        format!("the nodes belong to different clusters, and clients may reach any of them: {}", listed.join("; "));
-    let todo = "Stop the nodes of the cluster that you do not want, and let them join with empty data directories.";
+    let what = format!(
+        "the nodes belong to different clusters, and clients may reach any of them: {}",
+        listed.join("; ")
+    );
+    let todo = "Stop the nodes of the cluster that you do not want, and let them join with empty \
+                data directories.";
     Some(Critical.of("TwoClusters", what).todo(todo))
 }
 
@@ -120,78 +185,153 @@ pub(crate) fn two_clusters<'a>(reports: impl IntoIterator<Item = &'a StatusRepor
 /// a new cluster to start. The suggested remedy comes from the node's own status report.
 fn waiting(node: &Activity) -> Finding {
     let reason = node.now.unready().unwrap_or_default();
-    let (what, todo) = reason.split_once(". ").unwrap_or((&reason, "Read the log of the node"));
-    Warning.of("NodeWaiting", format!("n{} waits, because {what}", node.now.node)).todo(format!("{todo}."))
+    let (what, todo) = reason
+        .split_once(". ")
+        .unwrap_or((&reason, "Read the log of the node"));
+    Warning
+        .of(
+            "NodeWaiting",
+            format!("n{} waits, because {what}", node.now.node),
+        )
+        .todo(format!("{todo}."))
 }
 
 fn diverged(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
-    let (severity, what) = match (node.now.diverged_at, node.now.disputed_at, node.value("node.states_diverged")) {
-        (Some(index), ..) => {
-            (Critical, format!("the state of n{id} differs from that of the majority at entry {index}"))
-        }
-        (_, Some(index), _) => (Critical, format!("n{id} finds no majority for any state at entry {index}")),
+    let (severity, what) = match (
+        node.now.diverged_at,
+        node.now.disputed_at,
+        node.value("node.states_diverged"),
+    ) {
+        (Some(index), ..) => (
+            Critical,
+            format!("the state of n{id} differs from that of the majority at entry {index}"),
+        ),
+        (_, Some(index), _) => (
+            Critical,
+            format!("n{id} finds no majority for any state at entry {index}"),
+        ),
         (.., 0) => return None,
-        (.., times) => (Warning, format!("the state of n{id} has diverged {} since its start", counted(times, "time"))),
+        (.., times) => (
+            Warning,
+            format!(
+                "the state of n{id} has diverged {} since its start",
+                counted(times, "time")
+            ),
+        ),
     };
     let Some(difference) = &node.now.difference else {
-        return Some(severity.of("ReplicaDiverged", what).todo("Read the log of the node."));
+        return Some(
+            severity
+                .of("ReplicaDiverged", what)
+                .todo("Read the log of the node."),
+        );
     };
     let choice = match node.now.disputed_at {
-        Some(_) => " If all nodes run, choose the right state with `hovercraft cluster accept-state NODE`.",
-        None if node.now.is_repair_held => " The node keeps its state. `hovercraft cluster wait` lists the choices.",
+        Some(_) => {
+            " If all nodes run, choose the right state with `hovercraft cluster accept-state NODE`."
+        }
+        None if node.now.is_repair_held => {
+            " The node keeps its state. `hovercraft cluster wait` lists the choices."
+        }
         None => "",
     };
     let what = format!("{what}. {}", difference.summary());
-    Some(severity.of("ReplicaDiverged", what).todo(format!("{}.{choice}", difference.remedy())))
+    Some(
+        severity
+            .of("ReplicaDiverged", what)
+            .todo(format!("{}.{choice}", difference.remedy())),
+    )
 }
 
 fn halted(node: &Activity) -> Option<Finding> {
     let index = node.now.halted?;
-    let what = format!("the service on n{} has panicked on entry {index}, and executes nothing", node.now.node);
-    Some(Critical.of("ServiceHalted", what).todo(halt_remedy(&node.now, index)))
+    let what = format!(
+        "the service on n{} has panicked on entry {index}, and executes nothing",
+        node.now.node
+    );
+    Some(
+        Critical
+            .of("ServiceHalted", what)
+            .todo(halt_remedy(&node.now, index)),
+    )
 }
 
 /// Reports a node whose program is too old for the cluster's active data format. Such a node may no
 /// longer understand the leader, and then cannot learn of the format change.
 fn outdated(leader: &StatusReport, node: &Activity) -> Option<Finding> {
-    let (has, needed) = (node.now.program_format, leader.format_in_force);
+    let has = node.now.program_format;
+    let needed = leader.format_in_force;
     (1..needed).contains(&has).then(|| {
-        let what = format!("n{} has a program of format {has}, but format {needed} is in force", node.now.node);
-        Warning.of("NodeBehind", what).todo("Restart it with the program of the other nodes.")
+        let what = format!(
+            "n{} has a program of format {has}, but format {needed} is in force",
+            node.now.node
+        );
+        Warning
+            .of("NodeBehind", what)
+            .todo("Restart it with the program of the other nodes.")
     })
 }
 
 /// Returns a finding if the aggregator (which merges the followers' acknowledgements) was running
 /// during `interval`, but answered none of the leader's setup requests.
 fn unused_aggregator(interval: &Interval) -> Option<Finding> {
-    let runs = interval.roles.iter().any(|(name, reply)| *name == "aggregator" && reply.is_some());
+    let runs = interval
+        .roles
+        .iter()
+        .any(|(name, reply)| *name == "aggregator" && reply.is_some());
     let [unanswered, confirmed, late] = ["unanswered", "confirmed", "confirmed_late"]
         .map(|end| interval.increase(&format!("node.aggregator_arms_{end}")));
     (runs && unanswered > 0 && confirmed + late == 0).then(|| {
-        let todo = "Check that it has the program and the keys of the nodes, and that the leader reaches it.";
-        Advice.of("aggregator", "the aggregator does not answer the leader, which works without it").todo(todo)
+        let todo = "Check that it has the program and the keys of the nodes, and that the leader \
+                    reaches it.";
+        Advice
+            .of(
+                "aggregator",
+                "the aggregator does not answer the leader, which works without it",
+            )
+            .todo(todo)
     })
 }
 
 fn behind(node: &Activity) -> Option<Finding> {
     let has_other_cause = node.now.halted.or(node.now.diverged_at).is_some();
-    let reason = node.before.unready().and(node.now.unready()).filter(|_| !has_other_cause)?;
+    let reason = node
+        .before
+        .unready()
+        .and(node.now.unready())
+        .filter(|_| !has_other_cause)?;
     let todo = match node.now.leader {
         _ if node.now.damage.is_some() => "Read its log, which shows the progress of the repair.",
         0 => "Read its log, and check the network between this node and the leader.",
-        _ => "Wait if it has just started. If its lag grows, reduce the load, and run `hovercraft status --verbose`.",
+        _ => {
+            "Wait if it has just started. If its lag grows, reduce the load, and run `hovercraft \
+             status --verbose`."
+        }
     };
-    Some(Warning.of("NodeBehind", format!("n{} is not ready: {reason}", node.now.node)).todo(todo))
+    Some(
+        Warning
+            .of(
+                "NodeBehind",
+                format!("n{} is not ready: {reason}", node.now.node),
+            )
+            .todo(todo),
+    )
 }
 
 fn slow_disk(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
     let has_waited = counter(&node.before, "disk.batches_waiting") > 0;
-    let hangs = has_waited && node.increase("process.uptime_us") > 0 && node.increase("disk.batches_written") == 0;
+    let hangs = has_waited
+        && node.increase("process.uptime_us") > 0
+        && node.increase("disk.batches_written") == 0;
     let what = match node.histogram("disk.sync_duration").quantile(0.5) {
-        Some(median) if median > SYNC_MAX => format!("a sync takes {} on the disk of n{id}", short_time(median)),
-        None if hangs && node.value("disk.batches_waiting") > 0 => format!("the disk of n{id} has finished no write"),
+        Some(median) if median > SYNC_MAX => {
+            format!("a sync takes {} on the disk of n{id}", short_time(median))
+        }
+        None if hangs && node.value("disk.batches_waiting") > 0 => {
+            format!("the disk of n{id} has finished no write")
+        }
         _ => return None,
     };
     Some(
@@ -205,14 +345,25 @@ fn slow_disk(node: &Activity) -> Option<Finding> {
 /// and the effect.
 pub(crate) fn missing_room(report: &StatusReport) -> Option<Finding> {
     let MissingRoom { bytes, effect } = report.missing_room.as_ref()?;
-    let what = format!("the disk of n{} lacks at least {} of room, so {effect}", report.node, short_bytes(*bytes));
-    let todo = "Make room or enlarge the disk; the node then goes on by itself. Delete nothing in its data directory.";
+    let what = format!(
+        "the disk of n{} lacks at least {} of room, so {effect}",
+        report.node,
+        short_bytes(*bytes)
+    );
+    let todo = "Make room or enlarge the disk; the node then goes on by itself. Delete nothing in \
+                its data directory.";
     Some(Warning.of("DiskLacksRoom", what).todo(todo))
 }
 
 fn full_disk(node: &Activity) -> Option<Finding> {
-    let (available, size) = (node.value("disk.available_bytes"), node.value("disk.size_bytes"));
-    let what = format!("the disk of n{} has {} of {} left", node.now.node, short_bytes(available), short_bytes(size));
+    let available = node.value("disk.available_bytes");
+    let size = node.value("disk.size_bytes");
+    let what = format!(
+        "the disk of n{} has {} of {} left",
+        node.now.node,
+        short_bytes(available),
+        short_bytes(size)
+    );
     let todo = "Make room before the node stops. Delete nothing in its data directory.";
     is_nearly_full(available, size).then(|| Warning.of("DiskNearlyFull", what).todo(todo))
 }
@@ -223,19 +374,31 @@ fn quota_nearly_full(leader: &StatusReport) -> Option<Finding> {
         return None;
     }
     let todo = if quota.is_explicit {
-        "Delete data, or raise the quota with `hovercraft cluster quota SIZE` if the disks can hold more."
+        "Delete data, or raise the quota with `hovercraft cluster quota SIZE` if the disks can \
+         hold more."
     } else {
         "Delete data, or enlarge the disks; the default quota follows their size."
     };
-    Some(Warning.of("QuotaNearlyFull", describe_quota(quota)).todo(todo))
+    Some(
+        Warning
+            .of("QuotaNearlyFull", describe_quota(quota))
+            .todo(todo),
+    )
 }
 
 /// Reports a node that would run out of disk space before the tables reach the quota.
 pub(crate) fn quota_too_large(node: &Activity) -> Option<Finding> {
     let quota = node.now.quota?;
-    let disk = DiskSpace { available: node.value("disk.available_bytes"), size: node.value("disk.size_bytes") };
+    let disk = DiskSpace {
+        available: node.value("disk.available_bytes"),
+        size: node.value("disk.size_bytes"),
+    };
     // Tables take up to twice their logical size.
-    let needed = quota.bytes.saturating_sub(quota.used).saturating_mul(2).saturating_add(disk.reserve());
+    let needed = quota
+        .bytes
+        .saturating_sub(quota.used)
+        .saturating_mul(2)
+        .saturating_add(disk.reserve());
     if disk.size == 0 || disk.available >= needed || is_nearly_full(disk.available, disk.size) {
         return None;
     }
@@ -254,72 +417,124 @@ pub(crate) fn quota_too_large(node: &Activity) -> Option<Finding> {
         short_bytes(needed),
         short_bytes(quota.bytes)
     );
-    let todo = "Free space on this disk, enlarge it, or lower the quota with `hovercraft cluster quota SIZE`.";
+    let todo = "Free space on this disk, enlarge it, or lower the quota with `hovercraft cluster \
+                quota SIZE`.";
     Some(Warning.of("QuotaTooLarge", what).todo(todo))
 }
 
 fn damaged_disk(node: &Activity) -> Option<Finding> {
     let times = node.value("node.snapshots_damaged") + node.value("node.journal_damaged");
-    let what =
-        format!("n{} has found damaged data on its disk {} since its start", node.now.node, counted(times, "time"));
-    let todo = "Read its log, which says whether it could replace the data. Read `dmesg`, and replace a failing disk.";
+    let what = format!(
+        "n{} has found damaged data on its disk {} since its start",
+        node.now.node,
+        counted(times, "time")
+    );
+    let todo = "Read its log, which says whether it could replace the data. Read `dmesg`, and \
+                replace a failing disk.";
     (times > 0).then(|| Warning.of("DiskDamaged", what).todo(todo))
 }
 
 fn failed_snapshot(node: &Activity) -> Option<Finding> {
-    let (id, times) = (node.now.node, node.value("node.snapshots_failed"));
-    let what = format!("the service on n{id} has failed to write its state {} since its start", counted(times, "time"));
-    let todo = "Read its log, which has the service's error. If an upgrade is under way, complete it or go back.";
+    let id = node.now.node;
+    let times = node.value("node.snapshots_failed");
+    let what = format!(
+        "the service on n{id} has failed to write its state {} since its start",
+        counted(times, "time")
+    );
+    let todo = "Read its log, which has the service's error. If an upgrade is under way, complete \
+                it or go back.";
     (times > 0).then(|| Warning.of("SnapshotFailed", what).todo(todo))
 }
 
 fn clock_jump(node: &Activity) -> Option<Finding> {
-    let (id, side) =
-        (node.now.node, |seconds: i64, [ahead, behind]: [&'static str; 2]| if seconds > 0 { ahead } else { behind });
+    let (id, side) = (
+        node.now.node,
+        |seconds: i64, [ahead, behind]: [&'static str; 2]| if seconds > 0 { ahead } else { behind },
+    );
     let what = match (node.now.clock_jump_s, node.now.median_jump_s) {
         (Some(by), _) => {
             let side = side(by, ["ahead", "back"]);
-            format!("the clock of n{id} has jumped {side} by {} s, and the node refuses that time", by.unsigned_abs())
+            format!(
+                "the clock of n{id} has jumped {side} by {} s, and the node refuses that time",
+                by.unsigned_abs()
+            )
         }
         (None, Some(by)) => {
             let side = side(by, ["ahead of", "behind"]);
-            format!("most clocks are {} s {side} the cluster's time of day, and n{id} refuses them", by.unsigned_abs())
+            format!(
+                "most clocks are {} s {side} the cluster's time of day, and n{id} refuses them",
+                by.unsigned_abs()
+            )
         }
         (None, None) => return None,
     };
-    let todo =
-        "Check `date` on all nodes. Correct wrong clocks. If all are right, run `hovercraft cluster accept-time`.";
+    let todo = "Check `date` on all nodes. Correct wrong clocks. If all are right, run \
+                `hovercraft cluster accept-time`.";
     Some(Warning.of("ClockJumped", what).todo(todo))
 }
 
 fn clock(node: &Activity) -> Option<Finding> {
-    let (seconds, side) = (node.clock_ahead.abs(), if node.clock_ahead > 0.0 { "ahead of" } else { "behind" });
-    let what = format!("the clock of n{} is {seconds:.1} s {side} that of this machine", node.now.node);
-    (seconds > SKEW_MAX).then(|| Warning.of("ClockSkew", what).todo("Run `timedatectl set-ntp true` on both machines."))
+    let seconds = node.clock_ahead.abs();
+    let side = if node.clock_ahead > 0.0 {
+        "ahead of"
+    } else {
+        "behind"
+    };
+    let what = format!(
+        "the clock of n{} is {seconds:.1} s {side} that of this machine",
+        node.now.node
+    );
+    (seconds > SKEW_MAX).then(|| {
+        Warning
+            .of("ClockSkew", what)
+            .todo("Run `timedatectl set-ntp true` on both machines.")
+    })
 }
 
 fn wrong_key(node: &Activity) -> Option<Finding> {
     let reasons = ["forged", "unknown_key", "expired"];
-    let refused = reasons.iter().map(|reason| node.increase(&format!("protector.packets_refused_{reason}"))).sum();
-    let what = format!("n{} has refused {} with a wrong or expired key", node.now.node, counted(refused, "packet"));
-    let todo = "Compare the key files of all nodes and clients. Give each cluster multicast addresses of its own.";
+    let refused = reasons
+        .iter()
+        .map(|reason| node.increase(&format!("protector.packets_refused_{reason}")))
+        .sum();
+    let what = format!(
+        "n{} has refused {} with a wrong or expired key",
+        node.now.node,
+        counted(refused, "packet")
+    );
+    let todo = "Compare the key files of all nodes and clients. Give each cluster multicast \
+                addresses of its own.";
     (refused > 0).then(|| Warning.of("WrongKey", what).todo(todo))
 }
 
 fn missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
-    let (id, fetched) = (node.now.node, node.increase("node.bodies_fetched"));
+    let id = node.now.node;
+    let fetched = node.increase("node.bodies_fetched");
     // A node that catches up fetches requests without any fault of the network.
     if node.before.unready().or(node.now.unready()).is_some() {
         return None;
     }
-    let share = fetched as f64 / node.now.last.saturating_sub(node.before.last).max(fetched).max(1) as f64;
+    let share = fetched as f64
+        / node
+            .now
+            .last
+            .saturating_sub(node.before.last)
+            .max(fetched)
+            .max(1) as f64;
     let share = if fetched < MISSED_MIN { 0.0 } else { share };
     // A deaf node fetches nothing while the clients send it copies.
     let arrived = |node: &Activity| node.increase("socket.received_datagrams.group_requests");
     let is_left_out = arrived(node) == 0 && node.increase("node.requests_received") >= MISSED_MIN;
-    if share > 0.9 || is_left_out && interval.nodes.iter().any(|other| arrived(other) >= MISSED_MIN) {
+    if share > 0.9
+        || is_left_out
+            && interval
+                .nodes
+                .iter()
+                .any(|other| arrived(other) >= MISSED_MIN)
+    {
         let what = format!("requests to all nodes do not reach n{id}, so it needs a copy of each");
-        let todo = "Check its `request_group`, `interface`, firewall and switch (IGMP), or set fan_out = \"unicast\".";
+        let todo = "Check its `request_group`, `interface`, firewall and switch (IGMP), or set \
+                    fan_out = \"unicast\".";
         return Some(Warning.of("NodeDeaf", what).todo(todo));
     }
     let todo = match node.increase_of_all(&["socket.datagrams_dropped_kernel"]) {
@@ -336,7 +551,9 @@ fn upgrade(interval: &Interval) -> Option<Finding> {
     let leader = interval.leader()?;
     let reason = leader.upgrade_waits.as_ref()?;
     Some(if leader.is_upgrade_held {
-        Advice.of("UpgradeWaiting", reason).todo("After the trial, run `hovercraft cluster upgrade release`.")
+        Advice
+            .of("UpgradeWaiting", reason)
+            .todo("After the trial, run `hovercraft cluster upgrade release`.")
     } else {
         Warning
             .of("UpgradeWaiting", reason)
@@ -347,25 +564,37 @@ fn upgrade(interval: &Interval) -> Option<Finding> {
 /// Warns against a rollback to the previous program, if `report` names a key-value pair of a table
 /// that the previous program cannot decode.
 pub(crate) fn unsafe_rollback(report: &StatusReport) -> Option<Finding> {
-    let (pair, version) = (report.premature_pair.as_ref()?, report.version_in_force);
+    let pair = report.premature_pair.as_ref()?;
+    let version = report.version_in_force;
     let what = format!("the program of version {version} cannot decode {pair}");
-    let todo = "Do not go back to that program. Complete the upgrade with `hovercraft cluster upgrade release`.";
+    let todo = "Do not go back to that program. Complete the upgrade with `hovercraft cluster \
+                upgrade release`.";
     Some(Warning.of("RollbackUnsafe", what).todo(todo))
 }
 
 fn elections(interval: &Interval) -> Option<Finding> {
     let won = interval.increase("node.elections_won");
     let todo = "Read the logs of the former leaders and of their successors.";
-    (won > 1).then(|| Warning.of("LeaderFlapping", format!("the leader has changed {won} times")).todo(todo))
+    (won > 1).then(|| {
+        Warning
+            .of(
+                "LeaderFlapping",
+                format!("the leader has changed {won} times"),
+            )
+            .todo(todo)
+    })
 }
 
 /// Returns a finding if one of `reports` shows an overload. It has a line with the waits of each
 /// node, because the leader also waits for its followers.
-pub(crate) fn overload_of<'a>(reports: impl Iterator<Item = &'a StatusReport> + Clone) -> Option<Finding> {
+pub(crate) fn overload_of<'a>(
+    reports: impl Iterator<Item = &'a StatusReport> + Clone,
+) -> Option<Finding> {
     let overloaded = reports.clone().find(|report| report.is_overloaded)?;
     let mut lines = vec![format!("n{} is overloaded; clients wait", overloaded.node)];
     lines.extend(reports.map(|report| format!("n{} waits: {}", report.node, waits(report))));
-    let todo = "Reduce the load, or add capacity where the waits are long. They exclude time in the network.";
+    let todo = "Reduce the load, or add capacity where the waits are long. They exclude time in \
+                the network.";
     Some(Advice.of(OVERLOADED, lines.join("\n")).todo(todo))
 }
 
@@ -375,8 +604,10 @@ fn overload(interval: &Interval) -> Option<Finding> {
     interval.leader()?;
     // Behind a router, each unreplicated node judges for itself.
     overload_of(interval.nodes.iter().map(|node| &node.now)).or_else(|| {
-        let (role, refused) =
-            interval.roles.iter().find_map(|(role, refused)| Some((role, refused.filter(|n| *n > 0)?)))?;
+        let (role, refused) = interval
+            .roles
+            .iter()
+            .find_map(|(role, refused)| Some((role, refused.filter(|n| *n > 0)?)))?;
         let what = format!("the {role} has refused {}", counted(refused, "request"));
         Some(
             Advice
@@ -387,7 +618,8 @@ fn overload(interval: &Interval) -> Option<Finding> {
 }
 
 fn slow_operations(interval: &Interval) -> Option<Finding> {
-    let (slow, all) = (interval.increase("operation.slow"), interval.histogram(TOTAL).count());
+    let slow = interval.increase("operation.slow");
+    let all = interval.histogram(TOTAL).count();
     let remedies = [
         "Check the load on the leader.",
         "Check the disks, and the network between the nodes.",
@@ -395,7 +627,10 @@ fn slow_operations(interval: &Interval) -> Option<Finding> {
         "Check the size of replies, and the links to the clients.",
     ];
     let time = |stage: &str| interval.histogram(&stage_name(stage)).sum_ns as u64;
-    let (stage, todo) = STAGES.into_iter().zip(remedies).max_by_key(|(stage, _)| time(stage))?;
+    let (stage, todo) = STAGES
+        .into_iter()
+        .zip(remedies)
+        .max_by_key(|(stage, _)| time(stage))?;
     let what = format!("{slow} of {all} operations were slow, mostly in the stage `{stage}`");
     (slow > all / 100).then(|| Warning.of("OperationsSlow", what).todo(todo))
 }
@@ -416,11 +651,26 @@ mod tests {
             voters: vec![1, 2, 3],
             ..StatusReport::default()
         };
-        let nodes = [(1, "leader"), (2, "follower"), (3, "follower")]
-            .map(|(node, role)| Activity::new(None, StatusReport { node, role: role.into(), ..healthy.clone() }, 0.0));
-        let mut interval = Interval { nodes: nodes.into(), ..Interval::default() };
+        let nodes = [(1, "leader"), (2, "follower"), (3, "follower")].map(|(node, role)| {
+            Activity::new(
+                None,
+                StatusReport {
+                    node,
+                    role: role.into(),
+                    ..healthy.clone()
+                },
+                0.0,
+            )
+        });
+        let mut interval = Interval {
+            nodes: nodes.into(),
+            ..Interval::default()
+        };
         change(&mut interval);
-        diagnose(&interval).iter().map(|finding| finding.check).collect()
+        diagnose(&interval)
+            .iter()
+            .map(|finding| finding.check)
+            .collect()
     }
 
     fn cut_off(node: &mut Activity) {
@@ -432,20 +682,38 @@ mod tests {
     fn partitions_are_told_apart() {
         assert_eq!(causes(|_| {}), [""; 0]);
         assert_eq!(causes(|all| cut_off(&mut all.nodes[2])), ["NodeBehind"]);
-        assert_eq!(causes(|all| all.nodes.iter_mut().for_each(cut_off)), [NOT_SERVING]);
-        let split =
-            |all: &mut Interval| all.nodes.iter_mut().zip([7, 7, 8]).for_each(|(node, id)| node.now.cluster = id);
+        assert_eq!(
+            causes(|all| all.nodes.iter_mut().for_each(cut_off)),
+            [NOT_SERVING]
+        );
+        let split = |all: &mut Interval| {
+            all.nodes
+                .iter_mut()
+                .zip([7, 7, 8])
+                .for_each(|(node, id)| node.now.cluster = id)
+        };
         assert_eq!(causes(split), ["TwoClusters"]);
-        assert_eq!(causes(|all| all.silent.push(all.nodes.remove(0).now.node)), ["NodeDown"]);
+        assert_eq!(
+            causes(|all| all.silent.push(all.nodes.remove(0).now.node)),
+            ["NodeDown"]
+        );
     }
 
     #[test]
     fn programs_that_have_missed_a_change_of_the_format_are_named() {
-        let missed = |all: &mut Interval| (all.nodes[0].now.format_in_force, all.nodes[2].now.program_format) = (2, 1);
+        let missed = |all: &mut Interval| {
+            (
+                all.nodes[0].now.format_in_force,
+                all.nodes[2].now.program_format,
+            ) = (2, 1)
+        };
         assert_eq!(causes(missed), ["NodeBehind"]);
         let unanswered = |all: &mut Interval, reply| {
             all.roles.push(("aggregator", reply));
-            all.nodes[0].now.counters = vec![CounterValue { name: "node.aggregator_arms_unanswered".into(), value: 1 }];
+            all.nodes[0].now.counters = vec![CounterValue {
+                name: "node.aggregator_arms_unanswered".into(),
+                value: 1,
+            }];
         };
         assert_eq!(causes(|all| unanswered(all, Some(0))), ["aggregator"]);
         assert_eq!(causes(|all| unanswered(all, None)), ["NodeDown"]);
@@ -453,60 +721,125 @@ mod tests {
 
     #[test]
     fn a_refused_time_is_a_cause() {
-        assert_eq!(causes(|all| all.nodes[1].now.premature_pair = Some("a pair".into())), ["RollbackUnsafe"]);
-        assert_eq!(causes(|all| all.nodes[0].now.upgrade_waits = Some("waits".into())), ["UpgradeWaiting"]);
-        assert_eq!(causes(|all| all.nodes[1].now.clock_jump_s = Some(3600)), ["ClockJumped"]);
-        assert_eq!(causes(|all| all.nodes[0].now.median_jump_s = Some(-3600)), ["ClockJumped"]);
+        assert_eq!(
+            causes(|all| all.nodes[1].now.premature_pair = Some("a pair".into())),
+            ["RollbackUnsafe"]
+        );
+        assert_eq!(
+            causes(|all| all.nodes[0].now.upgrade_waits = Some("waits".into())),
+            ["UpgradeWaiting"]
+        );
+        assert_eq!(
+            causes(|all| all.nodes[1].now.clock_jump_s = Some(3600)),
+            ["ClockJumped"]
+        );
+        assert_eq!(
+            causes(|all| all.nodes[0].now.median_jump_s = Some(-3600)),
+            ["ClockJumped"]
+        );
     }
 
     #[test]
     fn the_quota_is_compared_with_the_usage_and_the_free_space() {
         let with = |quota: QuotaStatus, available_gib: u64, size_gib: u64| {
-            let disk = [("disk.available_bytes", available_gib), ("disk.size_bytes", size_gib)];
+            let disk = [
+                ("disk.available_bytes", available_gib),
+                ("disk.size_bytes", size_gib),
+            ];
             causes(|all| {
                 all.nodes[0].now.quota = Some(quota);
-                all.nodes[0].now.counters =
-                    disk.map(|(name, gib)| CounterValue { name: name.into(), value: gib << 30 }).into();
+                all.nodes[0].now.counters = disk
+                    .map(|(name, gib)| CounterValue {
+                        name: name.into(),
+                        value: gib << 30,
+                    })
+                    .into();
             })
         };
-        let used = |gib: u64| QuotaStatus { bytes: 100 << 30, used: gib << 30, is_explicit: false };
+        let used = |gib: u64| QuotaStatus {
+            bytes: 100 << 30,
+            used: gib << 30,
+            is_explicit: false,
+        };
         assert_eq!(with(used(79), 140, 301), [""; 0]);
         assert_eq!(with(used(80), 140, 301), ["QuotaNearlyFull"]);
-        assert_eq!(with(used(1), 100, 301), [""; 0], "little data on a shared disk");
+        assert_eq!(
+            with(used(1), 100, 301),
+            [""; 0],
+            "little data on a shared disk"
+        );
         assert_eq!(with(used(10), 100, 301), ["QuotaTooLarge"]);
-        assert_eq!(with(used(1), 48, 50), ["QuotaTooLarge"], "a smaller disk than those of the majority");
-        assert_eq!(with(QuotaStatus { is_explicit: true, ..used(0) }, 100, 301), ["QuotaTooLarge"]);
+        assert_eq!(
+            with(used(1), 48, 50),
+            ["QuotaTooLarge"],
+            "a smaller disk than those of the majority"
+        );
+        assert_eq!(
+            with(
+                QuotaStatus {
+                    is_explicit: true,
+                    ..used(0)
+                },
+                100,
+                301
+            ),
+            ["QuotaTooLarge"]
+        );
     }
 
     #[test]
     fn a_failed_snapshot_is_a_cause() {
-        let failed = CounterValue { name: "node.snapshots_failed".into(), value: 1 };
-        assert_eq!(causes(|all| all.nodes[1].now.counters.push(failed)), ["SnapshotFailed"]);
+        let failed = CounterValue {
+            name: "node.snapshots_failed".into(),
+            value: 1,
+        };
+        assert_eq!(
+            causes(|all| all.nodes[1].now.counters.push(failed)),
+            ["SnapshotFailed"]
+        );
     }
 
     #[test]
     fn damaged_data_is_a_cause() {
-        let damaged = CounterValue { name: "node.journal_damaged".into(), value: 1 };
-        assert_eq!(causes(|all| all.nodes[1].now.counters.push(damaged)), ["DiskDamaged"]);
+        let damaged = CounterValue {
+            name: "node.journal_damaged".into(),
+            value: 1,
+        };
+        assert_eq!(
+            causes(|all| all.nodes[1].now.counters.push(damaged)),
+            ["DiskDamaged"]
+        );
     }
 
     #[test]
     fn an_overload_explains_slow_operations_and_hides_no_failure() {
         let slow = |all: &mut Interval| {
-            all.nodes[0].now.counters = vec![CounterValue { name: "operation.slow".into(), value: 9 }]
+            all.nodes[0].now.counters = vec![CounterValue {
+                name: "operation.slow".into(),
+                value: 9,
+            }]
         };
         let overloaded = |all: &mut Interval| {
             slow(all);
             all.nodes[0].now.is_overloaded = true;
         };
-        assert_eq!((causes(slow), causes(overloaded)), (vec!["OperationsSlow"], vec![OVERLOADED]));
+        assert_eq!(
+            (causes(slow), causes(overloaded)),
+            (vec!["OperationsSlow"], vec![OVERLOADED])
+        );
         let with_dead_node = |all: &mut Interval| {
             overloaded(all);
             all.silent.push(all.nodes.remove(2).now.node);
         };
         assert_eq!(causes(with_dead_node), ["NodeDown", OVERLOADED]);
-        assert_eq!(causes(|all| all.roles = vec![("gateway", Some(0))]), [""; 0]);
-        assert_eq!(causes(|all| all.roles = vec![("gateway", Some(1))]), [OVERLOADED]);
+        assert_eq!(
+            causes(|all| all.roles = vec![("gateway", Some(0))]),
+            [""; 0]
+        );
+        assert_eq!(
+            causes(|all| all.roles = vec![("gateway", Some(1))]),
+            [OVERLOADED]
+        );
     }
 
     #[test]
@@ -518,7 +851,10 @@ mod tests {
             leader.is_serving = false;
             leader.is_overloaded = true;
             leader.halted = Some(7);
-            leader.counters = vec![CounterValue { name: "node.elections_won".into(), value: 4 }];
+            leader.counters = vec![CounterValue {
+                name: "node.elections_won".into(),
+                value: 4,
+            }];
         };
         assert_eq!(causes(outage), [NOT_SERVING]);
         assert_eq!(causes(|all| all.nodes.clear()), [NOT_SERVING]);
@@ -526,8 +862,16 @@ mod tests {
 
     #[test]
     fn one_election_is_normal() {
-        let won = |value| vec![CounterValue { name: "node.elections_won".into(), value }];
+        let won = |value| {
+            vec![CounterValue {
+                name: "node.elections_won".into(),
+                value,
+            }]
+        };
         assert_eq!(causes(|all| all.nodes[0].now.counters = won(1)), [""; 0]);
-        assert_eq!(causes(|all| all.nodes[0].now.counters = won(2)), ["LeaderFlapping"]);
+        assert_eq!(
+            causes(|all| all.nodes[0].now.counters = won(2)),
+            ["LeaderFlapping"]
+        );
     }
 }

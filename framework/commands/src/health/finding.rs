@@ -37,7 +37,12 @@ impl Severity {
     /// Creates a finding of this severity. `check` is the name of the check, and `what` is its
     /// observation.
     pub fn of(self, check: &'static str, what: impl Display) -> Finding {
-        Finding { severity: self, check, what: own(&what.to_string()).into_owned(), todo: String::new() }
+        Finding {
+            severity: self,
+            check,
+            what: own(&what.to_string()).into_owned(),
+            todo: String::new(),
+        }
     }
 
     /// Returns the word with which the output of `doctor` and `top` marks this severity.
@@ -54,6 +59,9 @@ impl Severity {
 impl Finding {
     /// Adds the remedy to the finding.
     pub fn todo(self, todo: impl Display) -> Self {
-        Self { todo: own(&todo.to_string()).into_owned(), ..self }
+        Self {
+            todo: own(&todo.to_string()).into_owned(),
+            ..self
+        }
     }
 }

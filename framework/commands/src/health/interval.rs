@@ -35,7 +35,9 @@ impl Interval {
     /// The leader with the highest term, or an unreplicated node.
     pub fn leader(&self) -> Option<&StatusReport> {
         let reports = self.nodes.iter().map(|node| &node.now);
-        reports.filter(|report| matches!(&*report.role, "leader" | "unreplicated")).max_by_key(|report| report.term)
+        reports
+            .filter(|report| matches!(&*report.role, "leader" | "unreplicated"))
+            .max_by_key(|report| report.term)
     }
 
     /// Returns the activity of the node with this id, if it has answered.
@@ -51,7 +53,9 @@ impl Interval {
     /// Returns the durations that all nodes together have added to a histogram during the interval.
     pub fn histogram(&self, name: &str) -> Histogram {
         let mut sum = Histogram::default();
-        self.nodes.iter().for_each(|node| sum.add(&node.histogram(name)));
+        self.nodes
+            .iter()
+            .for_each(|node| sum.add(&node.histogram(name)));
         sum
     }
 }
@@ -62,7 +66,15 @@ impl Activity {
     pub fn new(before: Option<&StatusReport>, now: StatusReport, clock_ahead: f64) -> Self {
         let before = before.unwrap_or(&now);
         let has_restarted = counter(&now, UPTIME) < counter(before, UPTIME);
-        Self { before: if has_restarted { StatusReport::default() } else { before.clone() }, now, clock_ahead }
+        Self {
+            before: if has_restarted {
+                StatusReport::default()
+            } else {
+                before.clone()
+            },
+            now,
+            clock_ahead,
+        }
     }
 
     /// Current value of a counter or gauge; 0 if the node has none of this name.
@@ -86,7 +98,10 @@ impl Activity {
 
     /// Whether the node has a counter whose name begins with `prefix`.
     pub fn has(&self, prefix: &str) -> bool {
-        self.now.counters.iter().any(|counter| counter.name.starts_with(prefix))
+        self.now
+            .counters
+            .iter()
+            .any(|counter| counter.name.starts_with(prefix))
     }
 
     /// Increase of a counter per second.
@@ -99,7 +114,13 @@ impl Activity {
 
     /// Returns the durations that the node has added to a histogram during the interval.
     pub fn histogram(&self, name: &str) -> Histogram {
-        let find = |report: &StatusReport| report.histograms.iter().find(|found| found.name == name).cloned();
+        let find = |report: &StatusReport| {
+            report
+                .histograms
+                .iter()
+                .find(|found| found.name == name)
+                .cloned()
+        };
         let mut new = find(&self.now).unwrap_or_default();
         new.subtract(&find(&self.before).unwrap_or_default());
         new
@@ -116,10 +137,23 @@ mod tests {
     fn rates_are_right_after_a_restart_and_after_silence() {
         let report = |seconds: u64, value| {
             let counters = [(UPTIME, seconds * 1_000_000), ("x", value)];
-            let counters = counters.map(|(name, value)| CounterValue { name: name.into(), value }).into();
-            StatusReport { counters, ..StatusReport::default() }
+            let counters = counters
+                .map(|(name, value)| CounterValue {
+                    name: name.into(),
+                    value,
+                })
+                .into();
+            StatusReport {
+                counters,
+                ..StatusReport::default()
+            }
         };
-        let rate = |before: Option<StatusReport>| Activity::new(before.as_ref(), report(4, 100), 0.0).rate("x");
-        assert_eq!([Some(report(2, 80)), Some(report(9, 80)), None].map(rate), [10.0, 25.0, 0.0]);
+        let rate = |before: Option<StatusReport>| {
+            Activity::new(before.as_ref(), report(4, 100), 0.0).rate("x")
+        };
+        assert_eq!(
+            [Some(report(2, 80)), Some(report(9, 80)), None].map(rate),
+            [10.0, 25.0, 0.0]
+        );
     }
 }

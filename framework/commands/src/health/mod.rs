@@ -13,7 +13,8 @@ mod outage;
 
 pub use diagnosis::{OVERLOADED, diagnose};
 pub(crate) use diagnosis::{
-    SYNC_MAX, is_nearly_full, missing_room, other_group, overload_of, quota_too_large, two_clusters, unsafe_rollback,
+    SYNC_MAX, is_nearly_full, missing_room, other_group, overload_of, quota_too_large,
+    two_clusters, unsafe_rollback,
 };
 pub use finding::{Finding, Severity};
 pub use interval::{Activity, Interval};

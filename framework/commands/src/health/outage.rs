@@ -15,11 +15,13 @@ use crate::reports::waits;
 pub(super) const NOT_SERVING: &str = "NotServing";
 /// The remedy for a process that does not answer. It may well run: an embedded node that restarts
 /// after a failure is silent, and only its log and `/readyz` have the reason.
-pub(super) const FIND_OUT_WHY: &str = "Read its log, or `/readyz` at its `metrics` address, for the reason. If it does \
-    not run, start it. If it reports no fault, check its address, its key file and the firewall.";
+pub(super) const FIND_OUT_WHY: &str = "Read its log, or `/readyz` at its `metrics` address, for \
+                                       the reason. If it does not run, start it. If it reports no \
+                                       fault, check its address, its key file and the firewall.";
 /// The same remedy for all nodes.
-const FIND_OUT_WHY_ALL: &str = "Read their logs, or `/readyz` at their `metrics` addresses, for the reason. Start those \
-    that do not run. If they report no fault, check their addresses, the key file and the firewall.";
+const FIND_OUT_WHY_ALL: &str = "Read their logs, or `/readyz` at their `metrics` addresses, for \
+                                the reason. Start those that do not run. If they report no fault, \
+                                check their addresses, the key file and the firewall.";
 
 /// Returns a finding if the cluster does not serve. Its first line is a summary, and each node has
 /// a further line, with indented details. `silent` has the nodes that sent no report.
@@ -28,30 +30,46 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
         return None;
     }
     let Some(newest) = reports.iter().max_by_key(|report| report.epoch) else {
-        let finding = Severity::Critical.of(NOT_SERVING, "the cluster does not serve: no node answers");
+        let finding =
+            Severity::Critical.of(NOT_SERVING, "the cluster does not serve: no node answers");
         return Some(finding.todo(FIND_OUT_WHY_ALL));
     };
 
     let voters = &newest.voters;
-    let intact = reports.iter().filter(|report| voters.contains(&report.node) && can_vote(report)).count();
+    let intact = reports
+        .iter()
+        .filter(|report| voters.contains(&report.node) && can_vote(report))
+        .count();
     let summary = match voters.len() {
         0 => "the cluster does not serve".to_owned(),
-        all => format!("the cluster does not serve: {intact} of {all} voters answer with their data"),
+        all => {
+            format!("the cluster does not serve: {intact} of {all} voters answer with their data")
+        }
     };
     let mut lines = vec![summary];
     for report in reports {
         lines.push(match first_with_same_wait(reports, report) {
-            Some(first) => format!("n{} is not ready, for the same reason as n{first}", report.node),
+            Some(first) => format!(
+                "n{} is not ready, for the same reason as n{first}",
+                report.node
+            ),
             None => describe(report),
         });
     }
-    lines.extend(silent.iter().map(|id| format!("n{id} does not answer\n  {FIND_OUT_WHY}")));
+    lines.extend(
+        silent
+            .iter()
+            .map(|id| format!("n{id} does not answer\n  {FIND_OUT_WHY}")),
+    );
 
     let finding = Severity::Critical.of(NOT_SERVING, lines.join("\n"));
     Some(if !voters.is_empty() && intact <= voters.len() / 2 {
         finding.todo(remedy_without_majority(reports, voters))
     } else if !voters.is_empty() && reports.iter().all(|report| report.leader == 0) {
-        finding.todo("Read the logs, and check that the nodes reach each other by UDP at their peer addresses.")
+        finding.todo(
+            "Read the logs, and check that the nodes reach each other by UDP at their peer \
+             addresses.",
+        )
     } else if reports.iter().all(|report| report.is_waiting()) {
         // The reason for which a node waits includes the remedy.
         finding
@@ -64,7 +82,10 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
 /// answers. It may be out of reach only from this machine.
 fn serves(reports: &[&StatusReport]) -> bool {
     let term = reports.iter().map(|report| report.term).max();
-    match reports.iter().find(|report| report.role == "leader" && Some(report.term) == term) {
+    match reports
+        .iter()
+        .find(|report| report.role == "leader" && Some(report.term) == term)
+    {
         Some(leader) => leader.is_serving,
         None => reports.iter().any(|report| report.is_serving),
     }
@@ -76,22 +97,42 @@ fn first_with_same_wait(reports: &[&StatusReport], report: &StatusReport) -> Opt
     if !report.is_waiting() {
         return None;
     }
-    let first = reports.iter().find(|other| other.is_waiting() && other.unready() == report.unready())?;
-    if first.node == report.node { None } else { Some(first.node) }
+    let first = reports
+        .iter()
+        .find(|other| other.is_waiting() && other.unready() == report.unready())?;
+    if first.node == report.node {
+        None
+    } else {
+        Some(first.node)
+    }
 }
 
 /// Returns what a node reports, and the remedy if it concerns only this node.
 fn describe(report: &StatusReport) -> String {
-    let StatusReport { node, role, term, last, commit, applied, .. } = report;
+    let StatusReport {
+        node,
+        role,
+        term,
+        last,
+        commit,
+        applied,
+        ..
+    } = report;
     let stalled = Duration::from_micros(report.stalled_us);
-    let position = format!("{role} in term {term}; last entry {last}, committed {commit}, executed {applied}");
+    let position =
+        format!("{role} in term {term}; last entry {last}, committed {commit}, executed {applied}");
     if let Some(index) = report.halted {
         let remedy = halt_remedy(report, index);
-        return format!("n{node} is not ready: its service has panicked on entry {index}\n  {remedy}");
+        return format!(
+            "n{node} is not ready: its service has panicked on entry {index}\n  {remedy}"
+        );
     }
     if stalled >= STALL_MAX && report.not_ready.is_none() {
         let waits = waits(report);
-        return format!("n{node} has executed nothing for {}\n  {position}\n  waits: {waits}", short_time(stalled));
+        return format!(
+            "n{node} has executed nothing for {}\n  {position}\n  waits: {waits}",
+            short_time(stalled)
+        );
     }
     match report.unready() {
         Some(reason) if !can_vote(report) => format!("n{node} is not ready: {reason}"),
@@ -102,7 +143,9 @@ fn describe(report: &StatusReport) -> String {
 
 pub(super) fn halt_remedy(report: &StatusReport, index: u64) -> String {
     if report.has_upgrade_failed() {
-        "This entry changes the version. Read the log, and install a program with a corrected migration.".to_owned()
+        "This entry changes the version. Read the log, and install a program with a corrected \
+         migration."
+            .to_owned()
     } else {
         format!("Read the log. If all nodes have panicked, run `hovercraft cluster skip {index}`.")
     }
@@ -114,31 +157,49 @@ fn can_vote(report: &StatusReport) -> bool {
 
 fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String {
     const RESTORE: &str = "restore a backup with `hovercraft cluster restore`";
-    let has_state = |report: &StatusReport| !report.is_waiting() && report.damage.is_none_or(|lost| !lost.is_state);
-    let survivors = || reports.iter().filter(|report| has_state(report));
-    let readable = |report: &StatusReport| report.damage.map_or(report.last, |lost| lost.index.saturating_sub(1));
-    let last_resort = match survivors().max_by_key(|report| (readable(report), voters.contains(&report.node))) {
-        Some(best) => format!(
-            "{RESTORE}, or run `hovercraft cluster recover {}`, which loses all writes after entry {}",
-            best.node,
-            readable(best)
-        ),
-        None => RESTORE.to_owned(),
+    let has_state = |report: &StatusReport| {
+        !report.is_waiting() && report.damage.is_none_or(|lost| !lost.is_state)
     };
+    let survivors = || reports.iter().filter(|report| has_state(report));
+    let readable = |report: &StatusReport| {
+        report
+            .damage
+            .map_or(report.last, |lost| lost.index.saturating_sub(1))
+    };
+    let last_resort =
+        match survivors().max_by_key(|report| (readable(report), voters.contains(&report.node))) {
+            Some(best) => format!(
+                "{RESTORE}, or run `hovercraft cluster recover {}`, which loses all writes after \
+                 entry {}",
+                best.node,
+                readable(best)
+            ),
+            None => RESTORE.to_owned(),
+        };
 
-    if voters.iter().any(|id| reports.iter().all(|report| report.node != *id || report.is_waiting())) {
+    if voters.iter().any(|id| {
+        reports
+            .iter()
+            .all(|report| report.node != *id || report.is_waiting())
+    }) {
         return format!(
-            "Read the logs of the missing voters, and bring them back with their data. Only if it is lost for good, \
-             {last_resort}."
+            "Read the logs of the missing voters, and bring them back with their data. Only if it \
+             is lost for good, {last_resort}."
         );
     }
-    let lost_states = reports.iter().filter_map(|report| report.damage).filter(|lost| lost.is_state);
+    let lost_states = reports
+        .iter()
+        .filter_map(|report| report.damage)
+        .filter(|lost| lost.is_state);
     match lost_states.map(|lost| lost.index).min() {
         Some(needed) if survivors().all(|report| report.last < needed) => format!(
-            "No node that answers has intact state up to entry {needed}, so they cannot repair each other. Copy the \
-             data directories, and then {last_resort}."
+            "No node that answers has intact state up to entry {needed}, so they cannot repair \
+             each other. Copy the data directories, and then {last_resort}."
         ),
-        _ => format!("Read the logs of the nodes under repair. If no member supplies their data, {last_resort}."),
+        _ => format!(
+            "Read the logs of the nodes under repair. If no member supplies their data, \
+             {last_resort}."
+        ),
     }
 }
 
@@ -149,26 +210,49 @@ mod tests {
     use super::*;
 
     fn intact(node: u32, last: u64) -> StatusReport {
-        StatusReport { node, last, role: "follower".into(), voters: vec![1, 2, 3], ..StatusReport::default() }
+        StatusReport {
+            node,
+            last,
+            role: "follower".into(),
+            voters: vec![1, 2, 3],
+            ..StatusReport::default()
+        }
     }
 
     fn without_state(node: u32) -> StatusReport {
-        StatusReport { damage: Some(Damage { index: 100, is_state: true }), ..intact(node, 120) }
+        StatusReport {
+            damage: Some(Damage {
+                index: 100,
+                is_state: true,
+            }),
+            ..intact(node, 120)
+        }
     }
 
     #[test]
     fn the_remedy_for_lost_state_depends_on_what_the_other_members_have() {
-        let remedy = |third| outage(&[&without_state(1), &without_state(2), &third], &[]).unwrap().todo;
+        let remedy = |third| {
+            outage(&[&without_state(1), &without_state(2), &third], &[])
+                .unwrap()
+                .todo
+        };
 
         let too_old = remedy(intact(3, 99));
-        assert!(too_old.contains("cannot repair") && too_old.contains("cluster recover 3"), "{too_old}");
+        assert!(
+            too_old.contains("cannot repair") && too_old.contains("cluster recover 3"),
+            "{too_old}"
+        );
         let all_lost = remedy(without_state(3));
-        assert!(all_lost.contains("cluster restore") && !all_lost.contains("recover"), "{all_lost}");
+        assert!(
+            all_lost.contains("cluster restore") && !all_lost.contains("recover"),
+            "{all_lost}"
+        );
         assert!(remedy(intact(3, 100)).starts_with("Read the logs of the nodes under repair"));
 
         let one_down = outage(&[&without_state(1), &intact(2, 5)], &[3]).unwrap();
         assert!(
-            one_down.todo.starts_with("Read the logs of the missing") && one_down.what.contains("n3 does not answer")
+            one_down.todo.starts_with("Read the logs of the missing")
+                && one_down.what.contains("n3 does not answer")
         );
     }
 
@@ -177,12 +261,19 @@ mod tests {
         let all = outage(&[], &[1, 2, 3]).unwrap().todo;
         assert!(all.starts_with("Read their logs, or `/readyz`"), "{all}");
         let some = outage(&[&intact(1, 9)], &[2, 3]).unwrap().what;
-        assert!(some.contains("n2 does not answer\n  Read its log, or `/readyz`"), "{some}");
+        assert!(
+            some.contains("n2 does not answer\n  Read its log, or `/readyz`"),
+            "{some}"
+        );
     }
 
     #[test]
     fn a_learner_is_recovered_only_if_it_has_more_than_the_voters() {
-        let remedy = |last| outage(&[&intact(1, 9), &intact(4, last)], &[2, 3]).unwrap().todo;
+        let remedy = |last| {
+            outage(&[&intact(1, 9), &intact(4, last)], &[2, 3])
+                .unwrap()
+                .todo
+        };
         assert!(remedy(9).contains("cluster recover 1"));
         assert!(remedy(10).contains("cluster recover 4"));
     }
@@ -195,22 +286,61 @@ mod tests {
             not_ready: Some(reason.into()),
             ..StatusReport::default()
         };
-        let finding = outage(&[&waiting(1, "no data"), &waiting(2, "no leader"), &waiting(3, "no data")], &[]).unwrap();
+        let finding = outage(
+            &[
+                &waiting(1, "no data"),
+                &waiting(2, "no leader"),
+                &waiting(3, "no data"),
+            ],
+            &[],
+        )
+        .unwrap();
 
         let lines: Vec<&str> = finding.what.lines().skip(1).collect();
         assert_eq!(
             lines,
-            ["n1 is not ready: no data", "n2 is not ready: no leader", "n3 is not ready, for the same reason as n1"]
+            [
+                "n1 is not ready: no data",
+                "n2 is not ready: no leader",
+                "n3 is not ready, for the same reason as n1"
+            ]
         );
         assert_eq!(finding.todo, "");
     }
 
     #[test]
     fn idle_followers_do_not_hide_a_stalled_leader() {
-        let leader = StatusReport { role: "leader".into(), leader: 1, stalled_us: 6_000_000, ..intact(1, 9) };
-        let follower = StatusReport { leader: 1, is_serving: true, ..intact(2, 9) };
-        assert!(outage(&[&leader, &follower], &[]).unwrap().what.contains("n1 has executed nothing for 6.0 s"));
+        let leader = StatusReport {
+            role: "leader".into(),
+            leader: 1,
+            stalled_us: 6_000_000,
+            ..intact(1, 9)
+        };
+        let follower = StatusReport {
+            leader: 1,
+            is_serving: true,
+            ..intact(2, 9)
+        };
+        assert!(
+            outage(&[&leader, &follower], &[])
+                .unwrap()
+                .what
+                .contains("n1 has executed nothing for 6.0 s")
+        );
         assert!(outage(&[&follower], &[1]).is_none());
-        assert!(outage(&[&leader, &StatusReport { term: 1, ..follower }], &[]).is_none(), "it was deposed");
+        assert!(
+            outage(
+                &[
+                    &leader,
+                    &StatusReport {
+                        term: 1,
+                        ..follower
+                    }
+                ],
+                &[]
+            )
+            .is_none(),
+            "it was deposed"
+        );
     }
 }

@@ -41,9 +41,16 @@ fn install(level: LevelFilter) {
     };
     // The configuration decides whether there are spans, whatever the level of the log.
     let has_spans = filter.would_enable(TRACE_TARGET, &tracing::Level::INFO);
-    let filter = if has_spans { filter } else { filter.with_target(TRACE_TARGET, LevelFilter::INFO) };
+    let filter = if has_spans {
+        filter
+    } else {
+        filter.with_target(TRACE_TARGET, LevelFilter::INFO)
+    };
     // The layer would report its own errors with `eprintln!`, which panics if standard error fails.
-    let lines = tracing_subscriber::fmt::layer().with_writer(Line::default).with_ansi(false).log_internal_errors(false);
+    let lines = tracing_subscriber::fmt::layer()
+        .with_writer(Line::default)
+        .with_ansi(false)
+        .log_internal_errors(false);
     let subscriber = tracing_subscriber::registry().with(filter).with(lines);
     #[cfg(feature = "opentelemetry")]
     let subscriber = subscriber.with(otlp::Exporter::start().unwrap_or_else(|error| {
@@ -76,7 +83,11 @@ impl Write for Line {
 impl Drop for Line {
     fn drop(&mut self) {
         if !self.0.is_empty() {
-            log_output::write(own(&String::from_utf8_lossy(&self.0)).into_owned().into_bytes());
+            log_output::write(
+                own(&String::from_utf8_lossy(&self.0))
+                    .into_owned()
+                    .into_bytes(),
+            );
         }
     }
 }

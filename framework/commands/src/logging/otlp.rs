@@ -54,13 +54,19 @@ impl Exporter {
         if endpoint.is_empty() {
             return Ok(None);
         }
-        let uri = format!("{}/v1/traces", endpoint.trim_end_matches('/')).parse::<Uri>().ok();
+        let uri = format!("{}/v1/traces", endpoint.trim_end_matches('/'))
+            .parse::<Uri>()
+            .ok();
         let uri = uri.filter(|uri| uri.scheme_str() == Some("http")).ok_or_else(|| {
             format!("OTEL_EXPORTER_OTLP_ENDPOINT is {endpoint}; set it to an address such as http://localhost:4318")
         })?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         let (queue, items) = mpsc::sync_channel(QUEUE_MAX);
-        std::thread::Builder::new().name("traces".to_owned()).spawn(move || export(&runtime, &uri, &items))?;
+        std::thread::Builder::new()
+            .name("traces".to_owned())
+            .spawn(move || export(&runtime, &uri, &items))?;
         Ok(Some(Self(QUEUE.get_or_init(|| queue))))
     }
 }
@@ -69,14 +75,20 @@ impl Exporter {
 /// wait if the queue is full.
 pub(crate) fn flush() {
     let (done, is_done) = mpsc::sync_channel(0);
-    if QUEUE.get().is_some_and(|queue| queue.try_send(Item::Flush { _done: done }).is_ok()) {
+    if QUEUE
+        .get()
+        .is_some_and(|queue| queue.try_send(Item::Flush { _done: done }).is_ok())
+    {
         _ = is_done.recv_timeout(TIMEOUT);
     }
 }
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Exporter {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
-        if let Some(span) = context.span(id).filter(|span| span.metadata().target() == TRACE_TARGET) {
+        if let Some(span) = context
+            .span(id)
+            .filter(|span| span.metadata().target() == TRACE_TARGET)
+        {
             let mut fields = Fields::default();
             attributes.record(&mut fields);
             span.extensions_mut().insert(fields);
@@ -92,7 +104,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Exporter {
     }
 
     fn on_close(&self, id: Id, context: Context<'_, S>) {
-        let fields = context.span(&id).and_then(|span| span.extensions_mut().remove::<Fields>());
+        let fields = context
+            .span(&id)
+            .and_then(|span| span.extensions_mut().remove::<Fields>());
         if fields.is_some_and(|fields| self.0.try_send(Item::Span(fields)).is_err()) {
             DROPPED.fetch_add(1, Ordering::Relaxed);
         }
@@ -105,15 +119,26 @@ fn export(runtime: &Runtime, uri: &Uri, items: &Receiver<Item>) {
     let resource = json!({ "attributes": [attribute("service.name", &service.into())] });
     let mut reported = 0;
     while let Ok(first) = items.recv() {
-        let mut batch: Vec<Item> = [first].into_iter().chain(items.try_iter()).take(BATCH_MAX).collect();
-        let span = |item: &mut Item| if let Item::Span(fields) = item { Some(fields.take_span()) } else { None };
+        let mut batch: Vec<Item> = [first]
+            .into_iter()
+            .chain(items.try_iter())
+            .take(BATCH_MAX)
+            .collect();
+        let span = |item: &mut Item| {
+            if let Item::Span(fields) = item {
+                Some(fields.take_span())
+            } else {
+                None
+            }
+        };
         let spans: Vec<Value> = batch.iter_mut().filter_map(span).collect();
         if spans.is_empty() {
             continue;
         }
         let scope = json!({ "scope": { "name": "hovercraft" }, "spans": spans });
         let body = json!({ "resourceSpans": [{ "resource": resource, "scopeSpans": [scope] }] });
-        let sent = runtime.block_on(async { tokio::time::timeout(TIMEOUT, post(uri, body.to_string())).await? });
+        let sent = runtime
+            .block_on(async { tokio::time::timeout(TIMEOUT, post(uri, body.to_string())).await? });
         let lost = if sent.is_err() { spans.len() as u64 } else { 0 };
         let dropped = DROPPED.fetch_add(lost, Ordering::Relaxed) + lost;
         // A collector that stays away must not fill the log.
@@ -126,11 +151,17 @@ fn export(runtime: &Runtime, uri: &Uri, items: &Receiver<Item>) {
 }
 
 async fn post(uri: &Uri, body: String) -> Result<(), Box<dyn Error>> {
-    let host = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80));
+    let host = format!(
+        "{}:{}",
+        uri.host().unwrap_or_default(),
+        uri.port_u16().unwrap_or(80)
+    );
     let stream = TokioIo::new(tokio::net::TcpStream::connect(&host).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
     tokio::spawn(connection);
-    let request = Request::post(uri.path()).header("host", host).header("content-type", "application/json");
+    let request = Request::post(uri.path())
+        .header("host", host)
+        .header("content-type", "application/json");
     match sender.send_request(request.body(body)?).await?.status() {
         status if status.is_success() => Ok(()),
         status => Err(format!("the collector answers with {status}").into()),
@@ -147,10 +178,18 @@ impl Fields {
         const SERVER: u8 = 2;
         const CLIENT: u8 = 3;
         let [name, trace] = ["name", "trace_id"].map(|name| self.0.remove(name));
-        let [id, parent, start, duration] = ["span_id", "parent_id", "start_unix_ns", "duration_ns"]
-            .map(|name| self.0.remove(name).and_then(|value| value.as_u64()).unwrap_or(0));
-        let attributes: Vec<_> =
-            self.0.iter().map(|(key, value)| attribute(&format!("hovercraft.{key}"), value)).collect();
+        let [id, parent, start, duration] =
+            ["span_id", "parent_id", "start_unix_ns", "duration_ns"].map(|name| {
+                self.0
+                    .remove(name)
+                    .and_then(|value| value.as_u64())
+                    .unwrap_or(0)
+            });
+        let attributes: Vec<_> = self
+            .0
+            .iter()
+            .map(|(key, value)| attribute(&format!("hovercraft.{key}"), value))
+            .collect();
         json!({
             "name": name,
             "kind": if parent == 0 { CLIENT } else if self.0.contains_key("replier") { SERVER } else { INTERNAL },

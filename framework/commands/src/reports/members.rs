@@ -20,9 +20,21 @@ pub(crate) fn name(id: MemberId) -> String {
 /// and the leader.
 pub(crate) fn heading(report: &MembersReport) -> String {
     let epoch = report.membership.epoch;
-    let leader = report.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"));
-    let change = if report.membership.is_joint() { ", membership change in progress" } else { "" };
-    let awaited: String = report.membership.awaited.iter().map(|node| format!(", {node} has to join again")).collect();
+    let leader = report.leader.map_or_else(
+        || "no leader".to_owned(),
+        |leader| format!("leader {leader}"),
+    );
+    let change = if report.membership.is_joint() {
+        ", membership change in progress"
+    } else {
+        ""
+    };
+    let awaited: String = report
+        .membership
+        .awaited
+        .iter()
+        .map(|node| format!(", {node} has to join again"))
+        .collect();
     format!("epoch {epoch}, {leader}{change}{awaited}")
 }
 
@@ -31,8 +43,15 @@ pub(crate) fn table(report: &MembersReport) -> Table {
     let mut table = Table::new(&["node", "role", "requests", "peers", "group requests"]);
     for (id, member) in &report.membership.members {
         let addresses = member.addresses;
-        let group_requests = addresses.group_requests.map_or_else(|| "-".to_owned(), |address| address.to_string());
-        let host = report.membership.names.get(id).map(|host| format!(" ({})", host.as_str())).unwrap_or_default();
+        let group_requests = addresses
+            .group_requests
+            .map_or_else(|| "-".to_owned(), |address| address.to_string());
+        let host = report
+            .membership
+            .names
+            .get(id)
+            .map(|host| format!(" ({})", host.as_str()))
+            .unwrap_or_default();
         table.row([
             name(*id),
             member.role.name().to_owned(),
@@ -80,8 +99,17 @@ mod tests {
 
     fn report() -> MembersReport {
         let at = |port| Address::v4(Ipv4Addr::LOCALHOST, port);
-        let addresses = |base| Addresses { peers: at(base + 2), requests: at(base), group_requests: None };
-        let voters = [1, 2].map(|node| (MemberId::new(NodeId(node), Incarnation(1)), addresses(7390 + 10 * node)));
+        let addresses = |base| Addresses {
+            peers: at(base + 2),
+            requests: at(base),
+            group_requests: None,
+        };
+        let voters = [1, 2].map(|node| {
+            (
+                MemberId::new(NodeId(node), Incarnation(1)),
+                addresses(7390 + 10 * node),
+            )
+        });
         let (_, membership) = Membership::of_voters(voters)
             .with_learner(NodeId(3), addresses(7420), true, Incarnation(1))
             .expect("node id 3 is free");
@@ -97,18 +125,34 @@ mod tests {
     #[test]
     fn the_text_shows_epoch_leader_and_members() {
         assert_eq!(heading(&report()), "epoch 2, leader n2");
-        let leaderless = MembersReport { leader: None, ..report() };
+        let leaderless = MembersReport {
+            leader: None,
+            ..report()
+        };
         assert_eq!(heading(&leaderless), "epoch 2, no leader");
         let text = table(&report()).to_string();
-        assert!(text.lines().any(|line| line.starts_with("n3.2") && line.contains("learner")), "{text}");
+        assert!(
+            text.lines()
+                .any(|line| line.starts_with("n3.2") && line.contains("learner")),
+            "{text}"
+        );
     }
 
     #[test]
     fn the_json_has_epoch_leader_and_members() {
         let json = to_json(&report());
-        assert_eq!((json["epoch"].as_u64(), json["leader"].as_u64()), (Some(2), Some(2)));
+        assert_eq!(
+            (json["epoch"].as_u64(), json["leader"].as_u64()),
+            (Some(2), Some(2))
+        );
         assert_eq!(json["members"][0]["requests"], "127.0.0.1:7400");
-        assert_eq!((&json["members"][2]["incarnation"], &json["members"][2]["role"]), (&json!(2), &json!("learner")));
+        assert_eq!(
+            (
+                &json["members"][2]["incarnation"],
+                &json["members"][2]["role"]
+            ),
+            (&json!(2), &json!("learner"))
+        );
         assert_eq!(json["members"][0]["group_requests"], Value::Null);
     }
 

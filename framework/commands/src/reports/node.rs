@@ -9,15 +9,20 @@ use crate::output::{short_bytes, short_time};
 
 /// Message about a node whose service has failed during a version change. It is printed after the
 /// node's name.
-pub(crate) const UPGRADE_FAILED: &str = "executes nothing, because the service has failed at the change of its \
-    version; read its log, and start it with a corrected program of the same version";
+pub(crate) const UPGRADE_FAILED: &str = "executes nothing, because the service has failed at the \
+                                         change of its version; read its log, and start it with a \
+                                         corrected program of the same version";
 
 /// Name of the counter of sent replies.
 pub const REPLIES: &str = "applier.replies_sent";
 
 /// Returns the value of a counter or gauge in a report, or 0 if it has none of this name.
 pub fn counter(report: &StatusReport, name: &str) -> u64 {
-    report.counters.iter().find(|counter| counter.name == name).map_or(0, |counter| counter.value)
+    report
+        .counters
+        .iter()
+        .find(|counter| counter.name == name)
+        .map_or(0, |counter| counter.value)
 }
 
 /// Words in the names of counters of refused or lost requests, replies or datagrams.
@@ -41,8 +46,11 @@ pub fn counts_drops(name: &str) -> bool {
     // Every new client is challenged once, and so is every scrape of the metrics. A restarted node
     // is ignored until it has introduced itself. A starting node refuses connections until it knows
     // the members.
-    let normal =
-        ["protector.packets_refused_unproved", "node.peer_messages_ignored_no_peer_hello", "watch.connections_refused"];
+    let normal = [
+        "protector.packets_refused_unproved",
+        "node.peer_messages_ignored_no_peer_hello",
+        "watch.connections_refused",
+    ];
     DROPS.iter().any(|word| name.contains(word)) && !normal.contains(&name)
 }
 
@@ -50,14 +58,22 @@ pub fn counts_drops(name: &str) -> bool {
 pub fn waits(report: &StatusReport) -> String {
     let time = |micros: u32| short_time(Duration::from_micros(micros.into()));
     let waits = report.waits;
-    format!("socket {}, disk {}, service {}", time(waits.socket_us), time(waits.disk_us), time(waits.service_us))
+    format!(
+        "socket {}, disk {}, service {}",
+        time(waits.socket_us),
+        time(waits.disk_us),
+        time(waits.service_us)
+    )
 }
 
 /// Describes the active version of the service, and what its next change waits for. `None` if no
 /// report names a version.
 pub(crate) fn version<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<String> {
-    let known = reports.into_iter().filter(|report| report.version_in_force > 0);
-    let newest = known.max_by_key(|report| (report.term, report.role == "leader", report.commit))?;
+    let known = reports
+        .into_iter()
+        .filter(|report| report.version_in_force > 0);
+    let newest =
+        known.max_by_key(|report| (report.term, report.role == "leader", report.commit))?;
     let since = match newest.version_since {
         0 => String::new(),
         index => format!(" since entry {index}"),
@@ -67,15 +83,33 @@ pub(crate) fn version<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -
         None if newest.is_upgrade_held => "; an operator holds the next change".to_owned(),
         None => String::new(),
     };
-    let format =
-        if newest.format_in_force > 1 { format!(" with format {}", newest.format_in_force) } else { String::new() };
-    Some(format!("version {} of {} is in force{format}{since}{next}", newest.version_in_force, newest.service))
+    let format = if newest.format_in_force > 1 {
+        format!(" with format {}", newest.format_in_force)
+    } else {
+        String::new()
+    };
+    Some(format!(
+        "version {} of {} is in force{format}{since}{next}",
+        newest.version_in_force, newest.service
+    ))
 }
 
 pub(crate) fn describe_quota(quota: QuotaStatus) -> String {
-    let origin = if quota.is_explicit { "operator's" } else { "default" };
-    let effect = if quota.used > quota.bytes { ", so writes that add data are refused" } else { "" };
-    format!("the tables use {} of the {origin} quota of {}{effect}", short_bytes(quota.used), short_bytes(quota.bytes))
+    let origin = if quota.is_explicit {
+        "operator's"
+    } else {
+        "default"
+    };
+    let effect = if quota.used > quota.bytes {
+        ", so writes that add data are refused"
+    } else {
+        ""
+    };
+    format!(
+        "the tables use {} of the {origin} quota of {}{effect}",
+        short_bytes(quota.used),
+        short_bytes(quota.bytes)
+    )
 }
 
 pub(crate) fn quota_to_json(quota: QuotaStatus) -> Value {

@@ -46,7 +46,11 @@ const WAIT_MAX: Duration = Duration::from_secs(400 * 24 * 3600);
 /// # Errors
 /// If the service's version and types cannot be described, or no request can be generated. Also if
 /// the service panics in a write, or is not deterministic.
-pub(super) fn draw(candidate: &Candidate, name: &str, requests: Option<&Draw>) -> Result<Recording, Failure> {
+pub(super) fn draw(
+    candidate: &Candidate,
+    name: &str,
+    requests: Option<&Draw>,
+) -> Result<Recording, Failure> {
     let versions = candidate.versions(name).map_err(cannot_record)?;
     let own = versions.own();
     let trial = Trial::new(candidate, own, own);
@@ -62,14 +66,19 @@ pub(super) fn draw(candidate: &Candidate, name: &str, requests: Option<&Draw>) -
         ends: [SessionEnd::Evicted, SessionEnd::Expired, SessionEnd::Closed],
     };
     let parts = (0..PARTS).map(|_| log.part()).collect::<Result<_, _>>()?;
-    let mut recording = Recording { descriptor: (**own).clone(), parts };
+    let mut recording = Recording {
+        descriptor: (**own).clone(),
+        parts,
+    };
     drop_varying_reads(&trial, &mut recording);
     replay(candidate, name, &recording).map_err(|finding| {
-        cannot_record("the same code gives other results when it executes the history again").means(finding.what).todo(
-            "A service may depend only on its state, the request and the context, and its snapshot must contain the \
-             whole state. Look for the order of a HashMap, a clock, random numbers, a global variable, or \
-             `#[serde(skip)]`.",
-        )
+        cannot_record("the same code gives other results when it executes the history again")
+            .means(finding.what)
+            .todo(
+                "A service may depend only on its state, the request and the context, and its \
+                 snapshot must contain the whole state. Look for the order of a HashMap, a clock, \
+                 random numbers, a global variable, or `#[serde(skip)]`.",
+            )
     })?;
     Ok(recording)
 }
@@ -83,7 +92,10 @@ fn cannot_record(why: impl std::fmt::Display) -> Failure {
 /// iteration order of a `HashMap`.
 fn drop_varying_reads(trial: &Trial<'_>, recording: &mut Recording) {
     let mut varying = Vec::new();
-    for course in [Course::Whole; COPIES].into_iter().chain(Course::all(recording)) {
+    for course in [Course::Whole; COPIES]
+        .into_iter()
+        .chain(Course::all(recording))
+    {
         // The replay that follows reports every other problem.
         _ = course.run(trial, recording, &mut |replica, step| {
             if !is_same(&trial.execute(replica, step), &step.facts) {
@@ -93,7 +105,8 @@ fn drop_varying_reads(trial: &Trial<'_>, recording: &mut Recording) {
         });
     }
     for part in &mut recording.parts {
-        part.steps.retain(|step| !(matches!(step.call, Call::Read(_)) && varying.contains(&step.index)));
+        part.steps
+            .retain(|step| !(matches!(step.call, Call::Read(_)) && varying.contains(&step.index)));
     }
 }
 
@@ -119,18 +132,32 @@ impl Log<'_> {
     /// Returns the resulting calls of the service and the snapshot, which form one part of a
     /// recorded test history.
     fn part(&mut self) -> Result<Part, Failure> {
-        let (mut steps, mut bytes) = (Vec::new(), 0);
+        let mut steps = Vec::new();
+        let mut bytes = 0;
         for entries in 1..=PART_ENTRIES_MAX {
             let first = steps.len();
             self.entry(&mut steps)?;
-            bytes += steps[first..].iter().map(|step| step.to_string().len()).sum::<usize>();
-            if bytes >= PART_BYTES_MAX || (entries >= PART_ENTRIES_MIN && self.next_timer().is_some()) {
+            bytes += steps[first..]
+                .iter()
+                .map(|step| step.to_string().len())
+                .sum::<usize>();
+            if bytes >= PART_BYTES_MAX
+                || (entries >= PART_ENTRIES_MIN && self.next_timer().is_some())
+            {
                 break;
             }
         }
         let snapshot = write(&self.replica).map_err(cannot_record)?;
-        let text = self.candidate.state_value(&snapshot).map(|state| state.short()).unwrap_or_default();
-        Ok(Part { steps, snapshot, text })
+        let text = self
+            .candidate
+            .state_value(&snapshot)
+            .map(|state| state.short())
+            .unwrap_or_default();
+        Ok(Part {
+            steps,
+            snapshot,
+            text,
+        })
     }
 
     /// Generates a random log entry and executes it, after the service's timers that are due by its
@@ -151,12 +178,19 @@ impl Log<'_> {
             Some(client) if self.rng.random_ratio(1, 25) => {
                 self.sessions[number] = None;
                 self.ends.rotate_left(1);
-                self.execute(None, Call::SessionClosed(client, self.ends[0]), String::new())?
+                self.execute(
+                    None,
+                    Call::SessionClosed(client, self.ends[0]),
+                    String::new(),
+                )?
             }
             Some(client) => {
                 let request = match self.requests {
                     Some(draw) => draw(&mut self.rng, number as u64).1,
-                    None => self.candidate.draw(&mut self.rng).map_err(|_| missing_requests("record"))?,
+                    None => self
+                        .candidate
+                        .draw(&mut self.rng)
+                        .map_err(|_| missing_requests("record"))?,
                 };
                 let call = self.replica.classify(self.candidate.version(), &request);
                 self.execute(Some(client), call, self.candidate.request_text(&request))?
@@ -173,7 +207,10 @@ impl Log<'_> {
     /// that they execute while timers are pending. Some jump to the next timer, and a few jump by
     /// seconds or hours.
     fn next_time(&mut self) -> Instant {
-        let timer = self.next_timer().map(|(at, _)| at).filter(|at| *at <= self.now + WAIT_MAX);
+        let timer = self
+            .next_timer()
+            .map(|(at, _)| at)
+            .filter(|at| *at <= self.now + WAIT_MAX);
         let millis_max = match (self.rng.random_range(0..100), timer) {
             (0..8, Some(at)) => return at.max(self.now),
             (8..14, _) => 3000,
@@ -183,8 +220,20 @@ impl Log<'_> {
         self.now + Duration::from_millis(self.rng.random_range(0..=millis_max))
     }
 
-    fn execute(&mut self, client: Option<ClientId>, call: Call, text: String) -> Result<Step, Failure> {
-        let mut step = Step { index: self.index, now: self.now, client, call, text, facts: Vec::new() };
+    fn execute(
+        &mut self,
+        client: Option<ClientId>,
+        call: Call,
+        text: String,
+    ) -> Result<Step, Failure> {
+        let mut step = Step {
+            index: self.index,
+            now: self.now,
+            client,
+            call,
+            text,
+            facts: Vec::new(),
+        };
         step.facts = self.trial.execute(&mut self.replica, &step);
         match panic_among(&step.facts) {
             // The panic of a read is only an error for its client.

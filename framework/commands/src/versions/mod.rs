@@ -53,12 +53,18 @@ pub fn check(candidate: &Candidate, directory: &Path) -> Result<(), Failure> {
     if files.contains_key(&version) {
         return Ok(());
     }
-    Err(Failure::new(format!("version {version} is not recorded: there is no {}", path(directory, version).display()))
-        .means("Without this file, no test notices a later change that breaks a cluster of this version.")
-        .todo(format!(
-            "Run `{}`, and commit the file. If your binary nests the commands, put their prefix before `record`.",
-            record_command(directory)
-        )))
+    Err(Failure::new(format!(
+        "version {version} is not recorded: there is no {}",
+        path(directory, version).display()
+    ))
+    .means(
+        "Without this file, no test notices a later change that breaks a cluster of this version.",
+    )
+    .todo(format!(
+        "Run `{}`, and commit the file. If your binary nests the commands, put their prefix \
+         before `record`.",
+        record_command(directory)
+    )))
 }
 
 /// Writes a file that records how the service's present version behaves. If that file exists and
@@ -92,28 +98,45 @@ pub(crate) fn record(
 
 /// Replays `recording`, which was read from `directory`, on the current code. The error explains
 /// the first difference.
-fn compare(candidate: &Candidate, name: &str, recording: &Recording, directory: &Path) -> Result<(), Failure> {
-    let Err(finding) = replay::replay(candidate, name, recording) else { return Ok(()) };
+fn compare(
+    candidate: &Candidate,
+    name: &str,
+    recording: &Recording,
+    directory: &Path,
+) -> Result<(), Failure> {
+    let Err(finding) = replay::replay(candidate, name, recording) else {
+        return Ok(());
+    };
     let version = recording.descriptor.version();
-    let (file, record) = (path(directory, version), record_command(directory));
+    let file = path(directory, version);
+    let record = record_command(directory);
     let is_present = version == candidate.version();
     let remedy = match finding.remedy {
         Some(remedy) => remedy.to_owned(),
         None if is_present => format!(
-            "If the change is intended, raise `VERSION` to {}, keep the old behaviour while `context.version()` is \
-             {version}, and run `{record}`.",
+            "If the change is intended, raise `VERSION` to {}, keep the old behaviour while \
+             `context.version()` is {version}, and run `{record}`.",
             version.saturating_add(1)
         ),
         None => format!("Keep the old behaviour while `context.version()` is {version}."),
     };
     let way_out = if is_present {
-        format!("If no cluster or backup has version {version}, replace the file with `{record} --force`.")
+        format!(
+            "If no cluster or backup has version {version}, replace the file with `{record} \
+             --force`."
+        )
     } else {
-        format!("If no cluster or backup has version {version} any longer, delete {}.", file.display())
+        format!(
+            "If no cluster or backup has version {version} any longer, delete {}.",
+            file.display()
+        )
     };
-    Err(Failure::new(format!("today's code does not match version {version} as recorded in {}", file.display()))
-        .means(finding.what)
-        .todo(format!("{remedy}\n{way_out}").trim_start()))
+    Err(Failure::new(format!(
+        "today's code does not match version {version} as recorded in {}",
+        file.display()
+    ))
+    .means(finding.what)
+    .todo(format!("{remedy}\n{way_out}").trim_start()))
 }
 
 /// Returns the shell command that saves a recording of the service's current version in
@@ -124,7 +147,11 @@ fn record_command(directory: &Path) -> String {
     for word in program_name().split(' ').skip(1).chain(["record"]) {
         command = format!("{command} {word}");
     }
-    if directory == Path::new(DIRECTORY) { command } else { format!("{command} {}", directory.display()) }
+    if directory == Path::new(DIRECTORY) {
+        command
+    } else {
+        format!("{command} {}", directory.display())
+    }
 }
 
 fn path(directory: &Path, version: u32) -> PathBuf {
@@ -137,16 +164,29 @@ fn list(directory: &Path) -> Result<BTreeMap<u32, PathBuf>, Failure> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
         entries => entries.and_then(Iterator::collect::<io::Result<Vec<_>>>),
     };
-    let entries = entries.map_err(|error| Failure::new(format!("cannot read {}: {error}", directory.display())))?;
-    let version = |entry: &fs::DirEntry| entry.file_name().to_str()?.strip_suffix(".txt")?.parse().ok();
-    Ok(entries.iter().filter_map(|entry| Some((version(entry)?, entry.path()))).collect())
+    let entries = entries
+        .map_err(|error| Failure::new(format!("cannot read {}: {error}", directory.display())))?;
+    let version = |entry: &fs::DirEntry| {
+        entry
+            .file_name()
+            .to_str()?
+            .strip_suffix(".txt")?
+            .parse()
+            .ok()
+    };
+    Ok(entries
+        .iter()
+        .filter_map(|entry| Some((version(entry)?, entry.path())))
+        .collect())
 }
 
 /// Reads the file of `version`.
 fn read(path: &Path, version: u32) -> Result<Recording, Failure> {
     let unreadable = |why: String| {
-        Failure::new(format!("cannot read {}: {why}", path.display()))
-            .todo("Restore the file from version control. Only the program of that version can record it again.")
+        Failure::new(format!("cannot read {}: {why}", path.display())).todo(
+            "Restore the file from version control. Only the program of that version can record \
+             it again.",
+        )
     };
     let text = fs::read_to_string(path).map_err(|error| unreadable(error.to_string()))?;
     let recording: Recording = text.parse().map_err(unreadable)?;

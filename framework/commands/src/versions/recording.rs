@@ -47,8 +47,11 @@ const NANOS: u64 = 1_000_000_000;
 /// longest reply that is written in full instead of as a hash.
 const LINE_BYTES: usize = 40;
 
-const SESSION_ENDS: [(SessionEnd, &str); 3] =
-    [(SessionEnd::Closed, "close"), (SessionEnd::Expired, "expire"), (SessionEnd::Evicted, "evict")];
+const SESSION_ENDS: [(SessionEnd, &str); 3] = [
+    (SessionEnd::Closed, "close"),
+    (SessionEnd::Expired, "expire"),
+    (SessionEnd::Evicted, "evict"),
+];
 
 /// The contents of the file for one version of a service: its description, and a history of calls
 /// with their results.
@@ -104,8 +107,14 @@ impl Step {
         let at = context_at(self.index, self.now, version);
         let Some(client) = self.client else { return at };
 
-        let at = at.with_client(client).with_client_key(FIRST_KEY + (client.0 % 4) as u32);
-        if client.0 % 2 == 1 { at.with_operator_rights() } else { at }
+        let at = at
+            .with_client(client)
+            .with_client_key(FIRST_KEY + (client.0 % 4) as u32);
+        if client.0 % 2 == 1 {
+            at.with_operator_rights()
+        } else {
+            at
+        }
     }
 
     /// Returns a description of the step for error messages, such as "step 3, timer 7".
@@ -123,7 +132,9 @@ impl Step {
     /// Parses the first line of a recorded step, which is one call of the service. `words` are its
     /// log index, time, kind, client id or timer id, and request if it has one.
     fn parse(words: &[&str], text: &str) -> Option<Self> {
-        let [index, now, kind, number, request @ ..] = words else { return None };
+        let [index, now, kind, number, request @ ..] = words else {
+            return None;
+        };
         let number: u64 = number.parse().ok()?;
         let (client, call) = match (*kind, request) {
             ("write", [request]) => (Some(ClientId(number)), Call::Write(parse_bytes(request)?)),
@@ -136,8 +147,16 @@ impl Step {
             }
             _ => return None,
         };
-        let (index, now) = (index.parse().ok()?, parse_time(now)?);
-        Some(Self { index, now, client, call, text: text.to_owned(), facts: Vec::new() })
+        let index = index.parse().ok()?;
+        let now = parse_time(now)?;
+        Some(Self {
+            index,
+            now,
+            client,
+            call,
+            text: text.to_owned(),
+            facts: Vec::new(),
+        })
     }
 }
 
@@ -146,7 +165,10 @@ fn context_at(index: u64, now: Instant, version: u32) -> QueryContext {
         .with_time(now)
         .with_version(version)
         .with_seed(hash(&index.to_le_bytes()))
-        .with_clock(AgreedClock { zero: FOUNDED, floor: FOUNDED })
+        .with_clock(AgreedClock {
+            zero: FOUNDED,
+            floor: FOUNDED,
+        })
         .with_timeline(Timeline::default().next(1, Instant::ZERO, FOUNDED))
 }
 
@@ -159,12 +181,21 @@ impl fmt::Display for Step {
             Call::Timer(id) => format!("timer {id}"),
             Call::SessionOpened(client) => format!("open {}", client.0),
             Call::SessionClosed(client, end) => {
-                let (_, word) = SESSION_ENDS.iter().find(|(known, _)| known == end).ok_or(fmt::Error)?;
+                let (_, word) = SESSION_ENDS
+                    .iter()
+                    .find(|(known, _)| known == end)
+                    .ok_or(fmt::Error)?;
                 format!("{word} {}", client.0)
             }
         };
-        line(f, &format!("{} {} {call}", self.index, time(self.now)), &self.text)?;
-        self.facts.iter().try_for_each(|fact| line(f, &format!("  {}", fact.exact), &fact.text))
+        line(
+            f,
+            &format!("{} {} {call}", self.index, time(self.now)),
+            &self.text,
+        )?;
+        self.facts
+            .iter()
+            .try_for_each(|fact| line(f, &format!("  {}", fact.exact), &fact.text))
     }
 }
 
@@ -184,7 +215,8 @@ impl Recording {
         for step in self.parts.iter().flat_map(|part| &part.steps) {
             let name = match step.call {
                 Call::Write(_) | Call::Read(_)
-                    if step.text.starts_with(char::is_alphabetic) && !self.descriptor.request_variants().is_empty() =>
+                    if step.text.starts_with(char::is_alphabetic)
+                        && !self.descriptor.request_variants().is_empty() =>
                 {
                     step.text.split([' ', '(']).next().unwrap_or_default()
                 }
@@ -197,16 +229,20 @@ impl Recording {
             *counts.entry(name).or_default() += 1;
         }
         let variants = self.descriptor.request_variants().iter();
-        let lacking = variants.filter(|variant| !variant.names.iter().any(|name| counts.contains_key(name)));
+        let lacking =
+            variants.filter(|variant| !variant.names.iter().any(|name| counts.contains_key(name)));
         let lacking: Vec<&str> = lacking.map(|variant| variant.names.first()).collect();
-        let counts: Vec<String> = counts.iter().map(|(name, count)| format!("{count} {name}")).collect();
+        let counts: Vec<String> = counts
+            .iter()
+            .map(|(name, count)| format!("{count} {name}"))
+            .collect();
         let summary = format!("the history has {}", counts.join(", "));
         if lacking.is_empty() {
             return summary;
         }
         format!(
-            "{summary}\nwarning: it has no {}, so no test notices a change there; draw such requests with \
-             `App::requests`, and record again with --force",
+            "{summary}\nwarning: it has no {}, so no test notices a change there; draw such \
+             requests with `App::requests`, and record again with --force",
             lacking.join(", ")
         )
     }
@@ -214,18 +250,43 @@ impl Recording {
 
 impl fmt::Display for Recording {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "# Written by the command `record`, and replayed by `hovercraft::check_versions`. Do not edit.")?;
-        writeln!(f, "# Keep this file while a cluster or a backup has this version.")?;
+        writeln!(
+            f,
+            "# Written by the command `record`, and replayed by `hovercraft::check_versions`. Do \
+             not edit."
+        )?;
+        writeln!(
+            f,
+            "# Keep this file while a cluster or a backup has this version."
+        )?;
         writeln!(f, "format {FORMAT}\n")?;
-        self.descriptor.to_string().lines().try_for_each(|text| writeln!(f, "{}", format!("# {text}").trim_end()))?;
+        self.descriptor
+            .to_string()
+            .lines()
+            .try_for_each(|text| writeln!(f, "{}", format!("# {text}").trim_end()))?;
         // In JSON the names are text, so `hovercraft new` can replace them.
-        writeln!(f, "descriptor {}", serde_json::to_string(&self.descriptor).map_err(|_| fmt::Error)?)?;
-        for Part { steps, snapshot, text } in &self.parts {
+        writeln!(
+            f,
+            "descriptor {}",
+            serde_json::to_string(&self.descriptor).map_err(|_| fmt::Error)?
+        )?;
+        for Part {
+            steps,
+            snapshot,
+            text,
+        } in &self.parts
+        {
             writeln!(f)?;
             steps.iter().try_for_each(|step| write!(f, "{step}"))?;
             line(f, "\nsnapshot", text)?;
-            snapshot.state.chunks(LINE_BYTES).try_for_each(|chunk| writeln!(f, "  state {}", to_hex(chunk)))?;
-            snapshot.timers.iter().try_for_each(|(at, id)| writeln!(f, "  pending {id} {}", time(at)))?;
+            snapshot
+                .state
+                .chunks(LINE_BYTES)
+                .try_for_each(|chunk| writeln!(f, "  state {}", to_hex(chunk)))?;
+            snapshot
+                .timers
+                .iter()
+                .try_for_each(|(at, id)| writeln!(f, "  pending {id} {}", time(at)))?;
         }
         writeln!(f, "\nend")
     }
@@ -235,23 +296,40 @@ impl FromStr for Recording {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_content = |(_, line): &(usize, &str)| !line.trim().is_empty() && !line.starts_with('#');
+        let is_content =
+            |(_, line): &(usize, &str)| !line.trim().is_empty() && !line.starts_with('#');
         let mut lines = (1..).zip(text.lines()).filter(is_content);
-        match lines.next().and_then(|(_, line)| line.strip_prefix("format ")) {
+        match lines
+            .next()
+            .and_then(|(_, line)| line.strip_prefix("format "))
+        {
             Some(FORMAT) => {}
-            Some(other) => return Err(format!("it has format {other}, and this HovercRaft reads format {FORMAT}")),
+            Some(other) => {
+                return Err(format!(
+                    "it has format {other}, and this HovercRaft reads format {FORMAT}"
+                ));
+            }
             None => return Err("it does not begin with its format".to_owned()),
         }
-        let json = lines.next().and_then(|(_, line)| line.strip_prefix("descriptor "));
-        let descriptor = json.and_then(|json| serde_json::from_str(json).ok()).ok_or("its descriptor is malformed")?;
+        let json = lines
+            .next()
+            .and_then(|(_, line)| line.strip_prefix("descriptor "));
+        let descriptor = json
+            .and_then(|json| serde_json::from_str(json).ok())
+            .ok_or("its descriptor is malformed")?;
         let mut reader = Reader::default();
         for (number, line) in lines {
-            reader.take(line).ok_or_else(|| format!("line {number} is malformed"))?;
+            reader
+                .take(line)
+                .ok_or_else(|| format!("line {number} is malformed"))?;
         }
         if !reader.has_ended {
             return Err("its end is missing".to_owned());
         }
-        Ok(Self { descriptor, parts: reader.parts })
+        Ok(Self {
+            descriptor,
+            parts: reader.parts,
+        })
     }
 }
 
@@ -276,15 +354,31 @@ impl Reader {
             _ if self.has_ended => return None,
             ["snapshot"] => {
                 let steps = std::mem::take(&mut self.steps);
-                self.parts.push(Part { steps, snapshot: Snapshot::default(), text: text.to_owned() });
+                self.parts.push(Part {
+                    steps,
+                    snapshot: Snapshot::default(),
+                    text: text.to_owned(),
+                });
             }
-            ["state", chunk] => self.parts.last_mut()?.snapshot.state.extend(parse_bytes(chunk)?),
-            ["pending", id, at] => {
-                self.parts.last_mut()?.snapshot.timers.set(id.parse().ok()?, parse_time(at)?).ok()?
-            }
+            ["state", chunk] => self
+                .parts
+                .last_mut()?
+                .snapshot
+                .state
+                .extend(parse_bytes(chunk)?),
+            ["pending", id, at] => self
+                .parts
+                .last_mut()?
+                .snapshot
+                .timers
+                .set(id.parse().ok()?, parse_time(at)?)
+                .ok()?,
             ["end"] if self.steps.is_empty() && !self.parts.is_empty() => self.has_ended = true,
             _ if line.starts_with(' ') => {
-                self.steps.last_mut()?.facts.push(Fact { exact: words.join(" "), text: text.to_owned() });
+                self.steps.last_mut()?.facts.push(Fact {
+                    exact: words.join(" "),
+                    text: text.to_owned(),
+                });
             }
             _ => self.steps.push(Step::parse(&words, text)?),
         }
@@ -295,27 +389,45 @@ impl Reader {
 /// Writes `exact` as one line of the file, followed by the human-readable `text` as a `#` comment
 /// unless it is empty.
 fn line(f: &mut fmt::Formatter<'_>, exact: &str, text: &str) -> fmt::Result {
-    if text.is_empty() { writeln!(f, "{exact}") } else { writeln!(f, "{exact} # {}", text.replace('\n', " ")) }
+    if text.is_empty() {
+        writeln!(f, "{exact}")
+    } else {
+        writeln!(f, "{exact} # {}", text.replace('\n', " "))
+    }
 }
 
 /// Identifies a reply or a message in one word: a short one by its bytes, a long one by its length
 /// and its hash.
 pub(super) fn fingerprint(value: &[u8]) -> String {
-    if value.len() <= LINE_BYTES { bytes(value) } else { format!("{}:{:016x}", value.len(), hash(value)) }
+    if value.len() <= LINE_BYTES {
+        bytes(value)
+    } else {
+        format!("{}:{:016x}", value.len(), hash(value))
+    }
 }
 
 /// Hashes `bytes` with FNV-1a. Recorded files depend on the result, so it must never change. The
 /// hashes of the protocol may change with its version, and so are not used.
 fn hash(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+    })
 }
 
 fn bytes(value: &[u8]) -> String {
-    if value.is_empty() { "-".to_owned() } else { to_hex(value) }
+    if value.is_empty() {
+        "-".to_owned()
+    } else {
+        to_hex(value)
+    }
 }
 
 fn parse_bytes(word: &str) -> Option<Vec<u8>> {
-    if word == "-" { Some(Vec::new()) } else { from_hex(word).ok() }
+    if word == "-" {
+        Some(Vec::new())
+    } else {
+        from_hex(word).ok()
+    }
 }
 
 /// Formats `at`, the time of a log entry or of a timer, as seconds without rounding, such as
@@ -328,6 +440,9 @@ pub(super) fn time(at: Instant) -> String {
 fn parse_time(word: &str) -> Option<Instant> {
     let number = word.strip_suffix('s')?;
     let (seconds, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let nanos = format!("{seconds}{fraction:0<9}").parse().ok().filter(|_| fraction.len() <= 9)?;
+    let nanos = format!("{seconds}{fraction:0<9}")
+        .parse()
+        .ok()
+        .filter(|_| fraction.len() <= 9)?;
     Some(Instant::from_nanos(nanos))
 }

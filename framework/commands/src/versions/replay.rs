@@ -6,12 +6,13 @@ use super::recording::{Fact, Recording, Step};
 use super::trial::{COPIES, Candidate, Trial, catch, has_same_bytes, write};
 use crate::replica::{Call, Replica, Snapshot};
 
-const RESTART_REMEDY: &str = "A node that restarts must give the same results as one that does not. So no result may \
-    depend on a field that the snapshots of this version lack, such as a new one. Use a new field only when \
-    `context.version()` has reached the version that added it.";
+const RESTART_REMEDY: &str = "A node that restarts must give the same results as one that does \
+                              not. So no result may depend on a field that the snapshots of this \
+                              version lack, such as a new one. Use a new field only when \
+                              `context.version()` has reached the version that added it.";
 
-const UPGRADE_REMEDY: &str = "Correct the migration, or the defaults of the new fields. They must accept every state \
-    of the old version, and depend on nothing else.";
+const UPGRADE_REMEDY: &str = "Correct the migration, or the defaults of the new fields. They must \
+                              accept every state of the old version, and depend on nothing else.";
 
 /// The first difference found between the service's current code and the recorded behaviour of a
 /// version of that service.
@@ -41,7 +42,11 @@ impl Course {
     /// [`Whole`](Self::Whole).
     pub(super) fn all(recording: &Recording) -> Vec<Self> {
         let restored = (0..recording.parts.len()).map(Self::After);
-        [Self::Whole].into_iter().chain(restored).chain([Self::Restarting]).collect()
+        [Self::Whole]
+            .into_iter()
+            .chain(restored)
+            .chain([Self::Restarting])
+            .collect()
     }
 
     /// Replays `recording`, and calls `execute` for each replayed call of the service. Returns the
@@ -54,13 +59,19 @@ impl Course {
         execute: &mut dyn FnMut(&mut Replica, &Step) -> Result<(), String>,
     ) -> Result<(Replica, Vec<Snapshot>), String> {
         let restore = |snapshot: &Snapshot| {
-            trial.restore(snapshot).map_err(|why| format!("Today's code cannot restore the snapshot: {why}"))
+            trial
+                .restore(snapshot)
+                .map_err(|why| format!("Today's code cannot restore the snapshot: {why}"))
         };
         let (mut replica, first) = match self {
             Self::After(part) => (restore(&recording.parts[part].snapshot)?, part + 1),
             Self::Whole | Self::Restarting => (trial.start(), 0),
         };
-        let mut written = if first > 0 { vec![write(&replica)?] } else { Vec::new() };
+        let mut written = if first > 0 {
+            vec![write(&replica)?]
+        } else {
+            Vec::new()
+        };
         for part in &recording.parts[first..] {
             for step in &part.steps {
                 if matches!(self, Self::Restarting) {
@@ -79,17 +90,30 @@ impl Course {
             Self::After(part) => format!("starts from snapshot {} of the file", part + 1),
             Self::Restarting => "restarts from its own snapshots".to_owned(),
         };
-        Finding { what: format!("{what}\nThis happens only on a node that {node}."), remedy: Some(RESTART_REMEDY) }
+        Finding {
+            what: format!("{what}\nThis happens only on a node that {node}."),
+            remedy: Some(RESTART_REMEDY),
+        }
     }
 }
 
 /// Checks that the current code (`candidate`) can take over from the version of the service that
 /// produced `recording`, and can then upgrade to its own version. `name` is the current name of the
 /// service.
-pub(super) fn replay(candidate: &Candidate, name: &str, recording: &Recording) -> Result<(), Finding> {
-    let explained = |what: String| Finding { what, remedy: Some("") };
-    let (versions, recorded) = (candidate.versions(name).map_err(explained)?, &recording.descriptor);
-    versions.check(recorded).map_err(|incompatibility| explained(incompatibility.to_string()))?;
+pub(super) fn replay(
+    candidate: &Candidate,
+    name: &str,
+    recording: &Recording,
+) -> Result<(), Finding> {
+    let explained = |what: String| Finding {
+        what,
+        remedy: Some(""),
+    };
+    let versions = candidate.versions(name).map_err(explained)?;
+    let recorded = &recording.descriptor;
+    versions
+        .check(recorded)
+        .map_err(|incompatibility| explained(incompatibility.to_string()))?;
     let own = versions.own();
     let comparison = Comparison {
         candidate,
@@ -100,20 +124,29 @@ pub(super) fn replay(candidate: &Candidate, name: &str, recording: &Recording) -
     };
     let mut replicas = Vec::new();
     for course in Course::all(recording) {
-        replicas.push(comparison.history(course).map_err(|what| course.finding(what))?);
+        replicas.push(
+            comparison
+                .history(course)
+                .map_err(|what| course.finding(what))?,
+        );
     }
     if recorded.version() == own.version() {
         return Ok(());
     }
     comparison.upgrade(replicas).map_err(|why| Finding {
-        what: format!("The change to version {} fails at the end of the history: {why}", own.version()),
+        what: format!(
+            "The change to version {} fails at the end of the history: {why}",
+            own.version()
+        ),
         remedy: Some(UPGRADE_REMEDY),
     })
 }
 
 /// Whether two calls had the same results.
 pub(super) fn is_same(one: &[Fact], other: &[Fact]) -> bool {
-    one.iter().map(|fact| &fact.exact).eq(other.iter().map(|fact| &fact.exact))
+    one.iter()
+        .map(|fact| &fact.exact)
+        .eq(other.iter().map(|fact| &fact.exact))
 }
 
 /// The state for comparing the service's current code with one recorded version.
@@ -132,13 +165,19 @@ impl Comparison<'_> {
     /// the results with the recorded ones, and the snapshots too unless the service is a raw
     /// `StateMachine`. Returns the replica as it is after the last call.
     fn history(&self, course: Course) -> Result<Replica, String> {
-        let (replica, written) =
-            course.run(&self.old, self.recording, &mut |replica, step| self.step(replica, step))?;
+        let (replica, written) = course.run(&self.old, self.recording, &mut |replica, step| {
+            self.step(replica, step)
+        })?;
         // A `StateMachine` decides itself which snapshots its older programs can read.
         if !self.own.is_typed() {
             return Ok(replica);
         }
-        let parts = self.recording.parts.iter().enumerate().skip(self.recording.parts.len() - written.len());
+        let parts = self
+            .recording
+            .parts
+            .iter()
+            .enumerate()
+            .skip(self.recording.parts.len() - written.len());
         for ((number, part), written) in parts.zip(&written) {
             // The order of a hash table with a fixed seed depends on when the table was restored.
             let is_same = match course {
@@ -147,7 +186,8 @@ impl Comparison<'_> {
             };
             if !is_same {
                 let difference = self.difference(&part.snapshot, written).unwrap_or_else(|| {
-                    let (recorded, today) = (part.snapshot.state.len(), written.state.len());
+                    let recorded = part.snapshot.state.len();
+                    let today = written.state.len();
                     format!(".\n  recorded: {recorded} bytes\n  today:    {today} bytes")
                 });
                 return Err(format!(
@@ -167,31 +207,61 @@ impl Comparison<'_> {
                 .map_err(|panic| format!("At {}, {panic}", step.title()))?;
             if today != step.call {
                 // A request that can no longer be decoded counts as a write, and its reply says so.
-                let class = if matches!(today, Call::Read(_)) { "read" } else { "write" };
-                let facts = self.old.execute(replica, &Step { call: today, ..step.clone() });
-                return Err(format!("At {}:\n  today it is a {class}: {}", step.title(), show(facts.first(), false)));
+                let class = if matches!(today, Call::Read(_)) {
+                    "read"
+                } else {
+                    "write"
+                };
+                let facts = self.old.execute(
+                    replica,
+                    &Step {
+                        call: today,
+                        ..step.clone()
+                    },
+                );
+                return Err(format!(
+                    "At {}:\n  today it is a {class}: {}",
+                    step.title(),
+                    show(facts.first(), false)
+                ));
             }
         }
         let today = self.old.execute(replica, step);
         if is_same(&step.facts, &today) {
             return Ok(());
         }
-        let same = step.facts.iter().zip(&today).take_while(|(recorded, today)| recorded.exact == today.exact).count();
-        let (recorded, today) = (step.facts.get(same), today.get(same));
+        let same = step
+            .facts
+            .iter()
+            .zip(&today)
+            .take_while(|(recorded, today)| recorded.exact == today.exact)
+            .count();
+        let recorded = step.facts.get(same);
+        let today = today.get(same);
         // Texts are cut, so those of long values can be equal.
         let is_ambiguous = recorded.map(|fact| &fact.text) == today.map(|fact| &fact.text);
-        let (recorded, today) = (show(recorded, is_ambiguous), show(today, is_ambiguous));
-        Err(format!("At {}:\n  recorded: {recorded}\n  today:    {today}", step.title()))
+        let recorded = show(recorded, is_ambiguous);
+        let today = show(today, is_ambiguous);
+        Err(format!(
+            "At {}:\n  recorded: {recorded}\n  today:    {today}",
+            step.title()
+        ))
     }
 
     /// Describes the first difference between two states of an earlier service version: the state
     /// that was `recorded`, and the state that the current code produces `today`. Both are first
     /// upgraded to the current version, because only the current code's types can display a state.
     fn difference(&self, recorded: &Snapshot, today: &Snapshot) -> Option<String> {
-        let value = |snapshot| self.candidate.state_value(&self.upgraded(self.old.restore(snapshot).ok()?).ok()?);
+        let value = |snapshot| {
+            self.candidate
+                .state_value(&self.upgraded(self.old.restore(snapshot).ok()?).ok()?)
+        };
         let difference = value(recorded)?.difference(&value(today)?)?;
         let [recorded, today] = difference.found;
-        Some(format!(" at `state{}`:\n  recorded: {recorded}\n  today:    {today}", difference.path))
+        Some(format!(
+            " at `state{}`:\n  recorded: {recorded}\n  today:    {today}",
+            difference.path
+        ))
     }
 
     /// Upgrades `replica` from the recorded version of the service to the version under test, if
@@ -207,17 +277,41 @@ impl Comparison<'_> {
     /// Checks that all replicas at the end of the history upgrade to the same state, and that a
     /// node can restart from that state.
     fn upgrade(&self, replicas: Vec<Replica>) -> Result<(), String> {
-        let last = &self.recording.parts.last().expect("a recording has a part").snapshot;
+        let last = &self
+            .recording
+            .parts
+            .last()
+            .expect("a recording has a part")
+            .snapshot;
         let first = self.upgraded(self.old.restore(last)?)?;
-        self.new.restore(&first).map_err(|why| format!("the snapshot of the new state cannot be restored: {why}"))?;
-        for replica in replicas.into_iter().map(Ok).chain((0..COPIES).map(|_| self.old.restore(last))) {
+        self.new
+            .restore(&first)
+            .map_err(|why| format!("the snapshot of the new state cannot be restored: {why}"))?;
+        for replica in replicas
+            .into_iter()
+            .map(Ok)
+            .chain((0..COPIES).map(|_| self.old.restore(last)))
+        {
             let other = self.upgraded(replica?)?;
             if !self.new.is_same_state(&first, &other) {
-                let values = self.candidate.state_value(&first).zip(self.candidate.state_value(&other));
-                let place = values
-                    .and_then(|(one, other)| one.difference(&other))
-                    .map(|difference| format!(" at `state{}`: {}", difference.path, difference.found.join(" and ")));
-                return Err(format!("two nodes get different states{}", place.unwrap_or_default()));
+                let values = self
+                    .candidate
+                    .state_value(&first)
+                    .zip(self.candidate.state_value(&other));
+                let place =
+                    values
+                        .and_then(|(one, other)| one.difference(&other))
+                        .map(|difference| {
+                            format!(
+                                " at `state{}`: {}",
+                                difference.path,
+                                difference.found.join(" and ")
+                            )
+                        });
+                return Err(format!(
+                    "two nodes get different states{}",
+                    place.unwrap_or_default()
+                ));
             }
         }
         Ok(())
@@ -227,7 +321,9 @@ impl Comparison<'_> {
 /// Formats one observed result of a service call, such as a reply or a timer, for an error message.
 /// With `with_bytes`, the exact recorded form of a reply or message is shown too.
 fn show(fact: Option<&Fact>, with_bytes: bool) -> String {
-    let Some(Fact { exact, text }) = fact else { return "nothing more".to_owned() };
+    let Some(Fact { exact, text }) = fact else {
+        return "nothing more".to_owned();
+    };
     match exact.split(' ').collect::<Vec<_>>()[..] {
         ["set", id, at] => format!("sets timer {id} to {at}"),
         ["cancel", id] => format!("cancels timer {id}"),

@@ -49,15 +49,23 @@ impl<const VERSION: u32, const CHANGE: u8> Service for Leases<VERSION, CHANGE> {
     const VERSION: u32 = VERSION;
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Count) && CHANGE != CLASS { Class::Read } else { Class::Write }
+        if matches!(request, Request::Count) && CHANGE != CLASS {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_, u8>) -> u32 {
-        let Request::Lease(lease) = request else { return self.holders.len() as u32 };
+        let Request::Lease(lease) = request else {
+            return self.holders.len() as u32;
+        };
         assert!(CHANGE != PANIC, "no lease today");
         self.holders.insert(lease, context.client().unwrap());
         let term = Duration::from_millis(if CHANGE == TIMER { 501 } else { 500 });
-        context.set_timer(lease.into(), context.now() + term).unwrap();
+        context
+            .set_timer(lease.into(), context.now() + term)
+            .unwrap();
         let is_changed = match CHANGE {
             GUARDED => context.version() >= 2,
             FOR_OPERATORS => context.is_operator(),
@@ -126,7 +134,12 @@ impl Seen {
     }
 }
 
-service!(Seen, 1, |seen, number, _| seen.add(number), |seen| seen.numbers.len() as u32);
+service!(
+    Seen,
+    1,
+    |seen, number, _| seen.add(number),
+    |seen| seen.numbers.len() as u32
+);
 
 /// A directory of recorded versions, which is removed when dropped.
 struct Directory(PathBuf);
@@ -134,7 +147,11 @@ struct Directory(PathBuf);
 impl Directory {
     fn new() -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("hovercraft-versions-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+        let name = format!(
+            "hovercraft-versions-{}-{}",
+            std::process::id(),
+            COUNT.fetch_add(1, Ordering::Relaxed)
+        );
         Self(std::env::temp_dir().join(name))
     }
 
@@ -144,7 +161,10 @@ impl Directory {
         directory
     }
 
-    fn record<K: 'static, S: Subject<K> + Default + 'static>(&self, force: bool) -> Result<String, String> {
+    fn record<K: 'static, S: Subject<K> + Default + 'static>(
+        &self,
+        force: bool,
+    ) -> Result<String, String> {
         let candidate = Candidate::new(Arc::new(S::default));
         record(&candidate, "leases", None, &self.0, force).map_err(|failure| failure.to_string())
     }
@@ -183,52 +203,110 @@ fn a_file_is_small_deterministic_and_has_every_kind_of_step() {
     let text = Directory::with::<_, First>().text();
     assert_eq!(text, Directory::with::<_, First>().text());
     assert!(text.len() < 40_000, "{} bytes", text.len());
-    for kind in
-        ["s write ", "s read ", "s timer ", "s open ", "s expire ", " reply ", " message ", " set ", " pending "]
-    {
+    for kind in [
+        "s write ",
+        "s read ",
+        "s timer ",
+        "s open ",
+        "s expire ",
+        " reply ",
+        " message ",
+        " set ",
+        " pending ",
+    ] {
         assert!(text.contains(kind), "`{kind}` is missing in:\n{text}");
     }
     assert_eq!(text.parse::<Recording>().unwrap().to_string(), text);
-    assert_eq!(text.replace('\n', "\r\n").parse::<Recording>().unwrap().to_string(), text);
+    assert_eq!(
+        text.replace('\n', "\r\n")
+            .parse::<Recording>()
+            .unwrap()
+            .to_string(),
+        text
+    );
 }
 
 #[test]
 fn each_change_of_behaviour_is_found_and_named() {
     let directory = Directory::with::<_, First>();
     assert_eq!(directory.check::<_, First>(), Ok(()));
-    let reply = ["1.txt", "the write Lease(", "recorded: reply 1\n", "today:    reply 2\n", "raise `VERSION` to 2"];
+    let reply = [
+        "1.txt",
+        "the write Lease(",
+        "recorded: reply 1\n",
+        "today:    reply 2\n",
+        "raise `VERSION` to 2",
+    ];
     assert_fails(directory.check::<_, Leases<1, REPLY>>(), &reply);
-    assert_fails(directory.check::<_, Leases<1, MESSAGE>>(), &[", timer ", "today:    message to client "]);
-    assert_fails(directory.check::<_, Leases<1, TIMER>>(), &["today:    sets timer "]);
-    assert_fails(directory.check::<_, Leases<1, CLASS>>(), &["the read Count", "today it is a write"]);
-    assert_fails(directory.check::<_, Leases<1, STATE>>(), &["snapshot 1 has another state at `state.ended`"]);
-    assert_fails(directory.check::<_, Leases<1, PANIC>>(), &["the service panics: no lease today"]);
+    assert_fails(
+        directory.check::<_, Leases<1, MESSAGE>>(),
+        &[", timer ", "today:    message to client "],
+    );
+    assert_fails(
+        directory.check::<_, Leases<1, TIMER>>(),
+        &["today:    sets timer "],
+    );
+    assert_fails(
+        directory.check::<_, Leases<1, CLASS>>(),
+        &["the read Count", "today it is a write"],
+    );
+    assert_fails(
+        directory.check::<_, Leases<1, STATE>>(),
+        &["snapshot 1 has another state at `state.ended`"],
+    );
+    assert_fails(
+        directory.check::<_, Leases<1, PANIC>>(),
+        &["the service panics: no lease today"],
+    );
 }
 
 #[test]
 fn a_higher_version_needs_the_old_behaviour_and_a_file_of_its_own() {
     let directory = Directory::new();
-    assert_fails(directory.check::<_, First>(), &["version 1 is not recorded", "cargo run -- record "]);
+    assert_fails(
+        directory.check::<_, First>(),
+        &["version 1 is not recorded", "cargo run -- record "],
+    );
     directory.record::<_, First>(false).unwrap();
-    assert_fails(directory.check::<_, Leases<2, GUARDED>>(), &["version 2 is not recorded"]);
+    assert_fails(
+        directory.check::<_, Leases<2, GUARDED>>(),
+        &["version 2 is not recorded"],
+    );
     assert_eq!(directory.add::<_, Leases<2, GUARDED>>(), Ok(()));
-    assert_fails(directory.check::<_, Leases<2, REPLY>>(), &["while `context.version()` is 1", "delete ", "1.txt"]);
+    assert_fails(
+        directory.check::<_, Leases<2, REPLY>>(),
+        &["while `context.version()` is 1", "delete ", "1.txt"],
+    );
     assert_fails(directory.check::<_, First>(), &["2.txt"]);
 }
 
 #[test]
 fn a_change_that_depends_on_the_caller_is_found() {
     let directory = Directory::with::<_, First>();
-    assert_fails(directory.check::<_, Leases<1, FOR_OPERATORS>>(), &["the write Lease("]);
-    assert_fails(directory.check::<_, Leases<1, FOR_OTHER_KEYS>>(), &["the write Lease("]);
+    assert_fails(
+        directory.check::<_, Leases<1, FOR_OPERATORS>>(),
+        &["the write Lease("],
+    );
+    assert_fails(
+        directory.check::<_, Leases<1, FOR_OTHER_KEYS>>(),
+        &["the write Lease("],
+    );
 }
 
 #[test]
 fn a_file_is_replaced_only_by_force() {
     let directory = Directory::with::<_, First>();
     let text = directory.text();
-    assert!(directory.record::<_, First>(false).unwrap().starts_with("kept "));
-    assert_fails(directory.record::<_, Leases<1, REPLY>>(false), &["raise `VERSION`", "--force"]);
+    assert!(
+        directory
+            .record::<_, First>(false)
+            .unwrap()
+            .starts_with("kept ")
+    );
+    assert_fails(
+        directory.record::<_, Leases<1, REPLY>>(false),
+        &["raise `VERSION`", "--force"],
+    );
     assert_fails(directory.record::<_, Seen>(false), &["1.txt", "--force"]);
     assert_eq!(directory.text(), text);
     assert_eq!(directory.add::<_, Leases<1, REPLY>>(), Ok(()));
@@ -242,7 +320,10 @@ fn a_damaged_file_is_an_error() {
         (text.replace("format 1", "format 2"), "it has format 2"),
         (text.replace("\nend\n", ""), "its end is missing"),
         (text.replacen("s open", "s opens", 1), "is malformed"),
-        (text.replacen("\ndescriptor ", "\n# ", 1), "its descriptor is malformed"),
+        (
+            text.replacen("\ndescriptor ", "\n# ", 1),
+            "its descriptor is malformed",
+        ),
         (String::new(), "does not begin with its format"),
     ];
     for (damaged, why) in cases {
@@ -250,7 +331,10 @@ fn a_damaged_file_is_an_error() {
         assert_fails(directory.check::<_, First>(), &["cannot read", why]);
     }
     fs::write(path(&directory.0, 7), text).unwrap();
-    assert_fails(directory.check::<_, First>(), &["7.txt: it contains version 1"]);
+    assert_fails(
+        directory.check::<_, First>(),
+        &["7.txt: it contains version 1"],
+    );
 }
 
 #[test]
@@ -268,14 +352,31 @@ fn no_reply_may_depend_on_a_new_field() {
                 self.numbers.push(number);
                 self.len += 1;
             }
-            if IS_USED { self.len } else { self.numbers.len() as u32 }
+            if IS_USED {
+                self.len
+            } else {
+                self.numbers.len() as u32
+            }
         }
     }
-    service!(Cached<false>, 2, |seen, number, _| seen.add(number), |seen| seen.numbers.len() as u32);
-    service!(Cached<true>, 2, |seen, number, _| seen.add(number), |seen| seen.numbers.len() as u32);
+    service!(
+        Cached<false>,
+        2,
+        |seen, number, _| seen.add(number),
+        |seen| seen.numbers.len() as u32
+    );
+    service!(
+        Cached<true>,
+        2,
+        |seen, number, _| seen.add(number),
+        |seen| seen.numbers.len() as u32
+    );
     let directory = Directory::with::<_, Seen>();
     assert_eq!(directory.add::<_, Cached<false>>(), Ok(()));
-    assert_fails(directory.add::<_, Cached<true>>(), &["1.txt", "starts from snapshot 1", "a new field"]);
+    assert_fails(
+        directory.add::<_, Cached<true>>(),
+        &["1.txt", "starts from snapshot 1", "a new field"],
+    );
 }
 
 #[test]
@@ -283,22 +384,47 @@ fn a_migration_must_be_deterministic_and_is_needed_until_the_file_is_deleted() {
     #[derive(Default, Serialize, Deserialize)]
     struct Texts<const KIND: u8>(Vec<String>);
     fn texts<const KIND: u8>(numbers: impl IntoIterator<Item = u32>) -> Texts<KIND> {
-        Texts(numbers.into_iter().map(|number| number.to_string()).collect())
+        Texts(
+            numbers
+                .into_iter()
+                .map(|number| number.to_string())
+                .collect(),
+        )
     }
-    service!(Texts<0>, 2, |_, _, _| 0, |_| 0, Migration::new(Seen::default, |old: Seen| texts(old.numbers)));
+    service!(
+        Texts<0>,
+        2,
+        |_, _, _| 0,
+        |_| 0,
+        Migration::new(Seen::default, |old: Seen| texts(old.numbers))
+    );
     service!(
         Texts<1>,
         2,
         |_, _, _| 0,
         |_| 0,
-        Migration::new(Seen::default, |old: Seen| texts(HashSet::<u32>::from_iter(old.numbers)))
+        Migration::new(Seen::default, |old: Seen| texts(HashSet::<u32>::from_iter(
+            old.numbers
+        )))
     );
-    service!(Texts<2>, 2, |_, _, _| 0, |_| 0, Migration::new(Seen::default, |_: Seen| panic!("too many")));
+    service!(
+        Texts<2>,
+        2,
+        |_, _, _| 0,
+        |_| 0,
+        Migration::new(Seen::default, |_: Seen| panic!("too many"))
+    );
     service!(Texts<3>, 2, |_, _, _| 0, |_| 0);
     let directory = Directory::with::<_, Seen>();
     assert_eq!(directory.add::<_, Texts<0>>(), Ok(()));
-    assert_fails(directory.check::<_, Texts<1>>(), &["The change to version 2", "two nodes get different states"]);
-    assert_fails(directory.check::<_, Texts<2>>(), &["The change to version 2", "too many"]);
+    assert_fails(
+        directory.check::<_, Texts<1>>(),
+        &["The change to version 2", "two nodes get different states"],
+    );
+    assert_fails(
+        directory.check::<_, Texts<2>>(),
+        &["The change to version 2", "too many"],
+    );
     assert_fails(directory.check::<_, Texts<3>>(), &["migration", "delete "]);
     fs::remove_file(path(&directory.0, 1)).unwrap();
     assert_eq!(directory.check::<_, Texts<3>>(), Ok(()));
@@ -312,7 +438,11 @@ fn the_order_of_a_hash_table_matters_only_in_the_results_of_writes() {
         fn add(&mut self, number: u32) -> u32 {
             self.1.insert(number);
             *self.0.entry(number).or_default() += 1;
-            if IS_LEGAL { self.0[&number] } else { self.any() }
+            if IS_LEGAL {
+                self.0[&number]
+            } else {
+                self.any()
+            }
         }
 
         #[expect(clippy::disallowed_methods, reason = "the test is about this order")]
@@ -320,10 +450,23 @@ fn the_order_of_a_hash_table_matters_only_in_the_results_of_writes() {
             self.1.iter().next().copied().unwrap_or(0)
         }
     }
-    service!(Hashed<true>, 1, |hashed, number, _| hashed.add(number), Hashed::any);
-    service!(Hashed<false>, 1, |hashed, number, _| hashed.add(number), Hashed::any);
+    service!(
+        Hashed<true>,
+        1,
+        |hashed, number, _| hashed.add(number),
+        Hashed::any
+    );
+    service!(
+        Hashed<false>,
+        1,
+        |hashed, number, _| hashed.add(number),
+        Hashed::any
+    );
     assert_eq!(Directory::new().add::<_, Hashed<true>>(), Ok(()));
-    assert_fails(Directory::new().record::<_, Hashed<false>>(false), &["cannot record", "HashMap"]);
+    assert_fails(
+        Directory::new().record::<_, Hashed<false>>(false),
+        &["cannot record", "HashMap"],
+    );
 }
 
 #[test]
@@ -341,13 +484,24 @@ fn the_order_of_a_list_is_part_of_the_state() {
             self.numbers.len() as u32
         }
     }
-    service!(Sorted, 1, |seen, number, _| seen.add(number), |seen| seen.numbers.len() as u32);
-    assert_fails(Directory::with::<_, Seen>().check::<_, Sorted>(), &["another state at `state.numbers`"]);
+    service!(
+        Sorted,
+        1,
+        |seen, number, _| seen.add(number),
+        |seen| seen.numbers.len() as u32
+    );
+    assert_fails(
+        Directory::with::<_, Seen>().check::<_, Sorted>(),
+        &["another state at `state.numbers`"],
+    );
 }
 
 #[test]
 fn a_write_that_panics_is_not_recorded() {
-    assert_fails(Directory::new().record::<_, Leases<1, PANIC>>(false), &["the write Lease(", "no lease today"]);
+    assert_fails(
+        Directory::new().record::<_, Leases<1, PANIC>>(false),
+        &["the write Lease(", "no lease today"],
+    );
 }
 
 #[test]
@@ -361,19 +515,31 @@ fn a_state_machine_may_write_other_snapshots_but_must_read_the_old_ones() {
         }
         fn apply(&mut self, request: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
             self.0 += request.len() as u32;
-            if request.len() < 5 { reply.fail("too short") } else { reply.write(&self.0.to_le_bytes()) }
+            if request.len() < 5 {
+                reply.fail("too short")
+            } else {
+                reply.write(&self.0.to_le_bytes())
+            }
         }
         fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
         fn snapshot(&self) -> Vec<u8> {
             u64::from(self.0).to_le_bytes()[..WRITES].to_vec()
         }
         fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-            self.0 = u32::from_le_bytes(*snapshot.first_chunk().filter(|_| snapshot.len() >= READS).ok_or("short")?);
+            self.0 = u32::from_le_bytes(
+                *snapshot
+                    .first_chunk()
+                    .filter(|_| snapshot.len() >= READS)
+                    .ok_or("short")?,
+            );
             Ok(())
         }
     }
     let directory = Directory::with::<_, Count<4, 4>>();
     assert!(directory.text().contains(" # \"too short\"\n"));
     assert_eq!(directory.check::<_, Count<8, 4>>(), Ok(()));
-    assert_fails(directory.check::<_, Count<8, 8>>(), &["cannot restore the snapshot: short"]);
+    assert_fails(
+        directory.check::<_, Count<8, 8>>(),
+        &["cannot restore the snapshot: short"],
+    );
 }

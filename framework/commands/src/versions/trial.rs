@@ -92,8 +92,16 @@ pub(super) struct Trial<'a> {
 impl<'a> Trial<'a> {
     /// Creates a trial in which the current code of a service runs as the service version
     /// `in_force`. `own` describes the current code, which must be able to execute that version.
-    pub(super) fn new(candidate: &'a Candidate, own: &Descriptor, in_force: &'a Descriptor) -> Self {
-        Self { candidate, in_force, knows_values: matches!(in_force.client_hello().fit(own), Fit::Covered) }
+    pub(super) fn new(
+        candidate: &'a Candidate,
+        own: &Descriptor,
+        in_force: &'a Descriptor,
+    ) -> Self {
+        Self {
+            candidate,
+            in_force,
+            knows_values: matches!(in_force.client_hello().fit(own), Fit::Covered),
+        }
     }
 
     /// Creates a replica with the initial state.
@@ -119,20 +127,39 @@ impl<'a> Trial<'a> {
         if let Call::Timer(id) = step.call {
             before.cancel(id);
         }
-        let reply = match catch(|| replica.execute(step.context(self.in_force.version()), &step.call, REPLY_MAX)) {
+        let reply = match catch(|| {
+            replica.execute(step.context(self.in_force.version()), &step.call, REPLY_MAX)
+        }) {
             Ok(reply) => reply,
-            Err(text) => return vec![Fact { exact: PANIC.to_owned(), text }],
+            Err(text) => {
+                return vec![Fact {
+                    exact: PANIC.to_owned(),
+                    text,
+                }];
+            }
         };
-        let reply = matches!(step.call, Call::Read(_) | Call::Write(_)).then(|| self.reply_fact(&reply));
-        let (messages, after) = (&replica.effects().messages, &replica.effects().timers);
+        let reply =
+            matches!(step.call, Call::Read(_) | Call::Write(_)).then(|| self.reply_fact(&reply));
+        let messages = &replica.effects().messages;
+        let after = &replica.effects().timers;
         let messages = messages.iter().map(|(client, message)| Fact {
             exact: format!("message {} {}", client.0, fingerprint(message)),
             text: self.show(self.candidate.event_text, message),
         });
-        let cancelled = before.iter().filter(|(_, id)| after.get(*id).is_none()).map(|(_, id)| format!("cancel {id}"));
+        let cancelled = before
+            .iter()
+            .filter(|(_, id)| after.get(*id).is_none())
+            .map(|(_, id)| format!("cancel {id}"));
         let set = after.iter().filter(|(at, id)| before.get(*id) != Some(*at));
         let timers = cancelled.chain(set.map(|(at, id)| format!("set {id} {}", time(at))));
-        reply.into_iter().chain(messages).chain(timers.map(|exact| Fact { exact, text: String::new() })).collect()
+        reply
+            .into_iter()
+            .chain(messages)
+            .chain(timers.map(|exact| Fact {
+                exact,
+                text: String::new(),
+            }))
+            .collect()
     }
 
     fn reply_fact(&self, reply: &Reply) -> Fact {
@@ -145,13 +172,20 @@ impl<'a> Trial<'a> {
         } else if reply.failed() {
             (format!("error {}", fingerprint(bytes)), sentence())
         } else {
-            (format!("reply {}", fingerprint(bytes)), self.show(self.candidate.reply_text, bytes))
+            (
+                format!("reply {}", fingerprint(bytes)),
+                self.show(self.candidate.reply_text, bytes),
+            )
         };
         Fact { exact, text }
     }
 
     fn show(&self, text: fn(&[u8]) -> String, value: &[u8]) -> String {
-        if self.knows_values { text(value) } else { shorten(&to_hex(value)) }
+        if self.knows_values {
+            text(value)
+        } else {
+            shorten(&to_hex(value))
+        }
     }
 
     /// Whether two snapshots contain the same service state.
@@ -165,7 +199,8 @@ impl<'a> Trial<'a> {
             let copy = || self.restore(snapshot).and_then(|replica| write(&replica));
             (0..COPIES).any(|_| copy().is_ok_and(|copy| copy.state != snapshot.state))
         };
-        one.state == other.state || (has_same_bytes(one, other) && (loses_order(one) || loses_order(other)))
+        one.state == other.state
+            || (has_same_bytes(one, other) && (loses_order(one) || loses_order(other)))
     }
 }
 
@@ -181,18 +216,28 @@ pub(super) fn has_same_bytes(one: &Snapshot, other: &Snapshot) -> bool {
 
 /// Takes a snapshot.
 pub(super) fn write(replica: &Replica) -> Result<Snapshot, String> {
-    catch(|| replica.snapshot())?.map_err(|why| format!("the service cannot write a snapshot: {why}"))
+    catch(|| replica.snapshot())?
+        .map_err(|why| format!("the service cannot write a snapshot: {why}"))
 }
 
 /// Returns the message of the panic among the results of a call, if there is one.
 pub(super) fn panic_among(facts: &[Fact]) -> Option<&str> {
-    facts.iter().find(|fact| fact.exact == PANIC).map(|fact| fact.text.as_str())
+    facts
+        .iter()
+        .find(|fact| fact.exact == PANIC)
+        .map(|fact| fact.text.as_str())
 }
 
 /// Calls the service. The error describes its panic.
 pub(super) fn catch<T>(call: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
-        let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-        format!("the service panics: {}", shorten(message.unwrap_or("no message")))
+        let message = panic
+            .downcast_ref::<String>()
+            .map(String::as_str)
+            .or(panic.downcast_ref::<&str>().copied());
+        format!(
+            "the service panics: {}",
+            shorten(message.unwrap_or("no message"))
+        )
     })
 }

@@ -80,7 +80,8 @@ pub fn command() -> Command {
 fn run(args: &Args) -> Result<ExitCode, Failure> {
     let config = args.cluster.load()?;
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        return Err(Failure::usage("`top` needs a terminal").todo("In scripts, use `hovercraft status --json`."));
+        return Err(Failure::usage("`top` needs a terminal")
+            .todo("In scripts, use `hovercraft status --json`."));
     }
     let (sender, messages) = mpsc::sync_channel(0);
     listen(Observer::new(&config)?, args.interval, &sender)
@@ -90,25 +91,43 @@ fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 /// Starts the threads that send status reports, key presses and signals to `sender`. They end with
 /// the process.
-#[expect(clippy::disallowed_methods, reason = "the user has chosen the time between two updates")]
-fn listen(mut observer: Observer, interval: Duration, sender: &SyncSender<Message>) -> io::Result<()> {
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the user has chosen the time between two updates"
+)]
+fn listen(
+    mut observer: Observer,
+    interval: Duration,
+    sender: &SyncSender<Message>,
+) -> io::Result<()> {
     let mut signals = Signals::new([SIGWINCH, SIGINT, SIGTERM])?;
     let quit = || Message::End(Ok(ExitCode::SUCCESS));
     let [reports, keys, signalled] = [(); 3].map(|()| sender.clone());
     thread::Builder::new().spawn(move || {
         loop {
             let clock = Clock::new();
-            _ = reports.send(observer.observe().map_or_else(|failure| Message::End(Err(failure)), Message::Observed));
+            _ = reports.send(
+                observer
+                    .observe()
+                    .map_or_else(|failure| Message::End(Err(failure)), Message::Observed),
+            );
             thread::sleep((Instant::ZERO + interval).since(clock.now()));
         }
     })?;
     thread::Builder::new().spawn(move || {
-        io::stdin().keys().map_while(Result::ok).for_each(|key| _ = keys.send(Message::Key(key)));
+        io::stdin()
+            .keys()
+            .map_while(Result::ok)
+            .for_each(|key| _ = keys.send(Message::Key(key)));
         _ = keys.send(quit());
     })?;
     thread::Builder::new().spawn(move || {
         for signal in signals.forever() {
-            _ = signalled.send(if signal == SIGWINCH { Message::Resized } else { quit() });
+            _ = signalled.send(if signal == SIGWINCH {
+                Message::Resized
+            } else {
+                quit()
+            });
         }
     })?;
     Ok(())
@@ -121,7 +140,9 @@ fn show(
     sender: &SyncSender<Message>,
     messages: &Receiver<Message>,
 ) -> io::Result<Result<ExitCode, Failure>> {
-    let mut terminal = Terminal::new(TermionBackend::new(io::stdout().into_raw_mode()?.into_alternate_screen()?))?;
+    let mut terminal = Terminal::new(TermionBackend::new(
+        io::stdout().into_raw_mode()?.into_alternate_screen()?,
+    ))?;
     let has_colours = std::env::var_os("NO_COLOR").is_none();
     let mut model = Model::default();
     loop {
@@ -134,10 +155,13 @@ fn show(
             Message::Key(key) => match model.press(key) {
                 Some(Action::Quit) => return Ok(Ok(ExitCode::SUCCESS)),
                 Some(Action::Transfer(to)) => {
-                    let (options, sender) = (options.clone(), sender.clone());
+                    let options = options.clone();
+                    let sender = sender.clone();
                     thread::Builder::new().spawn(move || {
                         let result = transfer(&options, NodeId(to as u16));
-                        _ = sender.send(Message::Transferred(result.unwrap_or_else(|error| error.to_string())));
+                        _ = sender.send(Message::Transferred(
+                            result.unwrap_or_else(|error| error.to_string()),
+                        ));
                     })?;
                 }
                 None => {}
@@ -148,7 +172,9 @@ fn show(
 
 fn transfer(options: &ClientOptions, to: NodeId) -> Result<String, Box<dyn std::error::Error>> {
     let command = AdminCommand::Transfer(to.into());
-    Operator::connect(options)?.carry_out(&command, TRANSFER_TIMEOUT, |report| report.leader == Some(to))?;
+    Operator::connect(options)?.carry_out(&command, TRANSFER_TIMEOUT, |report| {
+        report.leader == Some(to)
+    })?;
     Ok(format!("{to} is the leader"))
 }
 

@@ -40,12 +40,27 @@ pub(crate) struct Model {
 impl Model {
     pub(crate) fn update(&mut self, unix_us: u64, new: Interval) {
         let old = &self.interval;
-        let lost = new.silent.iter().filter(|id| !old.silent.contains(id)).map(|id| format!("n{id} does not answer"));
-        let back = old.silent.iter().filter(|id| new.node(**id).is_some()).map(|id| format!("n{id} answers again"));
-        let leader = |interval: &Interval| interval.leader().map(|leader| (leader.node, leader.term));
+        let lost = new
+            .silent
+            .iter()
+            .filter(|id| !old.silent.contains(id))
+            .map(|id| format!("n{id} does not answer"));
+        let back = old
+            .silent
+            .iter()
+            .filter(|id| new.node(**id).is_some())
+            .map(|id| format!("n{id} answers again"));
+        let leader =
+            |interval: &Interval| interval.leader().map(|leader| (leader.node, leader.term));
         let change = (leader(&new) != leader(old)).then(|| {
-            let Some(leader) = new.leader() else { return "no leader".to_owned() };
-            let why = match leader.election.as_ref().map(|election| &*election.suspected_because) {
+            let Some(leader) = new.leader() else {
+                return "no leader".to_owned();
+            };
+            let why = match leader
+                .election
+                .as_ref()
+                .map(|election| &*election.suspected_because)
+            {
                 Some("asked to") => " (transfer)",
                 Some("silence") => " (timeout)",
                 Some("connection ended") => " (crash)",
@@ -63,9 +78,20 @@ impl Model {
             ));
         }
         self.events.truncate(HISTORY_MAX);
-        self.throughputs.push_front(new.nodes.iter().map(|node| node.rate(REPLIES)).sum::<f64>().round() as u64);
+        self.throughputs.push_front(
+            new.nodes
+                .iter()
+                .map(|node| node.rate(REPLIES))
+                .sum::<f64>()
+                .round() as u64,
+        );
         self.throughputs.truncate(HISTORY_MAX);
-        self.ids = new.nodes.iter().map(|node| node.now.node).chain(new.silent.iter().copied()).collect();
+        self.ids = new
+            .nodes
+            .iter()
+            .map(|node| node.now.node)
+            .chain(new.silent.iter().copied())
+            .collect();
         self.ids.sort_unstable();
         if !self.ids.contains(&self.selected) {
             (self.selected, self.open) = (self.ids.first().copied().unwrap_or(0), None);
@@ -98,7 +124,13 @@ impl Model {
     /// The counters of the selected node that are not 0.
     pub(crate) fn counters(&self) -> impl Iterator<Item = (&Activity, &CounterValue)> {
         let node = self.interval.node(self.selected).into_iter();
-        node.flat_map(|node| node.now.counters.iter().filter(|found| found.value > 0).map(move |found| (node, found)))
+        node.flat_map(|node| {
+            node.now
+                .counters
+                .iter()
+                .filter(|found| found.value > 0)
+                .map(move |found| (node, found))
+        })
     }
 
     fn step(&mut self, by: isize) {
@@ -119,8 +151,16 @@ mod tests {
     fn a_transfer_needs_a_confirmation() {
         let actions = |keys: &str| {
             let mut model = Model::default();
-            model.update(0, Interval { silent: vec![1, 2, 5], ..Interval::default() });
-            keys.chars().filter_map(|key| model.press(Key::Char(key))).collect::<Vec<_>>()
+            model.update(
+                0,
+                Interval {
+                    silent: vec![1, 2, 5],
+                    ..Interval::default()
+                },
+            );
+            keys.chars()
+                .filter_map(|key| model.press(Key::Char(key)))
+                .collect::<Vec<_>>()
         };
         assert_eq!(actions("jjjty"), [Action::Transfer(5)]);
         assert_eq!(actions("j\njtyy"), [Action::Transfer(2)]);

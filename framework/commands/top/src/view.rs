@@ -22,7 +22,8 @@ pub(crate) fn draw(frame: &mut Frame<'_>, model: &Model, has_colours: bool) {
         return frame.render_widget(" asking the nodes", frame.area());
     }
     let health = health(model);
-    let [head, body, foot] = Layout::vertical([Length(health.len() as u16), Fill(1), Length(1)]).areas(frame.area());
+    let [head, body, foot] =
+        Layout::vertical([Length(health.len() as u16), Fill(1), Length(1)]).areas(frame.area());
     frame.render_widget(Paragraph::new(health), head);
     match model.open {
         None => draw_cluster(frame, body, model),
@@ -30,65 +31,131 @@ pub(crate) fn draw(frame: &mut Frame<'_>, model: &Model, has_colours: bool) {
     }
     frame.render_widget(keys(model), foot);
     if !has_colours {
-        frame.buffer_mut().content.iter_mut().for_each(|cell| cell.fg = Color::Reset);
+        frame
+            .buffer_mut()
+            .content
+            .iter_mut()
+            .for_each(|cell| cell.fg = Color::Reset);
     }
 }
 
 fn draw_cluster(frame: &mut Frame<'_>, area: Rect, model: &Model) {
-    let [upper, middle, lower] = Layout::vertical([Length(model.ids.len() as u16 + 3), Length(9), Fill(1)]).areas(area);
+    let [upper, middle, lower] =
+        Layout::vertical([Length(model.ids.len() as u16 + 3), Length(9), Fill(1)]).areas(area);
     frame.render_widget(nodes(model, &model.ids), upper);
     let columns = Layout::horizontal([Fill(1), Length(38)]);
     let [left, right] = columns.areas(middle);
-    let shown = || model.throughputs.iter().copied().take(left.width.saturating_sub(2).into());
+    let shown = || {
+        model
+            .throughputs
+            .iter()
+            .copied()
+            .take(left.width.saturating_sub(2).into())
+    };
     let [now, peak] = [shown().next(), shown().max()].map(|rate| grouped(rate.unwrap_or(0)));
     let block = panel(&format!("{now} replies/s, peak {peak}"));
-    let chart = Sparkline::default().data(shown()).direction(RenderDirection::RightToLeft);
+    let chart = Sparkline::default()
+        .data(shown())
+        .direction(RenderDirection::RightToLeft);
     frame.render_widget(chart.fg(Color::Cyan), block.inner(left));
     frame.render_widget(block, left);
     frame.render_widget(latencies(|name| model.interval.histogram(name)), right);
     let [left, right] = columns.areas(lower);
     frame.render_widget(drops(model), left);
-    let events: Vec<Line<'_>> = model.events.iter().map(|event| event.as_str().into()).collect();
-    frame.render_widget(Paragraph::new(events).block(panel("leader changes and events (UTC)")), right);
+    let events: Vec<Line<'_>> = model
+        .events
+        .iter()
+        .map(|event| event.as_str().into())
+        .collect();
+    frame.render_widget(
+        Paragraph::new(events).block(panel("leader changes and events (UTC)")),
+        right,
+    );
 }
 
 fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scrolled: usize) {
-    let [upper, waiting, middle, lower] = Layout::vertical([Length(4), Length(1), Length(9), Fill(1)]).areas(area);
+    let [upper, waiting, middle, lower] =
+        Layout::vertical([Length(4), Length(1), Length(9), Fill(1)]).areas(area);
     frame.render_widget(nodes(model, &[model.selected]), upper);
-    let Some(node) = model.interval.node(model.selected) else { return };
+    let Some(node) = model.interval.node(model.selected) else {
+        return;
+    };
     frame.render_widget(format!(" waits: {}", waits(&node.now)), waiting);
     let [left, right] = Layout::horizontal([Fill(1), Length(38)]).areas(middle);
     let queues = [
         ("requests without an entry", node.now.unordered),
         ("requests to order, as leader", node.now.pending),
         ("requests to fetch", node.now.missing),
-        ("entries to commit", node.now.last.saturating_sub(node.now.commit)),
-        ("entries to execute", node.now.commit.saturating_sub(node.now.applied)),
+        (
+            "entries to commit",
+            node.now.last.saturating_sub(node.now.commit),
+        ),
+        (
+            "entries to execute",
+            node.now.commit.saturating_sub(node.now.applied),
+        ),
         ("batches for the disk", node.value("disk.batches_waiting")),
-        ("jobs for snapshots", node.value("snapshot_store.jobs_waiting")),
+        (
+            "jobs for snapshots",
+            node.value("snapshot_store.jobs_waiting"),
+        ),
     ];
     let queues = queues.map(|(name, len)| row([name.to_owned(), grouped(len)]));
-    frame.render_widget(Table::new(queues, [Fill(1), Length(9)]).block(panel("queues")), left);
+    frame.render_widget(
+        Table::new(queues, [Fill(1), Length(9)]).block(panel("queues")),
+        left,
+    );
     frame.render_widget(latencies(|name| node.histogram(name)), right);
     let counters = model.counters().skip(scrolled).take(lower.height.into());
-    let counters =
-        counters.map(|(node, found)| row([found.name.clone(), rate(node, &found.name), grouped(found.value)]));
-    frame.render_widget(table("counters", &[("", 0), ("per second", 13), ("value", 21)], counters), lower);
+    let counters = counters.map(|(node, found)| {
+        row([
+            found.name.clone(),
+            rate(node, &found.name),
+            grouped(found.value),
+        ])
+    });
+    frame.render_widget(
+        table(
+            "counters",
+            &[("", 0), ("per second", 13), ("value", 21)],
+            counters,
+        ),
+        lower,
+    );
 }
 
 /// Returns the lines about the cluster's health: the verdict, and the most urgent findings.
 fn health(model: &Model) -> Vec<Line<'static>> {
-    let worst = model.findings.first().map_or(Severity::Ok, |finding| finding.severity);
+    let worst = model
+        .findings
+        .first()
+        .map_or(Severity::Ok, |finding| finding.severity);
     let verdict = match worst {
         Severity::Ok => "HEALTHY",
-        Severity::Advice if model.findings.iter().any(|finding| finding.check == OVERLOADED) => "OVERLOADED",
+        Severity::Advice
+            if model
+                .findings
+                .iter()
+                .any(|finding| finding.check == OVERLOADED) =>
+        {
+            "OVERLOADED"
+        }
         _ => worst.name(),
     };
     let verdict = format!(" {verdict} ");
     let mut first = Line::from(verdict.fg(colour(worst)).reversed().bold());
-    if let Some(Activity { now, .. }) = model.interval.nodes.iter().max_by_key(|node| node.now.version_in_force) {
-        let (service, version) = (&now.service, now.version_in_force);
-        first.push_span(format!(" {service} v{version}, mode {}, durability {}", now.mode, now.durability));
+    if let Some(Activity { now, .. }) = model
+        .interval
+        .nodes
+        .iter()
+        .max_by_key(|node| node.now.version_in_force)
+    {
+        let service = &now.service;
+        let version = now.version_in_force;
+        first.push_span(format!(
+            " {service} v{version}, mode {}, durability {}",
+            now.mode, now.durability
+        ));
     }
     if let Some(leader) = model.interval.leader() {
         first.push_span(format!(", n{} leads term {}", leader.node, leader.term));
@@ -98,29 +165,57 @@ fn health(model: &Model) -> Vec<Line<'static>> {
         let text = format!("{}: {}", finding.check, finding.what);
         // Indented lines are details, which would crowd out the tables.
         let summaries = text.lines().filter(|line| !line.starts_with(' '));
-        lines.extend(summaries.map(|line| Line::from(format!(" {line}")).fg(colour(finding.severity))));
+        lines.extend(
+            summaries.map(|line| Line::from(format!(" {line}")).fg(colour(finding.severity))),
+        );
     }
     if model.findings.len() > FINDINGS_MAX {
-        lines.push(format!(" and {} more, which `doctor` lists", model.findings.len() - FINDINGS_MAX).into());
+        lines.push(
+            format!(
+                " and {} more, which `doctor` lists",
+                model.findings.len() - FINDINGS_MAX
+            )
+            .into(),
+        );
     }
     lines
 }
 
 fn nodes(model: &Model, ids: &[u32]) -> Table<'static> {
-    let all: f64 = model.interval.nodes.iter().map(|node| node.rate(REPLIES)).sum();
+    let all: f64 = model
+        .interval
+        .nodes
+        .iter()
+        .map(|node| node.rate(REPLIES))
+        .sum();
     let rows = ids.iter().map(|id| {
         let mark = if *id == model.selected { '>' } else { ' ' };
-        let Some(node) = model.interval.node(*id) else { return row([format!("{mark} n{id} down")]).fg(Color::Red) };
-        let (report, total) = (&node.now, node.histogram(TOTAL));
+        let Some(node) = model.interval.node(*id) else {
+            return row([format!("{mark} n{id} down")]).fg(Color::Red);
+        };
+        let report = &node.now;
+        let total = node.histogram(TOTAL);
         let is_learner = !report.voters.is_empty() && !report.voters.contains(id);
         // Reports are from different moments, so the leader's index only suits a node that is far
         // behind.
-        let commit = model.interval.leader().filter(|_| report.unready().is_some()).unwrap_or(report).commit;
+        let commit = model
+            .interval
+            .leader()
+            .filter(|_| report.unready().is_some())
+            .unwrap_or(report)
+            .commit;
         let row = row([
-            format!("{mark} n{id} {}", if is_learner { "learner" } else { &report.role }),
+            format!(
+                "{mark} n{id} {}",
+                if is_learner { "learner" } else { &report.role }
+            ),
             format!("v{}", report.program_version),
             rate(node, REPLIES),
-            if all > 0.0 { format!("{:.0}%", node.rate(REPLIES) * 100.0 / all) } else { "-".to_owned() },
+            if all > 0.0 {
+                format!("{:.0}%", node.rate(REPLIES) * 100.0 / all)
+            } else {
+                "-".to_owned()
+            },
             quantile(&total, 0.5),
             quantile(&total, 0.99),
             grouped(report.unordered),
@@ -128,31 +223,71 @@ fn nodes(model: &Model, ids: &[u32]) -> Table<'static> {
             format!("{:.0}%", node.rate("process.cpu_us") / 1e4),
             short_bytes(node.value("process.resident_memory_bytes")),
         ]);
-        let row = if report.role == "leader" { row.bold() } else { row };
-        if report.unready().is_some() { row.fg(Color::Yellow) } else { row }
+        let row = if report.role == "leader" {
+            row.bold()
+        } else {
+            row
+        };
+        if report.unready().is_some() {
+            row.fg(Color::Yellow)
+        } else {
+            row
+        }
     });
-    let names = ["", "", "replies/s", "share", "p50", "p99", "queued", "lag", "CPU", "memory"];
+    let names = [
+        "",
+        "",
+        "replies/s",
+        "share",
+        "p50",
+        "p99",
+        "queued",
+        "lag",
+        "CPU",
+        "memory",
+    ];
     let widths = [14, 3, 9, 5, 6, 6, 6, 8, 4, 8].map(Fill);
-    Table::new(rows, widths).header(row(names.map(str::to_owned)).dim()).block(panel("nodes"))
+    Table::new(rows, widths)
+        .header(row(names.map(str::to_owned)).dim())
+        .block(panel("nodes"))
 }
 
 fn latencies(histogram: impl Fn(&str) -> Histogram) -> Table<'static> {
     let line = |label: &str, name: &str| {
         let histogram = histogram(name);
-        row([label.to_owned()].into_iter().chain([0.5, 0.99, 0.999].map(|at| quantile(&histogram, at))))
+        row([label.to_owned()]
+            .into_iter()
+            .chain([0.5, 0.99, 0.999].map(|at| quantile(&histogram, at))))
     };
     let stages = STAGES.iter().map(|stage| line(stage, &stage_name(stage)));
-    let rows = stages.chain([line("total", TOTAL).bold(), line("disk sync", "disk.sync_duration")]);
-    table("latency by stage", &[("", 0), ("p50", 8), ("p99", 8), ("p99.9", 8)], rows)
+    let rows = stages.chain([
+        line("total", TOTAL).bold(),
+        line("disk sync", "disk.sync_duration"),
+    ]);
+    table(
+        "latency by stage",
+        &[("", 0), ("p50", 8), ("p99", 8), ("p99.9", 8)],
+        rows,
+    )
 }
 
 /// Returns the table of the counters of drops. Counters that are increasing come first.
 fn drops(model: &Model) -> Table<'static> {
-    let all = model.interval.nodes.iter().flat_map(|node| node.now.counters.iter().map(move |found| (node, found)));
-    let mut drops: Vec<_> = all.filter(|(_, found)| found.value > 0 && counts_drops(&found.name)).collect();
+    let all = model
+        .interval
+        .nodes
+        .iter()
+        .flat_map(|node| node.now.counters.iter().map(move |found| (node, found)));
+    let mut drops: Vec<_> = all
+        .filter(|(_, found)| found.value > 0 && counts_drops(&found.name))
+        .collect();
     drops.sort_by_key(|(node, found)| std::cmp::Reverse((node.increase(&found.name), found.value)));
     let rows = drops.into_iter().map(|(node, found)| {
-        let mut reason = found.name.split_once('.').map_or(&*found.name, |(_, rest)| rest).to_owned();
+        let mut reason = found
+            .name
+            .split_once('.')
+            .map_or(&*found.name, |(_, rest)| rest)
+            .to_owned();
         for verb in ["_refused_", "_dropped_", "_ignored_"] {
             // The reason comes first, because a narrow terminal cuts the end off.
             if let Some((things, why)) = reason.split_once(verb) {
@@ -162,38 +297,75 @@ fn drops(model: &Model) -> Table<'static> {
         let row = row([
             format!("n{} {}", node.now.node, reason.replace('_', " ")),
             rate(node, &found.name),
-            if found.value < 10_000_000 { grouped(found.value) } else { format!("{} M", found.value / 1_000_000) },
+            if found.value < 10_000_000 {
+                grouped(found.value)
+            } else {
+                format!("{} M", found.value / 1_000_000)
+            },
         ]);
-        if node.increase(&found.name) > 0 { row.fg(Color::Yellow) } else { row }
+        if node.increase(&found.name) > 0 {
+            row.fg(Color::Yellow)
+        } else {
+            row
+        }
     });
     table("dropped", &[("", 0), ("per s", 7), ("total", 9)], rows)
 }
 
 fn keys(model: &Model) -> Line<'static> {
     if let Some(to) = model.asks {
-        return Line::from(format!(" Make n{to} the leader? y confirms, any other key cancels")).reversed();
+        return Line::from(format!(
+            " Make n{to} the leader? y confirms, any other key cancels"
+        ))
+        .reversed();
     }
-    let moves = if model.open.is_some() { "↑↓ scroll   Esc back" } else { "↑↓ select   Enter open" };
-    let notice = model.notice.iter().map(|notice| format!(" {notice}  ").bold());
-    notice.chain([format!(" {moves}   t make leader   q quit").dim()]).collect()
+    let moves = if model.open.is_some() {
+        "↑↓ scroll   Esc back"
+    } else {
+        "↑↓ select   Enter open"
+    };
+    let notice = model
+        .notice
+        .iter()
+        .map(|notice| format!(" {notice}  ").bold());
+    notice
+        .chain([format!(" {moves}   t make leader   q quit").dim()])
+        .collect()
 }
 
 /// Builds a table widget. `columns` gives the heading and width of each column; a column with width
 /// 0 fills the remaining space.
-fn table(title: &str, columns: &[(&str, u16)], rows: impl Iterator<Item = Row<'static>>) -> Table<'static> {
-    let widths = columns.iter().map(|(_, width)| if *width == 0 { Fill(1) } else { Length(*width) });
-    Table::new(rows, widths).header(row(columns.iter().map(|(name, _)| (*name).to_owned())).dim()).block(panel(title))
+fn table(
+    title: &str,
+    columns: &[(&str, u16)],
+    rows: impl Iterator<Item = Row<'static>>,
+) -> Table<'static> {
+    let widths = columns
+        .iter()
+        .map(|(_, width)| if *width == 0 { Fill(1) } else { Length(*width) });
+    Table::new(rows, widths)
+        .header(row(columns.iter().map(|(name, _)| (*name).to_owned())).dim())
+        .block(panel(title))
 }
 
 /// Returns a table row whose first cell is a name, and whose other cells are right-aligned numbers.
 fn row(cells: impl IntoIterator<Item = String>) -> Row<'static> {
     let lines = cells.into_iter().map(Line::from).enumerate();
-    Row::new(lines.map(|(column, line)| if column == 0 { line } else { line.right_aligned() }))
+    Row::new(lines.map(|(column, line)| {
+        if column == 0 {
+            line
+        } else {
+            line.right_aligned()
+        }
+    }))
 }
 
 fn panel(title: &str) -> Block<'static> {
     let title = format!(" {title} ").fg(Color::Reset).bold();
-    Block::bordered().border_type(BorderType::Rounded).border_style(Color::DarkGray).title(title)
+    Block::bordered()
+        .border_type(BorderType::Rounded)
+        .border_style(Color::DarkGray)
+        .title(title)
 }
 
 fn rate(node: &Activity, name: &str) -> String {
@@ -201,7 +373,9 @@ fn rate(node: &Activity, name: &str) -> String {
 }
 
 fn quantile(histogram: &Histogram, at: f64) -> String {
-    histogram.quantile(at).map_or_else(|| "-".to_owned(), short_time)
+    histogram
+        .quantile(at)
+        .map_or_else(|| "-".to_owned(), short_time)
 }
 
 fn colour(severity: Severity) -> Color {
@@ -222,8 +396,17 @@ mod tests {
     use hovercraft_commands::health::Interval;
 
     fn screen(open: Option<usize>, width: u16, height: u16) -> String {
-        let counters = [("process.uptime_us", 2_000_000), (REPLIES, 5000), ("server.packets_refused_bad_magic", 8)];
-        let counters = counters.map(|(name, value)| CounterValue { name: name.into(), value }).into();
+        let counters = [
+            ("process.uptime_us", 2_000_000),
+            (REPLIES, 5000),
+            ("server.packets_refused_bad_magic", 8),
+        ];
+        let counters = counters
+            .map(|(name, value)| CounterValue {
+                name: name.into(),
+                value,
+            })
+            .into();
         let mut now = StatusReport {
             node: 1,
             role: "leader".into(),
@@ -234,19 +417,43 @@ mod tests {
         };
         now.histograms.push(Histogram::new(TOTAL));
         now.histograms[0].record(95_000);
-        let (mut model, nodes) = (Model::default(), vec![Activity { now, ..Activity::default() }]);
-        model.update(61_000_000, Interval { nodes, silent: vec![2], ..Interval::default() });
+        let mut model = Model::default();
+        let nodes = vec![Activity {
+            now,
+            ..Activity::default()
+        }];
+        model.update(
+            61_000_000,
+            Interval {
+                nodes,
+                silent: vec![2],
+                ..Interval::default()
+            },
+        );
         model.open = open;
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
         terminal.draw(|frame| draw(frame, &model, true)).unwrap();
-        terminal.backend().buffer().content.iter().map(|cell| cell.symbol()).collect()
+        terminal
+            .backend()
+            .buffer()
+            .content
+            .iter()
+            .map(|cell| cell.symbol())
+            .collect()
     }
 
     #[test]
     fn a_standard_terminal_shows_everything() {
         let cluster = screen(None, 80, 24);
-        for part in ["WARNING", "n2 down", "2 500 replies/s", "100%", "96 µs", "bad magic", "00:01:01 n1 leads term 7"]
-        {
+        for part in [
+            "WARNING",
+            "n2 down",
+            "2 500 replies/s",
+            "100%",
+            "96 µs",
+            "bad magic",
+            "00:01:01 n1 leads term 7",
+        ] {
             assert!(cluster.contains(part), "{part} in\n{cluster}");
         }
         let node = screen(Some(1), 80, 24);
@@ -256,11 +463,31 @@ mod tests {
     #[test]
     fn an_overload_is_the_verdict_unless_something_has_failed() {
         let head = |is_overloaded, silent| {
-            let ready = StatusReport { node: 1, leader: 1, behind_us: Some(0), ..StatusReport::default() };
-            let now = StatusReport { role: "leader".into(), is_serving: true, is_overloaded, ..ready };
+            let ready = StatusReport {
+                node: 1,
+                leader: 1,
+                behind_us: Some(0),
+                ..StatusReport::default()
+            };
+            let now = StatusReport {
+                role: "leader".into(),
+                is_serving: true,
+                is_overloaded,
+                ..ready
+            };
             let mut model = Model::default();
-            model.update(0, Interval { nodes: vec![Activity::new(None, now, 0.0)], silent, ..Interval::default() });
-            health(&model).iter().map(ToString::to_string).collect::<Vec<_>>()
+            model.update(
+                0,
+                Interval {
+                    nodes: vec![Activity::new(None, now, 0.0)],
+                    silent,
+                    ..Interval::default()
+                },
+            );
+            health(&model)
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
         };
         assert!(head(false, vec![])[0].starts_with(" HEALTHY "));
         let lines = head(true, vec![]);

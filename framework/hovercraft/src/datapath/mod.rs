@@ -38,8 +38,9 @@ pub use conformance::{Failures, Suite};
 pub use hovercraft_platform::capabilities::drop_capabilities;
 #[doc(inline)]
 pub use r2p2_udp::{
-    Buffer, Clock, DATAGRAM_MAX, Datapath, Outgoing, Provider, ReceiveBatch, Received, Sender, Setup, SetupError,
-    SocketCounters, SocketId, SocketOptions, TransmitBatch, UnknownDatapath, Wake, Waker,
+    Buffer, Clock, DATAGRAM_MAX, Datapath, Outgoing, Provider, ReceiveBatch, Received, Sender,
+    Setup, SetupError, SocketCounters, SocketId, SocketOptions, TransmitBatch, UnknownDatapath,
+    Wake, Waker,
 };
 
 /// Makes the `xdp` datapath available in this process. It does nothing on systems other than Linux.

@@ -65,7 +65,11 @@ impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
         request: impl Fn(Cursor) -> S::Request + Send + Sync + 'static,
         page: impl Fn(S::Reply) -> Option<Page<T>> + Send + Sync + 'static,
     ) -> Self {
-        Self { client, pager: Pager::new(start, request, page), read: None }
+        Self {
+            client,
+            pager: Pager::new(start, request, page),
+            read: None,
+        }
     }
 
     /// Sets the pause between reads once the consumer has caught up. The default is 100 ms.
@@ -132,7 +136,9 @@ impl<S: Interface<Request: Sized>, T> Stream for AsyncConsumer<S, T> {
             }
 
             match this.pager.next_action() {
-                Action::Read { delay, request } => this.read = Some(this.start_read(delay, &request)),
+                Action::Read { delay, request } => {
+                    this.read = Some(this.start_read(delay, &request))
+                }
                 Action::End => return Poll::Ready(None),
             }
         }
@@ -141,6 +147,8 @@ impl<S: Interface<Request: Sized>, T> Stream for AsyncConsumer<S, T> {
 
 impl<S: Interface<Request: Sized>, T> fmt::Debug for AsyncConsumer<S, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AsyncConsumer").field("pager", &self.pager).finish_non_exhaustive()
+        f.debug_struct("AsyncConsumer")
+            .field("pager", &self.pager)
+            .finish_non_exhaustive()
     }
 }

@@ -34,7 +34,10 @@ impl<S: Interface<Request: Sized>, T> Consumer<S, T> {
         request: impl Fn(Cursor) -> S::Request + Send + Sync + 'static,
         page: impl Fn(S::Reply) -> Option<Page<T>> + Send + Sync + 'static,
     ) -> Self {
-        Self { client, pager: Pager::new(start, request, page) }
+        Self {
+            client,
+            pager: Pager::new(start, request, page),
+        }
     }
 
     /// Sets the pause between reads once the consumer has caught up. The default is 100 ms.
@@ -78,7 +81,10 @@ impl<S: Interface<Request: Sized>, T> Consumer<S, T> {
 impl<S: Interface<Request: Sized>, T> Iterator for Consumer<S, T> {
     type Item = Result<Batch<T>, FeedError>;
 
-    #[expect(clippy::disallowed_methods, reason = "a feed is polled, so there is no event to wait for")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a feed is polled, so there is no event to wait for"
+    )]
     fn next(&mut self) -> Option<Self::Item> {
         while let Action::Read { delay, request } = self.pager.next_action() {
             thread::sleep(delay);
@@ -93,6 +99,8 @@ impl<S: Interface<Request: Sized>, T> Iterator for Consumer<S, T> {
 
 impl<S: Interface<Request: Sized>, T> fmt::Debug for Consumer<S, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Consumer").field("pager", &self.pager).finish_non_exhaustive()
+        f.debug_struct("Consumer")
+            .field("pager", &self.pager)
+            .finish_non_exhaustive()
     }
 }

@@ -48,7 +48,10 @@ impl Cursor {
     /// The result is replicated state, so it must never change between releases.
     pub(super) fn next(self, token: u64, event: &[u8]) -> Self {
         let hash = SipHasher13::new_with_keys(token, self.hash).hash(event);
-        Self { number: self.number + 1, hash: hash >> (u64::BITS - HASH_BITS) }
+        Self {
+            number: self.number + 1,
+            hash: hash >> (u64::BITS - HASH_BITS),
+        }
     }
 }
 
@@ -64,7 +67,10 @@ impl FromStr for Cursor {
     fn from_str(text: &str) -> Result<Self, ParseCursorError> {
         let (number, hash) = text.split_once('-').ok_or(ParseCursorError)?;
         let parse = |digits: &str| digits.parse().map_err(|_| ParseCursorError);
-        Ok(Self { number: parse(number)?, hash: parse(hash)? })
+        Ok(Self {
+            number: parse(number)?,
+            hash: parse(hash)?,
+        })
     }
 }
 
@@ -87,14 +93,26 @@ mod tests {
 
     #[test]
     fn the_largest_cursor_survives_its_text_form_and_fits_its_bound() {
-        let cursor = Cursor { number: u64::MAX, hash: (1 << HASH_BITS) - 1 };
+        let cursor = Cursor {
+            number: u64::MAX,
+            hash: (1 << HASH_BITS) - 1,
+        };
         assert_eq!(cursor.to_string().parse(), Ok(cursor));
         assert_eq!(encoded_len(&cursor), Cursor::ENCODED_BYTES_MAX);
     }
 
     #[test]
     fn other_texts_are_refused() {
-        for text in ["", "1", "1-", "-1", "1-2-3", "1-x", " 1-2", "18446744073709551616-0"] {
+        for text in [
+            "",
+            "1",
+            "1-",
+            "-1",
+            "1-2-3",
+            "1-x",
+            " 1-2",
+            "18446744073709551616-0",
+        ] {
             assert_eq!(text.parse::<Cursor>(), Err(ParseCursorError), "{text:?}");
         }
     }

@@ -84,4 +84,6 @@ pub use self::consumer::Consumer;
 pub use self::cursor::{Cursor, ParseCursorError};
 pub use self::page::{Entry, Page};
 pub use self::pager::{Batch, FeedError, Start};
-pub use self::store::{EVENT_BYTES_MAX, EVENT_NESTING_MAX, Feed, PAGE_BYTES_MAX, PAGE_EVENTS_MAX, PushError};
+pub use self::store::{
+    EVENT_BYTES_MAX, EVENT_NESTING_MAX, Feed, PAGE_BYTES_MAX, PAGE_EVENTS_MAX, PushError,
+};

@@ -58,15 +58,18 @@ impl<T> Batch<T> {
 #[non_exhaustive]
 pub enum FeedError {
     /// The consumer has missed events, because they were trimmed before it read them.
-    #[error("unread events were trimmed; rebuild from the service's state, or skip them by seeking to {oldest}")]
+    #[error(
+        "unread events were trimmed; rebuild from the service's state, or skip them by seeking to \
+         {oldest}"
+    )]
     Trimmed {
         /// The cursor from which the remaining events can be read.
         oldest: Cursor,
     },
     /// The consumer has seen events that the feed does not have, as happens after a restore.
     #[error(
-        "the cursor is not from this feed's history; rebuild from the service's state, or read the remaining events \
-         by seeking to {oldest}"
+        "the cursor is not from this feed's history; rebuild from the service's state, or read \
+         the remaining events by seeking to {oldest}"
     )]
     Diverged {
         /// The cursor from which the remaining events can be read.
@@ -77,7 +80,10 @@ pub enum FeedError {
     #[error(transparent)]
     Call(CallError),
     /// The consumer's `page` function has found no page in the service's reply.
-    #[error("the service's reply contains no page; check the request, and that this client may read the feed")]
+    #[error(
+        "the service's reply contains no page; check the request, and that this client may read \
+         the feed"
+    )]
     UnexpectedReply,
 }
 
@@ -163,13 +169,20 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
                 return Action::End;
             }
         };
-        Action::Read { delay, request: (self.request)(self.cursor) }
+        Action::Read {
+            delay,
+            request: (self.request)(self.cursor),
+        }
     }
 
     /// Handles the result of a read, and returns the item to yield, if there is one.
-    pub(super) fn handle_reply(&mut self, reply: Result<S::Reply, CallError>) -> Option<Result<Batch<T>, FeedError>> {
-        let page =
-            reply.map_err(FeedError::Call).and_then(|reply| (self.page)(reply).ok_or(FeedError::UnexpectedReply));
+    pub(super) fn handle_reply(
+        &mut self,
+        reply: Result<S::Reply, CallError>,
+    ) -> Option<Result<Batch<T>, FeedError>> {
+        let page = reply
+            .map_err(FeedError::Call)
+            .and_then(|reply| (self.page)(reply).ok_or(FeedError::UnexpectedReply));
         let item = page.and_then(|page| self.handle_page(page));
 
         if item.is_err() {
@@ -198,18 +211,29 @@ impl<S: Interface<Request: Sized>, T> Pager<S, T> {
     }
 
     fn handle_events(&mut self, entries: Vec<Entry<T>>, head: Cursor) -> Option<Batch<T>> {
-        self.state = if self.stops_at_head { State::Ending } else { State::AtHead };
+        self.state = if self.stops_at_head {
+            State::Ending
+        } else {
+            State::AtHead
+        };
         self.cursor = entries.last()?.cursor;
         if self.cursor != head {
             self.state = State::Behind;
         }
-        Some(Batch { entries, cursor: self.cursor, head })
+        Some(Batch {
+            entries,
+            cursor: self.cursor,
+            head,
+        })
     }
 }
 
 impl<S: Interface<Request: Sized>, T> fmt::Debug for Pager<S, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pager").field("cursor", &self.cursor).field("state", &self.state).finish_non_exhaustive()
+        f.debug_struct("Pager")
+            .field("cursor", &self.cursor)
+            .field("state", &self.state)
+            .finish_non_exhaustive()
     }
 }
 
@@ -258,15 +282,26 @@ mod tests {
 
     /// Executes the next read, which must be due after `millis`.
     #[track_caller]
-    fn read(pager: &mut Pager<Numbers, u32>, millis: u64, service: &Numbers) -> Option<Result<Batch<u32>, FeedError>> {
-        let Action::Read { delay, request } = pager.next_action() else { panic!("the consumer has ended") };
+    fn read(
+        pager: &mut Pager<Numbers, u32>,
+        millis: u64,
+        service: &Numbers,
+    ) -> Option<Result<Batch<u32>, FeedError>> {
+        let Action::Read { delay, request } = pager.next_action() else {
+            panic!("the consumer has ended")
+        };
         assert_eq!(delay, Duration::from_millis(millis));
         pager.handle_reply(Ok(service.query(request, &QueryContext::at(1))))
     }
 
     #[track_caller]
     fn events(item: Option<Result<Batch<u32>, FeedError>>) -> Vec<u32> {
-        item.unwrap().unwrap().entries.into_iter().map(|entry| entry.event).collect()
+        item.unwrap()
+            .unwrap()
+            .entries
+            .into_iter()
+            .map(|entry| entry.event)
+            .collect()
     }
 
     #[test]
@@ -275,8 +310,14 @@ mod tests {
         let mut pager = pager(Start::After(Cursor::default()));
         pager.set_poll_interval(Duration::from_millis(7));
 
-        assert_eq!(read(&mut pager, 0, &service).unwrap().unwrap().backlog(), 44);
-        assert_eq!(events(read(&mut pager, 0, &service)), Vec::from_iter(256..300));
+        assert_eq!(
+            read(&mut pager, 0, &service).unwrap().unwrap().backlog(),
+            44
+        );
+        assert_eq!(
+            events(read(&mut pager, 0, &service)),
+            Vec::from_iter(256..300)
+        );
         assert_eq!(read(&mut pager, 7, &service), None);
 
         service.0.push(300, &QueryContext::at(1)).unwrap();
@@ -305,13 +346,25 @@ mod tests {
         let timeout = CallError::new(CallErrorKind::Timeout, Executed::Maybe, "no reply");
 
         for millis in [100, 200, 400, 800, 1600, 3200, 5000, 5000] {
-            assert_eq!(pager.handle_reply(Err(timeout.clone())), Some(Err(FeedError::Call(timeout.clone()))));
+            assert_eq!(
+                pager.handle_reply(Err(timeout.clone())),
+                Some(Err(FeedError::Call(timeout.clone())))
+            );
             let delay = Duration::from_millis(millis);
-            assert_eq!(pager.next_action(), Action::Read { delay, request: Cursor::default() });
+            assert_eq!(
+                pager.next_action(),
+                Action::Read {
+                    delay,
+                    request: Cursor::default()
+                }
+            );
         }
         assert_eq!(events(read(&mut pager, 5000, &service)), [1]);
 
-        assert_eq!(pager.handle_reply(Ok(None)), Some(Err(FeedError::UnexpectedReply)));
+        assert_eq!(
+            pager.handle_reply(Ok(None)),
+            Some(Err(FeedError::UnexpectedReply))
+        );
         assert_eq!(read(&mut pager, 100, &service), None);
     }
 
@@ -321,9 +374,10 @@ mod tests {
         let oldest = service.0.trim(Numbers::of([1]).0.head());
         let lost = Numbers::of([1, 7]).0.head();
 
-        for (cursor, error) in
-            [(Cursor::default(), FeedError::Trimmed { oldest }), (lost, FeedError::Diverged { oldest })]
-        {
+        for (cursor, error) in [
+            (Cursor::default(), FeedError::Trimmed { oldest }),
+            (lost, FeedError::Diverged { oldest }),
+        ] {
             let mut pager = pager(Start::After(cursor));
             assert_eq!(read(&mut pager, 0, &service), Some(Err(error.clone())));
             assert_eq!(read(&mut pager, 100, &service), Some(Err(error)));
@@ -354,6 +408,9 @@ mod tests {
         let oldest = Numbers::of([1]).0.head();
         let reply = Ok(Some(Page::Trimmed { oldest }));
         assert_eq!(pager.handle_reply(reply.clone()), None);
-        assert_eq!(pager.handle_reply(reply), Some(Err(FeedError::Trimmed { oldest })));
+        assert_eq!(
+            pager.handle_reply(reply),
+            Some(Err(FeedError::Trimmed { oldest }))
+        );
     }
 }

@@ -30,7 +30,11 @@ enum Permission {
 
 impl Default for Caller {
     fn default() -> Self {
-        Self { key: 1000, permission: Permission::Write, is_anonymous: false }
+        Self {
+            key: 1000,
+            permission: Permission::Write,
+            is_anonymous: false,
+        }
     }
 }
 
@@ -40,25 +44,37 @@ impl Caller {
     ///
     /// 0 stands for a cluster without keys, in which every client is an operator.
     pub const fn key(self, number: u32) -> Self {
-        Self { key: number, ..self }
+        Self {
+            key: number,
+            ..self
+        }
     }
 
     /// Permits only reads, like `key client --read`. A write is refused before it reaches the
     /// service.
     pub const fn read_only(self) -> Self {
-        Self { permission: Permission::Read, ..self }
+        Self {
+            permission: Permission::Read,
+            ..self
+        }
     }
 
     /// Makes [`is_operator`](crate::QueryContext::is_operator) true, like `key client --operate`.
     pub const fn operator(self) -> Self {
-        Self { permission: Permission::Operate, ..self }
+        Self {
+            permission: Permission::Operate,
+            ..self
+        }
     }
 
     /// Hides the session from the service, as for an HTTP call outside of a session.
     /// [`client`](crate::QueryContext::client) is then `None`, no session callback runs, and no
     /// event arrives.
     pub const fn anonymous(self) -> Self {
-        Self { is_anonymous: true, ..self }
+        Self {
+            is_anonymous: true,
+            ..self
+        }
     }
 
     pub(super) const fn is_anonymous(self) -> bool {

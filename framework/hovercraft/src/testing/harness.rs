@@ -73,7 +73,11 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// If a node would refuse to run the service, for example because a type cannot be encoded.
     pub fn new(new: impl Fn() -> S + 'static) -> Self {
         let replica = Replica::new(Box::new(move || new().into_state_machine().into()));
-        Self { replica, session: None, service: PhantomData }
+        Self {
+            replica,
+            session: None,
+            service: PhantomData,
+        }
     }
 
     /// Returns the state of the service, for assertions.
@@ -105,7 +109,9 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         session: Session,
         request: &<S::Interface as Interface>::Request,
     ) -> Result<<S::Interface as Interface>::Reply, CallError> {
-        let reply = self.replica.call(session, S::Interface::encode_request(request))?;
+        let reply = self
+            .replica
+            .call(session, S::Interface::encode_request(request))?;
         decode_reply::<S::Interface>(reply)
     }
 
@@ -154,7 +160,10 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         let mut events = Vec::new();
         for event in self.replica.take_events(session) {
             let Some(event) = event else {
-                panic!("{} has missed an event that exceeds `limits.reply_max`", session.id());
+                panic!(
+                    "{} has missed an event that exceeds `limits.reply_max`",
+                    session.id()
+                );
             };
             match S::Interface::decode_event(event) {
                 Ok(event) => events.push(event),
@@ -237,7 +246,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// # Panics
     /// If `bytes` is 0 or exceeds 16 MiB.
     pub fn set_request_max(&mut self, bytes: usize) {
-        self.replica.change_settings(|settings| settings.request_max = bytes);
+        self.replica
+            .change_settings(|settings| settings.request_max = bytes);
     }
 
     /// Sets `limits.reply_max`, in bytes. The default is 64 KiB.
@@ -245,24 +255,29 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// # Panics
     /// If `bytes` is 0 or exceeds 16 MiB.
     pub fn set_reply_max(&mut self, bytes: usize) {
-        self.replica.change_settings(|settings| settings.reply_max = bytes);
+        self.replica
+            .change_settings(|settings| settings.reply_max = bytes);
     }
 
     /// Sets the quota of the tables, in bytes. While they exceed it, only the writes that the
     /// service [allows](Service::allow_over_quota) are executed. The default is 8 GiB.
     pub fn set_quota(&mut self, bytes: u64) {
-        self.replica.change_settings(|settings| settings.quota.explicit = Some(bytes));
+        self.replica
+            .change_settings(|settings| settings.quota.explicit = Some(bytes));
     }
 
     /// Sets `timing.lease_wait_s`, in seconds. The default is 0.
     pub fn set_lease_wait_s(&mut self, seconds: u64) {
-        self.replica.change_settings(|settings| settings.timeline = settings.timeline.with_lease_wait_s(seconds));
+        self.replica.change_settings(|settings| {
+            settings.timeline = settings.timeline.with_lease_wait_s(seconds)
+        });
     }
 
     /// Changes the `seed` setting, so that later calls get different
     /// [seeds](crate::QueryContext::seed).
     pub fn set_seed(&mut self, seed: u64) {
-        self.replica.change_settings(|settings| settings.seed = seed);
+        self.replica
+            .change_settings(|settings| settings.seed = seed);
     }
 }
 
@@ -272,7 +287,11 @@ impl<S: Service> Harness<S> {
     ///
     /// # Errors
     /// As for [`call`](Self::call), or if the key is invalid or was used for a different request.
-    pub fn call_idempotent(&mut self, key: &str, request: &S::Request) -> Result<S::Reply, CallError> {
+    pub fn call_idempotent(
+        &mut self,
+        key: &str,
+        request: &S::Request,
+    ) -> Result<S::Reply, CallError> {
         let session = self.session();
         self.call_idempotent_from(session, key, request)
     }
@@ -287,13 +306,17 @@ impl<S: Service> Harness<S> {
         key: &str,
         request: &S::Request,
     ) -> Result<S::Reply, CallError> {
-        let reply = self.replica.call(session, encode_idempotent::<S>(key, request)?)?;
+        let reply = self
+            .replica
+            .call(session, encode_idempotent::<S>(key, request)?)?;
         decode_reply::<S>(reply)
     }
 }
 
 impl<S, Kind> fmt::Debug for Harness<S, Kind> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Harness").field("now", &self.replica.now()).finish_non_exhaustive()
+        f.debug_struct("Harness")
+            .field("now", &self.replica.now())
+            .finish_non_exhaustive()
     }
 }

@@ -17,7 +17,9 @@ use hovercraft_core::log::settings::MESSAGE_LEN_MAX;
 use hovercraft_core::log::tick_entry::{SessionUpdate, TickEntry};
 use hovercraft_core::service::Machine;
 use hovercraft_core::service::audit::{self, Mistake};
-use hovercraft_core::{Class, ClientId, ClusterId, Instant, NodeId, SessionEnd, Settings, SnapshotView, UnixTime};
+use hovercraft_core::{
+    Class, ClientId, ClusterId, Instant, NodeId, SessionEnd, Settings, SnapshotView, UnixTime,
+};
 use r2p2::wire::{self, Header, MessageType, Packet, ReplyStatus, SessionTerms};
 
 use super::caller::Caller;
@@ -63,7 +65,9 @@ pub struct Backup {
 
 impl fmt::Debug for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Backup").field("len", &self.snapshot.len()).finish_non_exhaustive()
+        f.debug_struct("Backup")
+            .field("len", &self.snapshot.len())
+            .finish_non_exhaustive()
     }
 }
 
@@ -91,10 +95,14 @@ pub(super) struct Replica {
 impl Replica {
     pub(super) fn new(new_service: Box<dyn Fn() -> Box<dyn Machine>>) -> Self {
         let service = new_service();
-        let versions =
-            service.versions("test").unwrap_or_else(|reason| panic!("no node can run the service: {reason}"));
+        let versions = service
+            .versions("test")
+            .unwrap_or_else(|reason| panic!("no node can run the service: {reason}"));
 
-        let mut settings = Settings { service: Arc::clone(versions.own()), ..Settings::default() };
+        let mut settings = Settings {
+            service: Arc::clone(versions.own()),
+            ..Settings::default()
+        };
         // Real clients keep their sessions alive while time passes.
         settings.sessions.session_expiry = Duration::from_nanos(u64::MAX);
 
@@ -128,12 +136,33 @@ impl Replica {
 
     pub(super) fn connect(&mut self, caller: Caller) -> Session {
         let id = ClientId(self.next_index());
-        let terms = SessionTerms { expiry: Duration::ZERO, is_anonymous: caller.is_anonymous() };
-        let opening = wire::Session { client: 0, seq: id.0, first_unacked: terms.to_word() };
-        let request = RequestHead { session: Some(opening), ..caller.request_head() };
+        let terms = SessionTerms {
+            expiry: Duration::ZERO,
+            is_anonymous: caller.is_anonymous(),
+        };
+        let opening = wire::Session {
+            client: 0,
+            seq: id.0,
+            first_unacked: terms.to_word(),
+        };
+        let request = RequestHead {
+            session: Some(opening),
+            ..caller.request_head()
+        };
 
-        self.append(Entry { kind: EntryKind::SessionOpen, request, ..self.new_entry() }, Bytes::new());
-        Session { cluster: self.cluster(), id, caller }
+        self.append(
+            Entry {
+                kind: EntryKind::SessionOpen,
+                request,
+                ..self.new_entry()
+            },
+            Bytes::new(),
+        );
+        Session {
+            cluster: self.cluster(),
+            id,
+            caller,
+        }
     }
 
     pub(super) fn is_open(&self, session: Session) -> bool {
@@ -145,41 +174,72 @@ impl Replica {
             return;
         }
 
-        let update = SessionUpdate { end: Some(reason), ..keep_alive(session.id, session.caller.request_head().key) };
-        let body = TickEntry { updates: vec![update], ..TickEntry::default() }.emit();
+        let update = SessionUpdate {
+            end: Some(reason),
+            ..keep_alive(session.id, session.caller.request_head().key)
+        };
+        let body = TickEntry {
+            updates: vec![update],
+            ..TickEntry::default()
+        }
+        .emit();
         self.append(Entry::tick(NODE, body.len(), self.now()), body);
     }
 
     pub(super) fn call(&mut self, session: Session, body: Bytes) -> Result<Bytes, CallError> {
         let limit = self.applier.settings().request_max;
         if body.len() > limit {
-            return Err(SubmitError::TooLarge { len: body.len(), limit }.into());
+            return Err(SubmitError::TooLarge {
+                len: body.len(),
+                limit,
+            }
+            .into());
         }
         if !self.is_open(session) {
-            return Err(CallError::new(CallErrorKind::SessionExpired, Executed::No, "the session has ended"));
+            return Err(CallError::new(
+                CallErrorKind::SessionExpired,
+                Executed::No,
+                "the session has ended",
+            ));
         }
 
         let version = self.applier.settings().service_version();
         let read_only = self.service().classifier()(version, &body) == Class::Read;
-        let is_over_quota = !read_only && self.exceeds_quota() && !self.service().quota_filter()(version, &body);
+        let is_over_quota =
+            !read_only && self.exceeds_quota() && !self.service().quota_filter()(version, &body);
 
         // Sequence numbers only have to increase, so the log index serves as one.
         let seq = self.next_index();
         let request = RequestHead {
-            session: Some(wire::Session { client: session.id.0, seq, first_unacked: seq }),
+            session: Some(wire::Session {
+                client: session.id.0,
+                seq,
+                first_unacked: seq,
+            }),
             body_len: body.len() as u32,
             is_refused: is_over_quota,
             is_over_quota,
             ..session.caller.request_head()
         };
-        let entry = Entry { kind: EntryKind::Request, read_only, request, ..self.new_entry() };
-        let reply = self.append(entry, body).expect("the applier answers each new request of an open session");
+        let entry = Entry {
+            kind: EntryKind::Request,
+            read_only,
+            request,
+            ..self.new_entry()
+        };
+        let reply = self
+            .append(entry, body)
+            .expect("the applier answers each new request of an open session");
 
         let error = match reply.header.extensions.status {
             None => return Ok(reply.body),
-            Some(ReplyStatus::Refused) => CallError::of_refusal(String::from_utf8_lossy(&reply.body).into_owned()),
+            Some(ReplyStatus::Refused) => {
+                CallError::of_refusal(String::from_utf8_lossy(&reply.body).into_owned())
+            }
             Some(ReplyStatus::ServiceError) => CallError::of_failure(&reply.body),
-            Some(status) => unreachable!("a new request of an open session cannot end with {status:?}"),
+            Some(status) => {
+                unreachable!("a new request of an open session cannot end with {status:?}")
+            }
         };
         if error.kind() == CallErrorKind::QueryPanicked {
             resume_unwind(Box::new(error.reason().to_owned()));
@@ -188,20 +248,29 @@ impl Replica {
     }
 
     pub(super) fn take_events(&mut self, session: Session) -> Vec<Option<Bytes>> {
-        self.inboxes.remove(&(session.cluster, session.id)).unwrap_or_default()
+        self.inboxes
+            .remove(&(session.cluster, session.id))
+            .unwrap_or_default()
     }
 
     pub(super) fn advance(&mut self, duration: Duration) {
         let end = self.now() + duration;
-        assert!(end < Instant::FAR_FUTURE, "cannot advance by {duration:?}: log time ends after 584 years");
+        assert!(
+            end < Instant::FAR_FUTURE,
+            "cannot advance by {duration:?}: log time ends after 584 years"
+        );
 
         let mut overdue_rounds = 0;
         while self.now() < end {
-            overdue_rounds = if self.overdue.is_some() { overdue_rounds + 1 } else { 0 };
+            overdue_rounds = if self.overdue.is_some() {
+                overdue_rounds + 1
+            } else {
+                0
+            };
             assert!(
                 overdue_rounds <= OVERDUE_ROUNDS_MAX,
-                "{OVERDUE_ROUNDS_MAX} timers in a row have each set a timer that was already due; end the chain, or \
-                 set its timers for a later time"
+                "{OVERDUE_ROUNDS_MAX} timers in a row have each set a timer that was already due; \
+                 end the chain, or set its timers for a later time"
             );
 
             let time = self.next_timer().map_or(end, |due| due.min(end));
@@ -215,11 +284,17 @@ impl Replica {
         let zero = time.as_nanos().saturating_sub(self.next_time().as_nanos());
         assert!(
             (1..1 << 63).contains(&zero),
-            "cannot set the wall clock to {time}: the test would have started outside of the years 1970 to 2262"
+            "cannot set the wall clock to {time}: the test would have started outside of the \
+             years 1970 to 2262"
         );
         self.clock_zero = UnixTime::from_nanos(zero);
 
-        let body = TickEntry { clock: Some(self.clock_zero), goes_back: true, updates: Vec::new() }.emit();
+        let body = TickEntry {
+            clock: Some(self.clock_zero),
+            goes_back: true,
+            updates: Vec::new(),
+        }
+        .emit();
         self.append(Entry::tick(NODE, body.len(), self.now()), body);
     }
 
@@ -227,7 +302,10 @@ impl Replica {
         let mut settings = self.applier.settings().clone();
         change(&mut settings);
 
-        for (key, len) in [("request_max", settings.request_max), ("reply_max", settings.reply_max)] {
+        for (key, len) in [
+            ("request_max", settings.request_max),
+            ("reply_max", settings.reply_max),
+        ] {
             assert!(
                 (1..=MESSAGE_LEN_MAX).contains(&len),
                 "`limits.{key}` must be from 1 to {MESSAGE_LEN_MAX} bytes, not {len}"
@@ -241,7 +319,10 @@ impl Replica {
         if let Err(error) = Box::new(self.applier.freeze()).write(&mut snapshot) {
             panic!("cannot write a snapshot: {error}");
         }
-        Backup { snapshot, overdue: self.overdue }
+        Backup {
+            snapshot,
+            overdue: self.overdue,
+        }
     }
 
     pub(super) fn restart(&mut self) {
@@ -279,7 +360,13 @@ impl Replica {
 
     fn append_settings(&mut self, settings: &Settings) {
         let body = settings.emit();
-        self.append(Entry { replier: NODE, ..Entry::settings(body.len(), self.now()) }, body);
+        self.append(
+            Entry {
+                replier: NODE,
+                ..Entry::settings(body.len(), self.now())
+            },
+            body,
+        );
     }
 
     /// Executes an entry, delivers its events, and returns its reply.
@@ -288,8 +375,9 @@ impl Replica {
         let timer_before = self.next_timer();
 
         let packets = self.execute(Entry { time, ..entry }, body);
-        let (events, mut replies): (Vec<_>, Vec<_>) =
-            packets.into_iter().partition(|packet| packet.header.kind == MessageType::Event);
+        let (events, mut replies): (Vec<_>, Vec<_>) = packets
+            .into_iter()
+            .partition(|packet| packet.header.kind == MessageType::Event);
         self.deliver(events);
 
         let soonest = time + Duration::from_nanos(1);
@@ -303,32 +391,58 @@ impl Replica {
         let cluster = self.cluster();
         let mut newest = BTreeMap::new();
         for Received { header, body } in events {
-            let session = header.extensions.session.expect("an event names its session");
+            let session = header
+                .extensions
+                .session
+                .expect("an event names its session");
             let client = ClientId(session.client);
             let is_intact = header.extensions.status.is_none();
-            self.inboxes.entry((cluster, client)).or_default().push(is_intact.then_some(body));
+            self.inboxes
+                .entry((cluster, client))
+                .or_default()
+                .push(is_intact.then_some(body));
             newest.insert(client, session.seq);
         }
 
         for (client, acknowledged) in newest {
-            let Some((_, key)) = self.applier.sessions().owner(client.0) else { continue };
-            let update = SessionUpdate { acknowledged, ..keep_alive(client, key) };
-            let body = TickEntry { updates: vec![update], ..TickEntry::default() }.emit();
+            let Some((_, key)) = self.applier.sessions().owner(client.0) else {
+                continue;
+            };
+            let update = SessionUpdate {
+                acknowledged,
+                ..keep_alive(client, key)
+            };
+            let body = TickEntry {
+                updates: vec![update],
+                ..TickEntry::default()
+            }
+            .emit();
             self.execute(Entry::tick(NODE, body.len(), self.now()), body);
         }
 
         let (undelivered, _) = self.applier.messages();
-        assert!(undelivered == 0, "the harness cannot deliver more than 8 MiB of events to one client at once");
+        assert!(
+            undelivered == 0,
+            "the harness cannot deliver more than 8 MiB of events to one client at once"
+        );
     }
 
     /// Passes the next entry to the applier, and returns the packets for clients.
     fn execute(&mut self, entry: Entry, body: Bytes) -> Vec<Received> {
         let index = self.next_index();
-        let committed = Committed { index, entry, body, received: entry.time, replayed: false, part: Part::WHOLE };
+        let committed = Committed {
+            index,
+            entry,
+            body,
+            received: entry.time,
+            replayed: false,
+            part: Part::WHOLE,
+        };
 
         let mut packets = Vec::new();
         let mut send = |_, packet| packets.push(Received::parse(&packet));
-        let (result, mistake) = audit::audited(|| self.applier.handle(Work::Apply(committed), &mut send));
+        let (result, mistake) =
+            audit::audited(|| self.applier.handle(Work::Apply(committed), &mut send));
 
         match result {
             Ok(_) => {}
@@ -340,8 +454,8 @@ impl Replica {
             None => packets,
             Some(Mistake::KeyOrder(reason)) => panic!("{reason}"),
             Some(Mistake::NotUndone) => panic!(
-                "a failed transaction has changed a field that is not rolled back; change it after the last step that \
-                 can fail, or keep it in a table"
+                "a failed transaction has changed a field that is not rolled back; change it \
+                 after the last step that can fail, or keep it in a table"
             ),
         }
     }
@@ -364,7 +478,11 @@ impl Replica {
     }
 
     fn new_entry(&self) -> Entry {
-        Entry { replier: NODE, time: self.now(), ..Entry::term_start() }
+        Entry {
+            replier: NODE,
+            time: self.now(),
+            ..Entry::term_start()
+        }
     }
 }
 
@@ -372,17 +490,34 @@ impl Received {
     fn parse(packet: &Bytes) -> Self {
         let header = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet));
         let header = header.expect("the applier writes valid packets");
-        Self { body: packet.slice(header.header_len()..), header }
+        Self {
+            body: packet.slice(header.header_len()..),
+            header,
+        }
     }
 }
 
 fn new_applier(service: Box<dyn Machine>) -> Applier {
     // Every reply and event fits into one packet, so nothing has to be reassembled.
-    Applier::new(service, ApplierConfig { packet_max: 2 * MESSAGE_LEN_MAX, ..ApplierConfig::new(NODE) })
+    Applier::new(
+        service,
+        ApplierConfig {
+            packet_max: 2 * MESSAGE_LEN_MAX,
+            ..ApplierConfig::new(NODE)
+        },
+    )
 }
 
 /// Returns a keep-alive for the session `client`, which belongs to the client key `key`.
 fn keep_alive(client: ClientId, key: u32) -> SessionUpdate {
     let address = RequestHead::NONE.client;
-    SessionUpdate { client: client.0, key, acknowledged: 0, end: None, address, rid: 0, number: 0 }
+    SessionUpdate {
+        client: client.0,
+        key,
+        acknowledged: 0,
+        end: None,
+        address,
+        rid: 0,
+        number: 0,
+    }
 }

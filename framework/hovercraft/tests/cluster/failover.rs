@@ -20,7 +20,9 @@ fn nodes_with_one_thread_survive_a_leader_failure_with_unicast() {
 
 #[test]
 fn nodes_with_one_thread_survive_a_leader_failure_with_multicast() {
-    let Some(cluster) = Cluster::start_multicast(3, |_| {}) else { return };
+    let Some(cluster) = Cluster::start_multicast(3, |_| {}) else {
+        return;
+    };
     check_failover(cluster);
 }
 
@@ -35,7 +37,9 @@ fn nodes_with_two_threads_survive_a_leader_failure_with_unicast() {
 
 #[test]
 fn nodes_with_two_threads_survive_a_leader_failure_with_multicast() {
-    let Some(cluster) = Cluster::start_multicast(3, |config| config.threads = Threads::Two) else { return };
+    let Some(cluster) = Cluster::start_multicast(3, |config| config.threads = Threads::Two) else {
+        return;
+    };
     check_failover(cluster);
 }
 
@@ -68,13 +72,20 @@ fn no_write_is_acknowledged_without_a_majority() {
         config.fan_out = FanOut::Unicast;
         config.client.operation_timeout_ms = 300;
     });
-    let mut long_timeout = Client::<Bytes>::connect(&ClientOptions { timeout: GUARD, ..cluster.options() }).unwrap();
+    let mut long_timeout = Client::<Bytes>::connect(&ClientOptions {
+        timeout: GUARD,
+        ..cluster.options()
+    })
+    .unwrap();
     assert_eq!(number(long_timeout.call(b"add a 1")), 1);
     cluster.stop(0);
     cluster.stop(1);
     let mut client = cluster.client();
     for request in ["add a 1", "get a"] {
-        assert_ne!(client.call(request.as_bytes()).unwrap_err().executed(), Executed::Yes);
+        assert_ne!(
+            client.call(request.as_bytes()).unwrap_err().executed(),
+            Executed::Yes
+        );
     }
 }
 
@@ -104,8 +115,15 @@ fn heartbeats_do_not_wait_for_the_service() {
     let before = sent(&cluster);
     cluster.until(|| sent(&cluster) >= before + 100);
     for status in cluster.statuses() {
-        assert_eq!(status.term, term, "node {} has seen an election", status.node);
-        assert_eq!(status.state_hash, None, "a blocked apply thread cannot report a state hash");
+        assert_eq!(
+            status.term, term,
+            "node {} has seen an election",
+            status.node
+        );
+        assert_eq!(
+            status.state_hash, None,
+            "a blocked apply thread cannot report a state hash"
+        );
         assert!(counter(&status, "runtime.admin_requests_without_report") > 0);
     }
     gate.open();
@@ -120,15 +138,24 @@ fn an_idle_node_blocks_instead_of_polling() {
     let cluster = Cluster::start_unicast(3);
     assert_eq!(number(cluster.client().call(b"add a 1")), 1);
     cluster.converge();
-    let turns = |status: &StatusReport| (counter(status, "runtime.iterations"), counter(status, "runtime.sleeps"));
+    let turns = |status: &StatusReport| {
+        (
+            counter(status, "runtime.iterations"),
+            counter(status, "runtime.sleeps"),
+        )
+    };
     let before = cluster.status(0);
     cluster.until(|| {
-        counter(&cluster.status(0), "node.peer_packets_received") > counter(&before, "node.peer_packets_received") + 20
+        counter(&cluster.status(0), "node.peer_packets_received")
+            > counter(&before, "node.peer_packets_received") + 20
     });
     let (turns_before, sleeps_before) = turns(&before);
     let (turns_after, sleeps_after) = turns(&cluster.status(0));
     // A turn without a sleep is permitted only if there is work left.
-    assert!(turns_after - turns_before <= 2 * (sleeps_after - sleeps_before) + 10, "{turns_before} {turns_after}");
+    assert!(
+        turns_after - turns_before <= 2 * (sleeps_after - sleeps_before) + 10,
+        "{turns_before} {turns_after}"
+    );
 }
 
 /// Checks that every write is executed once and every read sees it, before and after the leader

@@ -40,7 +40,11 @@ impl Service for Numbers {
     type Event = ();
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Events(_)) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Events(_)) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
@@ -57,7 +61,9 @@ impl Service for Numbers {
     }
 
     fn query(&self, request: Request, _: &QueryContext) -> Reply {
-        let Request::Events(after) = request else { unreachable!("it is a write") };
+        let Request::Events(after) = request else {
+            unreachable!("it is a write")
+        };
         Reply::Page(self.0.read(after))
     }
 }
@@ -70,7 +76,11 @@ fn page(reply: Reply) -> Option<Page<u64>> {
 }
 
 fn start(nodes: usize) -> Cluster<Numbers> {
-    Cluster::with_service(nodes, |config| config.fan_out = FanOut::Unicast, Numbers::default)
+    Cluster::with_service(
+        nodes,
+        |config| config.fan_out = FanOut::Unicast,
+        Numbers::default,
+    )
 }
 
 fn client(cluster: &Cluster<Numbers>) -> Client<Numbers> {
@@ -114,7 +124,11 @@ fn an_iterator_reports_trimmed_events_and_resumes_where_it_is_told() {
     let cluster = start(1);
     let mut writer = client(&cluster);
     writer.call(&Request::Push(1)).unwrap();
-    let oldest = consumer(&cluster, Start::Outbox).next().unwrap().unwrap().cursor;
+    let oldest = consumer(&cluster, Start::Outbox)
+        .next()
+        .unwrap()
+        .unwrap()
+        .cursor;
     writer.call(&Request::Ack(oldest)).unwrap();
     writer.call(&Request::Push(1)).unwrap();
 
@@ -127,7 +141,10 @@ fn an_iterator_reports_trimmed_events_and_resumes_where_it_is_told() {
 #[test]
 fn an_iterator_continues_after_failed_calls() {
     let mut cluster = start(1);
-    let options = ClientOptions { timeout: Duration::from_millis(20), ..cluster.options() };
+    let options = ClientOptions {
+        timeout: Duration::from_millis(20),
+        ..cluster.options()
+    };
     cluster.stop(0);
 
     let client = Client::<Numbers>::connect(&options).unwrap();
@@ -141,20 +158,30 @@ fn an_iterator_continues_after_failed_calls() {
 fn outbox_streams_take_over_from_each_other_through_a_leader_stop() {
     let mut cluster = start(3);
     let options = cluster.options();
-    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     let _context = runtime.enter();
     let client = AsyncClient::<Numbers>::connect(&options).unwrap();
     let worker = || {
         let client = AsyncClient::<Numbers>::connect(&options).unwrap();
-        AsyncConsumer::new(client, Start::Outbox, Request::Events, page).poll_interval(POLL_INTERVAL)
+        AsyncConsumer::new(client, Start::Outbox, Request::Events, page)
+            .poll_interval(POLL_INTERVAL)
     };
-    let next = |worker: &mut AsyncConsumer<Numbers, u64>| runtime.block_on(worker.next()).unwrap().unwrap();
+    let next = |worker: &mut AsyncConsumer<Numbers, u64>| {
+        runtime.block_on(worker.next()).unwrap().unwrap()
+    };
     let call = |request| runtime.block_on(client.call(&request)).unwrap();
     call(Request::Push(600));
 
     // The first worker acknowledges one batch, and stalls in the second.
     let mut first = worker();
-    assert_eq!(call(Request::Ack(next(&mut first).cursor)), Reply::Backlog(344));
+    assert_eq!(
+        call(Request::Ack(next(&mut first).cursor)),
+        Reply::Backlog(344)
+    );
     let unacknowledged = next(&mut first);
     cluster.stop(cluster.leader());
 
@@ -177,21 +204,26 @@ fn a_stream_loses_nothing_if_its_futures_are_dropped() {
     let cluster = start(1);
     client(&cluster).call(&Request::Push(600)).unwrap();
 
-    Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-        let client = AsyncClient::<Numbers>::connect(&cluster.options()).unwrap();
-        let mut stream = AsyncConsumer::new(client, Start::Outbox, Request::Events, page).stop_at_head();
-        let mut seen = Vec::new();
-        loop {
-            // Each future is polled only once.
-            match poll_fn(|context| Poll::Ready(pin!(stream.next()).poll(context))).await {
-                Poll::Ready(Some(batch)) => seen.extend(numbers(&batch.unwrap())),
-                Poll::Ready(None) => break,
-                Poll::Pending => tokio::time::sleep(POLL_INTERVAL).await,
+    Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(async {
+            let client = AsyncClient::<Numbers>::connect(&cluster.options()).unwrap();
+            let mut stream =
+                AsyncConsumer::new(client, Start::Outbox, Request::Events, page).stop_at_head();
+            let mut seen = Vec::new();
+            loop {
+                // Each future is polled only once.
+                match poll_fn(|context| Poll::Ready(pin!(stream.next()).poll(context))).await {
+                    Poll::Ready(Some(batch)) => seen.extend(numbers(&batch.unwrap())),
+                    Poll::Ready(None) => break,
+                    Poll::Pending => tokio::time::sleep(POLL_INTERVAL).await,
+                }
+                cluster.guard();
             }
-            cluster.guard();
-        }
-        assert_eq!(seen, Vec::from_iter(1..=600));
-    });
+            assert_eq!(seen, Vec::from_iter(1..=600));
+        });
 }
 
 #[test]
@@ -203,14 +235,25 @@ fn polling_consumers_do_not_sync_the_disks() {
         config.data_dir.clone_from(&config.runtime_dir);
     };
     let cluster = Cluster::with_service(3, configure, Numbers::default);
-    let total = |name| cluster.statuses().iter().map(|status| counter(status, name)).sum::<u64>();
-    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let total = |name| {
+        cluster
+            .statuses()
+            .iter()
+            .map(|status| counter(status, name))
+            .sum::<u64>()
+    };
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     let _context = runtime.enter();
 
     let mut iterator = consumer(&cluster, Start::After(Cursor::default()));
     let iterating = std::thread::spawn(move || iterator.next());
     let shared = AsyncClient::<Numbers>::connect(&cluster.options()).unwrap();
-    let mut stream = AsyncConsumer::new(shared, Start::Outbox, Request::Events, page).poll_interval(POLL_INTERVAL);
+    let mut stream = AsyncConsumer::new(shared, Start::Outbox, Request::Events, page)
+        .poll_interval(POLL_INTERVAL);
     let streaming = runtime.spawn(async move { stream.next().await });
 
     cluster.until(|| total("applier.reads_executed") >= POLLS);
@@ -218,9 +261,15 @@ fn polling_consumers_do_not_sync_the_disks() {
     // times.
     let syncs = total("node.batches_persisted") / 3;
     let polls = total("applier.reads_executed");
-    assert!(syncs < polls / 4, "{syncs} syncs on each node for {polls} polls");
+    assert!(
+        syncs < polls / 4,
+        "{syncs} syncs on each node for {polls} polls"
+    );
 
     client(&cluster).call(&Request::Push(1)).unwrap();
     assert_eq!(numbers(&iterating.join().unwrap().unwrap().unwrap()), [1]);
-    assert_eq!(numbers(&runtime.block_on(streaming).unwrap().unwrap().unwrap()), [1]);
+    assert_eq!(
+        numbers(&runtime.block_on(streaming).unwrap().unwrap().unwrap()),
+        [1]
+    );
 }

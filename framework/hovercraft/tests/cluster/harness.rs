@@ -44,7 +44,10 @@ impl Cluster {
         Self::start(nodes, |config| config.fan_out = FanOut::Unicast)
     }
 
-    pub(crate) fn start_multicast(nodes: usize, adapt: impl FnOnce(&mut ClusterConfig)) -> Option<Self> {
+    pub(crate) fn start_multicast(
+        nodes: usize,
+        adapt: impl FnOnce(&mut ClusterConfig),
+    ) -> Option<Self> {
         prerequisites::check("multicast", config(nodes).fan_out_works())?;
         Some(Self::start(nodes, adapt))
     }
@@ -74,9 +77,19 @@ impl<S> Cluster<S> {
             let service = Arc::clone(&service);
             Node::spawn(config, id, "ledger", move || service()).unwrap()
         });
-        let nodes = config.nodes.iter().map(|entry| Some(spawn(&config, entry.node()))).collect();
+        let nodes = config
+            .nodes
+            .iter()
+            .map(|entry| Some(spawn(&config, entry.node())))
+            .collect();
         hovercraft::init(&config, GUARD).unwrap();
-        Self { nodes, config, spawn, _directory: directory, clock: Clock::new() }
+        Self {
+            nodes,
+            config,
+            spawn,
+            _directory: directory,
+            clock: Clock::new(),
+        }
     }
 
     pub(crate) fn restart(&mut self, node: usize) {
@@ -113,23 +126,41 @@ impl<S> Cluster<S> {
 
     /// Returns the status of each running node.
     pub(crate) fn statuses(&self) -> Vec<StatusReport> {
-        (0..self.nodes.len()).filter(|node| self.nodes[*node].is_some()).map(|node| self.status(node)).collect()
+        (0..self.nodes.len())
+            .filter(|node| self.nodes[*node].is_some())
+            .map(|node| self.status(node))
+            .collect()
     }
 
     /// Returns the id and incarnation of each voter, or nothing while the voters change.
     pub(crate) fn voters(&self) -> Vec<(u16, u32)> {
         let mut operator = Operator::connect(&self.options()).unwrap();
-        let membership = operator.members(Duration::from_secs(10)).unwrap().membership;
-        let voters = membership.incoming().map(|id| (id.node().0, id.incarnation().0)).collect();
-        if membership.is_joint() { Vec::new() } else { voters }
+        let membership = operator
+            .members(Duration::from_secs(10))
+            .unwrap()
+            .membership;
+        let voters = membership
+            .incoming()
+            .map(|id| (id.node().0, id.incarnation().0))
+            .collect();
+        if membership.is_joint() {
+            Vec::new()
+        } else {
+            voters
+        }
     }
 
     /// Returns the position of the running leader with the highest term.
     pub(crate) fn leader(&self) -> usize {
         let mut found = None;
         self.until(|| {
-            let leaders = self.statuses().into_iter().filter(|status| status.role == "leader");
-            found = leaders.max_by_key(|status| status.term).map(|status| status.node);
+            let leaders = self
+                .statuses()
+                .into_iter()
+                .filter(|status| status.role == "leader");
+            found = leaders
+                .max_by_key(|status| status.term)
+                .map(|status| status.node);
             found.is_some()
         });
         found.unwrap() as usize - 1
@@ -141,9 +172,16 @@ impl<S> Cluster<S> {
         self.until(|| {
             let statuses = self.statuses();
             let first = &statuses[0];
-            let even = statuses.iter().all(|status| status.applied == first.applied && status.last == first.applied);
+            let even = statuses
+                .iter()
+                .all(|status| status.applied == first.applied && status.last == first.applied);
             if even {
-                assert!(statuses.iter().all(|status| status.state_hash == first.state_hash), "states differ");
+                assert!(
+                    statuses
+                        .iter()
+                        .all(|status| status.state_hash == first.state_hash),
+                    "states differ"
+                );
                 assert!(first.state_hash.is_some());
             }
             even
@@ -153,7 +191,11 @@ impl<S> Cluster<S> {
     pub(crate) fn stop(&mut self, node: usize) {
         let node = self.nodes[node].take().expect("the node is running");
         node.blocking_shutdown().unwrap();
-        assert!(node.last_error().is_none(), "a restart has hidden a failure: {:?}", node.last_error());
+        assert!(
+            node.last_error().is_none(),
+            "a restart has hidden a failure: {:?}",
+            node.last_error()
+        );
     }
 
     pub(crate) fn until(&self, mut condition: impl FnMut() -> bool) {
@@ -163,22 +205,33 @@ impl<S> Cluster<S> {
     }
 
     pub(crate) fn guard(&self) {
-        assert!(self.clock.now().since(r2p2::Instant::ZERO) < GUARD, "the test makes no progress");
+        assert!(
+            self.clock.now().since(r2p2::Instant::ZERO) < GUARD,
+            "the test makes no progress"
+        );
     }
 }
 
 pub(crate) fn config(nodes: usize) -> ClusterConfig {
-    ClusterConfig::local(nodes, &LocalPorts::free(nodes).expect("this machine has free ports"))
+    ClusterConfig::local(
+        nodes,
+        &LocalPorts::free(nodes).expect("this machine has free ports"),
+    )
 }
 
 pub(crate) fn counter(status: &StatusReport, name: &str) -> u64 {
     let found = status.counters.iter().find(|counter| counter.name == name);
-    found.unwrap_or_else(|| panic!("the status has no counter {name}")).value
+    found
+        .unwrap_or_else(|| panic!("the status has no counter {name}"))
+        .value
 }
 
 #[track_caller]
 pub(crate) fn number(reply: Result<Bytes, CallError>) -> u64 {
-    std::str::from_utf8(&reply.unwrap()).unwrap().parse().unwrap()
+    std::str::from_utf8(&reply.unwrap())
+        .unwrap()
+        .parse()
+        .unwrap()
 }
 
 /// Returns the kind of an error, and whether its request was executed.
@@ -194,7 +247,11 @@ pub(crate) struct TempDir(pub(crate) PathBuf);
 impl TempDir {
     pub(crate) fn new() -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let name = format!("hovercraft-test-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let name = format!(
+            "hovercraft-test-{}-{}",
+            std::process::id(),
+            NEXT.fetch_add(1, Ordering::Relaxed)
+        );
         let path = std::env::temp_dir().join(name);
         fs::create_dir(&path).unwrap();
         Self(path)

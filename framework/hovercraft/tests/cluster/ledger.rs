@@ -20,20 +20,30 @@ impl Ledger {
     /// Returns a factory of ledgers whose `wait` requests block at `gate`.
     pub(crate) fn behind(gate: &Arc<Gate>) -> impl Fn() -> Self + use<> {
         let gate = Arc::clone(gate);
-        move || Self { gate: Some(Arc::clone(&gate)), ..Self::default() }
+        move || Self {
+            gate: Some(Arc::clone(&gate)),
+            ..Self::default()
+        }
     }
 }
 
 impl StateMachine for Ledger {
     fn classify(request: &[u8]) -> Class {
-        if request.starts_with(b"get ") { Class::Read } else { Class::Write }
+        if request.starts_with(b"get ") {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         let words: Vec<&[u8]> = request.splitn(3, |byte| *byte == b' ').collect();
         match words[..] {
             [b"add", name, amount] => {
-                let number = self.numbers.entry(Bytes::copy_from_slice(name)).or_default();
+                let number = self
+                    .numbers
+                    .entry(Bytes::copy_from_slice(name))
+                    .or_default();
                 *number += std::str::from_utf8(amount).unwrap().parse::<u64>().unwrap();
                 reply.write(number.to_string().as_bytes());
             }
@@ -64,29 +74,47 @@ impl StateMachine for Ledger {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        let bytes = self.numbers.iter().flat_map(|(name, number)| [&name[..], &number.to_be_bytes()].concat());
-        Some(bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)))
+        let bytes = self
+            .numbers
+            .iter()
+            .flat_map(|(name, number)| [&name[..], &number.to_be_bytes()].concat());
+        Some(bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+            (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+        }))
     }
 
     /// Panics while there is a number named `panic`.
     fn metrics(&self, metrics: &mut Metrics) {
         for (name, number) in &self.numbers {
             assert_ne!(&name[..], b"panic", "requested by the test");
-            metrics.with_label("name", name.escape_ascii()).gauge("ledger_number", "A named number.", number);
+            metrics.with_label("name", name.escape_ascii()).gauge(
+                "ledger_number",
+                "A named number.",
+                number,
+            );
         }
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        let lines = self.numbers.iter().map(|(name, number)| [&name[..], format!(" {number}\n").as_bytes()].concat());
+        let lines = self
+            .numbers
+            .iter()
+            .map(|(name, number)| [&name[..], format!(" {number}\n").as_bytes()].concat());
         lines.flatten().collect()
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         let lines = std::str::from_utf8(snapshot)?.lines();
-        let pairs =
-            lines.map(|line| line.rsplit_once(' ').and_then(|(name, number)| Some((name, number.parse().ok()?))));
-        let pairs = pairs.map(|pair| pair.map(|(name, number)| (Bytes::copy_from_slice(name.as_bytes()), number)));
-        self.numbers = pairs.collect::<Option<_>>().ok_or("a line does not consist of a name and a number")?;
+        let pairs = lines.map(|line| {
+            line.rsplit_once(' ')
+                .and_then(|(name, number)| Some((name, number.parse().ok()?)))
+        });
+        let pairs = pairs.map(|pair| {
+            pair.map(|(name, number)| (Bytes::copy_from_slice(name.as_bytes()), number))
+        });
+        self.numbers = pairs
+            .collect::<Option<_>>()
+            .ok_or("a line does not consist of a name and a number")?;
         Ok(())
     }
 }
@@ -103,14 +131,20 @@ impl Gate {
         let mut state = self.waiting_and_open.lock().unwrap();
         state.0 += 1;
         self.changed.notify_all();
-        let (state, timeout) = self.changed.wait_timeout_while(state, GUARD, |(_, open)| !*open).unwrap();
+        let (state, timeout) = self
+            .changed
+            .wait_timeout_while(state, GUARD, |(_, open)| !*open)
+            .unwrap();
         assert!(!timeout.timed_out(), "the test makes no progress");
         drop(state);
     }
 
     pub(crate) fn until_waiting(&self, count: usize) {
         let state = self.waiting_and_open.lock().unwrap();
-        let (state, timeout) = self.changed.wait_timeout_while(state, GUARD, |(waiting, _)| *waiting < count).unwrap();
+        let (state, timeout) = self
+            .changed
+            .wait_timeout_while(state, GUARD, |(waiting, _)| *waiting < count)
+            .unwrap();
         assert!(!timeout.timed_out(), "the test makes no progress");
         drop(state);
     }

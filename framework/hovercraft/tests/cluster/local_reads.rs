@@ -19,7 +19,9 @@ use crate::ledger::Ledger;
 #[test]
 fn every_node_reads_a_clients_writes_without_an_entry_or_a_request() {
     for threads in [Threads::One, Threads::Two] {
-        let adapt = |config: &mut ClusterConfig| (config.fan_out, config.threads) = (FanOut::Unicast, threads);
+        let adapt = |config: &mut ClusterConfig| {
+            (config.fan_out, config.threads) = (FanOut::Unicast, threads)
+        };
         let plain = Cluster::start(3, adapt);
         read_your_writes(&plain);
         drop(plain);
@@ -27,7 +29,12 @@ fn every_node_reads_a_clients_writes_without_an_entry_or_a_request() {
         // Requests about `a` are long, so they run on workers.
         let parallel = Cluster::with_service(3, adapt, Parallel::<Ledger, Bytewise>::default);
         read_your_writes(&parallel);
-        parallel.until(|| parallel.node(0).blocking_metrics().contains(",name=\"a\",partition=\"1\"} 20\n"));
+        parallel.until(|| {
+            parallel
+                .node(0)
+                .blocking_metrics()
+                .contains(",name=\"a\",partition=\"1\"} 20\n")
+        });
     }
 }
 
@@ -37,7 +44,10 @@ fn read_your_writes<S>(cluster: &Cluster<S>) {
     for expected in 1..=20 {
         client.call(b"add a 1").unwrap();
         for at in 0..3 {
-            assert_eq!(number(read(cluster, at, client.position(), b"get a")), expected);
+            assert_eq!(
+                number(read(cluster, at, client.position(), b"get a")),
+                expected
+            );
         }
     }
 
@@ -58,7 +68,9 @@ fn read_your_writes<S>(cluster: &Cluster<S>) {
 #[test]
 fn a_failing_local_read_affects_only_its_caller() {
     for mode in [Mode::Unreplicated, ClusterConfig::default().mode] {
-        let cluster = Cluster::start(1, |config| (config.fan_out, config.mode) = (FanOut::Unicast, mode));
+        let cluster = Cluster::start(1, |config| {
+            (config.fan_out, config.mode) = (FanOut::Unicast, mode)
+        });
         until_readable(&cluster);
         let mut client = cluster.client();
         client.call(b"add a 1").unwrap();
@@ -70,7 +82,10 @@ fn a_failing_local_read_affects_only_its_caller() {
             (position, b"add a 1", CallErrorKind::Misclassified),
             (foreign, b"get a", CallErrorKind::ClusterReplaced),
         ] {
-            assert_eq!(failure(read(&cluster, 0, after, request)), (kind, Executed::No));
+            assert_eq!(
+                failure(read(&cluster, 0, after, request)),
+                (kind, Executed::No)
+            );
             assert_eq!(number(read(&cluster, 0, position, b"get a")), 1);
         }
     }
@@ -99,7 +114,10 @@ fn a_node_without_a_majority_answers_and_times_out_by_itself() {
 
     cluster.until(|| read(&cluster, 0, position, b"get a").is_ok_and(|reply| reply == "1"));
     let unreached = Position::new(position.cluster(), u64::MAX);
-    assert_eq!(failure(read(&cluster, 0, unreached, b"get a")), (CallErrorKind::Timeout, Executed::No));
+    assert_eq!(
+        failure(read(&cluster, 0, unreached, b"get a")),
+        (CallErrorKind::Timeout, Executed::No)
+    );
 }
 
 #[cfg(not(loom))]
@@ -109,7 +127,9 @@ fn concurrent_tasks_read_and_dropped_reads_free_their_slots() {
 
     use hovercraft_core::node::LOCAL_READS_MAX;
 
-    let cluster = Cluster::start(1, |config| (config.fan_out, config.threads) = (FanOut::Unicast, Threads::Two));
+    let cluster = Cluster::start(1, |config| {
+        (config.fan_out, config.threads) = (FanOut::Unicast, Threads::Two)
+    });
     until_readable(&cluster);
     let mut client = cluster.client();
     client.call(b"add a 1").unwrap();
@@ -119,14 +139,25 @@ fn concurrent_tasks_read_and_dropped_reads_free_their_slots() {
     let node = cluster.node(0).with_interface::<Bytes>();
     for _ in 0..LOCAL_READS_MAX {
         let mut waiting = Box::pin(node.read_stale_after(unreached, b"get a"));
-        assert!(waiting.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        assert!(
+            waiting
+                .as_mut()
+                .poll(&mut Context::from_waker(Waker::noop()))
+                .is_pending()
+        );
         // Once this has returned, the core has the read before it.
         assert_eq!(number(read(&cluster, 0, position, b"get a")), 1);
     }
-    assert_eq!(counter(&cluster.status(0), "node.local_reads_refused_full"), 0);
+    assert_eq!(
+        counter(&cluster.status(0), "node.local_reads_refused_full"),
+        0
+    );
 
     drop(client);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .build()
+        .unwrap();
     let spawn = |_| {
         let node = node.clone();
         runtime.spawn(async move { node.read_stale(b"get a").await })
@@ -150,7 +181,10 @@ fn the_metrics_of_a_service_survive_a_restart_from_a_snapshot() {
     cluster.converge();
 
     let options = cluster.options();
-    Operator::connect(&options).unwrap().command_to(options.nodes[0].1, &AdminCommand::Snapshot(0), GUARD).unwrap();
+    Operator::connect(&options)
+        .unwrap()
+        .command_to(options.nodes[0].1, &AdminCommand::Snapshot(0), GUARD)
+        .unwrap();
     cluster.until(|| counter(&cluster.status(0), "node.snapshots_taken") > 0);
     cluster.stop(0);
     cluster.restart(0);
@@ -179,18 +213,34 @@ fn a_node_that_is_no_member_yet_refuses_reads_and_reports_that_it_is_not_ready()
     (0..3).for_each(|at| cluster.stop(at));
     cluster.restart(0);
 
-    assert_eq!(failure(read(&cluster, 0, Position::default(), b"get a")), (CallErrorKind::Unavailable, Executed::No));
+    assert_eq!(
+        failure(read(&cluster, 0, Position::default(), b"get a")),
+        (CallErrorKind::Unavailable, Executed::No)
+    );
     let metrics = cluster.node(0).blocking_metrics();
-    let unready = format!("hovercraft_node_is_ready{{group=\"{}\",node=\"1\"}} 0\n", cluster.config.group);
+    let unready = format!(
+        "hovercraft_node_is_ready{{group=\"{}\",node=\"1\"}} 0\n",
+        cluster.config.group
+    );
     assert!(metrics.contains(&unready), "{metrics}");
 }
 
-fn read<S>(cluster: &Cluster<S>, at: usize, after: Position, request: &[u8]) -> Result<Bytes, CallError> {
-    cluster.node(at).with_interface::<Bytes>().blocking_read_stale_after(after, request)
+fn read<S>(
+    cluster: &Cluster<S>,
+    at: usize,
+    after: Position,
+    request: &[u8],
+) -> Result<Bytes, CallError> {
+    cluster
+        .node(at)
+        .with_interface::<Bytes>()
+        .blocking_read_stale_after(after, request)
 }
 
 fn until_readable<S>(cluster: &Cluster<S>) {
-    cluster.until(|| (0..cluster.nodes.len()).all(|at| read(cluster, at, Position::default(), b"get a").is_ok()));
+    cluster.until(|| {
+        (0..cluster.nodes.len()).all(|at| read(cluster, at, Position::default(), b"get a").is_ok())
+    });
 }
 
 /// Returns the response of the node's own endpoint, which needs no token from this user.

@@ -25,12 +25,17 @@ fn mode_unreplicated_executes_requests() {
     assert_eq!(number(client.call(b"add a 2")), 2);
     assert_eq!(number(client.call_as(Class::Read, b"get a")), 2);
     let status = cluster.status(0);
-    assert_eq!((&status.mode[..], &status.service[..]), ("unreplicated", "ledger"));
+    assert_eq!(
+        (&status.mode[..], &status.service[..]),
+        ("unreplicated", "ledger")
+    );
 }
 
 #[test]
 fn a_status_may_be_longer_than_the_replies_of_the_service() {
-    let cluster = Cluster::start(1, |config| (config.fan_out, config.limits.reply_max) = (FanOut::Unicast, 100));
+    let cluster = Cluster::start(1, |config| {
+        (config.fan_out, config.limits.reply_max) = (FanOut::Unicast, 100)
+    });
     assert_eq!(cluster.status(0).service, "ledger");
 }
 
@@ -53,7 +58,10 @@ fn many_requests_in_flight_are_each_executed_once() {
         }
     }
     replies.sort_unstable();
-    assert!(replies.into_iter().eq(1..=total as u64), "a write was lost or executed twice");
+    assert!(
+        replies.into_iter().eq(1..=total as u64),
+        "a write was lost or executed twice"
+    );
     assert_eq!(client.outstanding(), 0);
     assert!(client.position() > Position::default());
     cluster.converge();
@@ -61,8 +69,15 @@ fn many_requests_in_flight_are_each_executed_once() {
     let statuses = cluster.statuses();
     for status in &statuses {
         assert_eq!(counter(status, "applier.writes_applied"), total as u64);
-        assert!(counter(status, "applier.replies_sent") > 0, "node {} has sent no reply", status.node);
-        assert_eq!(counter(status, "socket.datagrams_dropped_too_long.requests"), 0);
+        assert!(
+            counter(status, "applier.replies_sent") > 0,
+            "node {} has sent no reply",
+            status.node
+        );
+        assert_eq!(
+            counter(status, "socket.datagrams_dropped_too_long.requests"),
+            0
+        );
     }
 }
 
@@ -80,9 +95,18 @@ fn each_read_is_executed_once() {
     // A read that was retransmitted after its reply may still be in progress.
     cluster.until(|| {
         let statuses = cluster.statuses();
-        let sum = |name: &str| statuses.iter().map(|status| counter(status, name)).sum::<u64>();
-        let (queries, again) = (sum("applier.reads_executed"), sum("node.reads_ordered_again"));
-        assert!(queries <= 100 + again, "{queries} reads executed, {again} ordered again");
+        let sum = |name: &str| {
+            statuses
+                .iter()
+                .map(|status| counter(status, name))
+                .sum::<u64>()
+        };
+        let queries = sum("applier.reads_executed");
+        let again = sum("node.reads_ordered_again");
+        assert!(
+            queries <= 100 + again,
+            "{queries} reads executed, {again} ordered again"
+        );
         queries == 100 + again
     });
 }
@@ -92,16 +116,27 @@ fn long_requests_and_replies_use_several_datagrams() {
     let cluster = Cluster::start_unicast(3);
     let mut client = cluster.client();
     let long = "x".repeat(50_000);
-    let Ok(reply) = client.call(format!("echo {long}").as_bytes()) else { panic!("no reply") };
+    let Ok(reply) = client.call(format!("echo {long}").as_bytes()) else {
+        panic!("no reply")
+    };
     assert!(reply == long.as_bytes());
     // The client rejects a request that exceeds the limit by one byte before it sends anything.
     let limit = cluster.config.limits.request_max;
     let too_large = client.call(&vec![b'x'; limit + 1]).unwrap_err();
-    assert_eq!((too_large.kind(), too_large.executed()), (CallErrorKind::RequestTooLarge, Executed::No));
-    assert!(too_large.reason().contains(&format!("{limit} bytes")), "{too_large}");
+    assert_eq!(
+        (too_large.kind(), too_large.executed()),
+        (CallErrorKind::RequestTooLarge, Executed::No)
+    );
+    assert!(
+        too_large.reason().contains(&format!("{limit} bytes")),
+        "{too_large}"
+    );
     // The nodes reject it if the client does not know the limit.
-    let mut unlimited =
-        Client::<Bytes>::connect(&ClientOptions { request_max: 2 * limit, ..cluster.options() }).unwrap();
+    let mut unlimited = Client::<Bytes>::connect(&ClientOptions {
+        request_max: 2 * limit,
+        ..cluster.options()
+    })
+    .unwrap();
     assert_eq!(unlimited.call(&vec![b'x'; limit + 1]), Err(too_large));
     assert_eq!(number(unlimited.call(b"add a 1")), 1);
 }
@@ -121,13 +156,27 @@ fn requests_survive_lost_and_duplicated_datagrams() {
             client.submit(b"add a 1").unwrap();
         }
         while client.outstanding() > 0 {
-            replies.extend(client.wait(GUARD).unwrap().into_iter().map(|completion| number(completion.result)));
+            replies.extend(
+                client
+                    .wait(GUARD)
+                    .unwrap()
+                    .into_iter()
+                    .map(|completion| number(completion.result)),
+            );
         }
         replies.sort_unstable();
-        assert!(replies.into_iter().eq(1..=500), "a write was lost or executed twice");
+        assert!(
+            replies.into_iter().eq(1..=500),
+            "a write was lost or executed twice"
+        );
         cluster.converge();
         let statuses = cluster.statuses();
-        let sum = |name: &str| statuses.iter().map(|status| counter(status, name)).sum::<u64>();
+        let sum = |name: &str| {
+            statuses
+                .iter()
+                .map(|status| counter(status, name))
+                .sum::<u64>()
+        };
         assert!(sum("faults.received_datagrams_lost.group_requests") > 0);
         assert!(sum("faults.received_datagrams_duplicated.peers") > 0);
         // In a burst, retransmissions may arrive before the Append. Single writes make nodes fetch
@@ -135,7 +184,10 @@ fn requests_survive_lost_and_duplicated_datagrams() {
         let mut client = cluster.client();
         cluster.until(|| {
             (0..20).for_each(|_| assert_eq!(number(client.call(b"add a 0")), 500));
-            cluster.statuses().iter().any(|status| counter(status, "node.bodies_fetched") > 0)
+            cluster
+                .statuses()
+                .iter()
+                .any(|status| counter(status, "node.bodies_fetched") > 0)
         });
     }
 }
@@ -144,7 +196,14 @@ fn requests_survive_lost_and_duplicated_datagrams() {
 fn invalid_datagrams_are_counted_and_ignored() {
     let cluster = Cluster::start_unicast(3);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let garbage: [&[u8]; 6] = [b"", b"x", &[0xcc; 8], &[0xcc; 64], &[0; 1400], &[0xff; 3000]];
+    let garbage: [&[u8]; 6] = [
+        b"",
+        b"x",
+        &[0xcc; 8],
+        &[0xcc; 64],
+        &[0; 1400],
+        &[0xff; 3000],
+    ];
     for entry in &cluster.config.nodes {
         for address in [entry.requests, entry.group_requests.unwrap(), entry.peers] {
             for bytes in garbage {
@@ -181,12 +240,18 @@ fn a_sessionless_request_is_answered_in_the_format_of_the_published_implementati
         let [high, low] = rid.to_be_bytes();
         let request = [&[0xcc, 8, policy, 0xc0, high, low, 0, 1], body.as_bytes()].concat();
         for entry in &cluster.config.nodes {
-            socket.send_to(&request, entry.group_requests.unwrap()).unwrap();
+            socket
+                .send_to(&request, entry.group_requests.unwrap())
+                .unwrap();
         }
         let mut buffer = [0; 2048];
         let (len, _) = socket.recv_from(&mut buffer).unwrap();
         let answer = &buffer[..len];
-        assert_eq!((answer[0], answer[1], answer[2] >> 4, answer[3]), (0xcc, 8, 1, 0xc0), "{answer:x?}");
+        assert_eq!(
+            (answer[0], answer[1], answer[2] >> 4, answer[3]),
+            (0xcc, 8, 1, 0xc0),
+            "{answer:x?}"
+        );
         assert_eq!((&answer[4..6], &answer[8..]), (&[high, low][..], &b"6"[..]));
     }
 }
@@ -205,7 +270,11 @@ fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
         let mut halted = None;
         cluster.until(|| {
             assert_eq!(other.wait(Duration::from_millis(10)).unwrap(), []);
-            halted = cluster.statuses().iter().map(|status| status.halted).reduce(|a, b| if a == b { a } else { None });
+            halted = cluster
+                .statuses()
+                .iter()
+                .map(|status| status.halted)
+                .reduce(|a, b| if a == b { a } else { None });
             halted.flatten().is_some()
         });
         let index = halted.flatten().unwrap();
@@ -213,7 +282,9 @@ fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
         let refused = operator.skip(index - 1, GUARD).unwrap_err();
         assert!(refused.to_string().contains("has executed it"), "{refused}");
         operator.skip(index, GUARD).unwrap();
-        operator.skip(index, GUARD).expect("a repeated command changes nothing");
+        operator
+            .skip(index, GUARD)
+            .expect("a repeated command changes nothing");
         let done = loop {
             if let Some(done) = other.wait(Duration::from_millis(10)).unwrap().pop() {
                 break done;
@@ -239,7 +310,11 @@ fn a_panic_in_apply_stops_a_node_without_a_group() {
         cluster.guard();
     }
     let error = cluster.node(0).blocking_stopped().unwrap_err();
-    assert_eq!(cluster.node(0).restarts(), 0, "a restart would have lost the state unnoticed");
+    assert_eq!(
+        cluster.node(0).restarts(),
+        0,
+        "a restart would have lost the state unnoticed"
+    );
     assert_eq!(error.kind(), NodeErrorKind::Service, "{error}");
     assert!(error.to_string().contains("panic now"), "{error}");
 }
@@ -248,7 +323,10 @@ fn a_panic_in_apply_stops_a_node_without_a_group() {
 fn a_panic_in_query_becomes_an_error_reply() {
     let cluster = Cluster::start_unicast(3);
     let mut client = cluster.client();
-    assert_eq!(failure(client.call_as(Class::Read, b"get panic")), (CallErrorKind::QueryPanicked, Executed::No));
+    assert_eq!(
+        failure(client.call_as(Class::Read, b"get panic")),
+        (CallErrorKind::QueryPanicked, Executed::No)
+    );
     assert_eq!(number(client.call(b"add a 1")), 1);
 }
 
@@ -258,7 +336,10 @@ fn a_replica_whose_state_differs_is_repaired() {
         let has_started = AtomicBool::new(false);
         let service = move || {
             let is_first = !has_started.swap(true, Ordering::Relaxed);
-            Ledger { numbers: [(Bytes::from("b"), u64::from(is_first))].into(), ..Ledger::default() }
+            Ledger {
+                numbers: [(Bytes::from("b"), u64::from(is_first))].into(),
+                ..Ledger::default()
+            }
         };
         let cluster = Cluster::with_service(3, |config| config.threads = threads, service);
         assert_eq!(number(cluster.client().call(b"add a 5")), 5);

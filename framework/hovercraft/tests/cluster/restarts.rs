@@ -13,7 +13,10 @@ use crate::harness::{Cluster, counter, number};
 
 #[test]
 fn durable_nodes_continue_from_their_stored_data() {
-    for (durability, threads) in [(Durability::Sync, Threads::One), (Durability::Os, Threads::Two)] {
+    for (durability, threads) in [
+        (Durability::Sync, Threads::One),
+        (Durability::Os, Threads::Two),
+    ] {
         let mut cluster = Cluster::start(3, |config| {
             config.fan_out = FanOut::Unicast;
             config.threads = threads;
@@ -44,7 +47,10 @@ fn durable_nodes_continue_from_their_stored_data() {
         cluster.converge();
         let status = cluster.status(0);
         assert_eq!(status.durability, durability.name());
-        assert!(counter(&status, "snapshot_store.snapshots_installed") >= 1, "node 1 must have restored a snapshot");
+        assert!(
+            counter(&status, "snapshot_store.snapshots_installed") >= 1,
+            "node 1 must have restored a snapshot"
+        );
     }
 }
 
@@ -70,11 +76,19 @@ fn a_node_without_its_data_joins_again_after_its_peers_restarted() {
     assert_eq!(number(client.call(b"add a 1")), 2);
     cluster.until(|| cluster.voters() == [(1, 2), (2, 1), (3, 1)]);
     cluster.stop(1);
-    assert_eq!(number(client.call(b"add a 1")), 3, "the new incarnation must count towards the majority");
+    assert_eq!(
+        number(client.call(b"add a 1")),
+        3,
+        "the new incarnation must count towards the majority"
+    );
     cluster.restart(1);
     cluster.stop(0);
     cluster.restart(0);
-    assert_eq!(number(client.call(b"add a 1")), 4, "after a restart, the node continues as its new incarnation");
+    assert_eq!(
+        number(client.call(b"add a 1")),
+        4,
+        "after a restart, the node continues as its new incarnation"
+    );
     cluster.converge();
     assert_eq!(cluster.voters(), [(1, 2), (2, 1), (3, 1)]);
 }
@@ -86,8 +100,11 @@ fn a_memory_mode_node_returns_as_a_new_incarnation() {
     let mut cluster = Cluster::start_unicast(3);
     let mut client = cluster.client();
     assert_eq!(number(client.call(b"add a 1")), 1);
-    for (node, voters) in [(2, [(1, 1), (2, 1), (3, 2)]), (0, [(1, 2), (2, 1), (3, 2)]), (2, [(1, 2), (2, 1), (3, 3)])]
-    {
+    for (node, voters) in [
+        (2, [(1, 1), (2, 1), (3, 2)]),
+        (0, [(1, 2), (2, 1), (3, 2)]),
+        (2, [(1, 2), (2, 1), (3, 3)]),
+    ] {
         cluster.stop(node);
         cluster.restart(node);
         cluster.until(|| cluster.voters() == voters);
@@ -101,7 +118,12 @@ fn a_memory_mode_node_returns_as_a_new_incarnation() {
     // Two of three nodes have lost their data, so there is no majority that could add a node.
     cluster.stop(2);
     cluster.restart(2);
-    cluster.until(|| cluster.status(2).unready().is_some_and(|reason| reason.contains("has no leader")));
+    cluster.until(|| {
+        cluster
+            .status(2)
+            .unready()
+            .is_some_and(|reason| reason.contains("has no leader"))
+    });
     assert!(cluster.status(2).is_waiting());
     // A node that waits can be stopped.
     cluster.stop(2);
@@ -122,10 +144,19 @@ fn a_durable_cluster_can_move_to_other_addresses() {
             let options = cluster.options();
             let mut operator = Operator::connect(&options).unwrap();
             for (_, address) in &options.nodes {
-                operator.command_to(*address, &AdminCommand::Snapshot(0), Duration::from_secs(10)).unwrap();
+                operator
+                    .command_to(
+                        *address,
+                        &AdminCommand::Snapshot(0),
+                        Duration::from_secs(10),
+                    )
+                    .unwrap();
             }
             let taken = |status: &StatusReport| {
-                status.counters.iter().any(|counter| counter.name == "node.snapshots_taken" && counter.value > 0)
+                status
+                    .counters
+                    .iter()
+                    .any(|counter| counter.name == "node.snapshots_taken" && counter.value > 0)
             };
             cluster.until(|| cluster.statuses().iter().all(taken));
         }
@@ -133,7 +164,10 @@ fn a_durable_cluster_can_move_to_other_addresses() {
         let ports = LocalPorts::free(3).unwrap();
         cluster.config.nodes = ClusterConfig::local(3, &ports).nodes;
         (0..3).for_each(|node| cluster.restart(node));
-        assert_eq!(number(cluster.client().call(b"add a 1")), 2 + u64::from(snapshot));
+        assert_eq!(
+            number(cluster.client().call(b"add a 1")),
+            2 + u64::from(snapshot)
+        );
         cluster.converge();
     }
 }

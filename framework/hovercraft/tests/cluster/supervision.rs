@@ -15,7 +15,9 @@ use bytes::Bytes;
 use hovercraft::config::{Durability, FanOut};
 use hovercraft::node::{NodeErrorKind, Role};
 use hovercraft::service::{BoxError, Reply, StateMachine};
-use hovercraft::{Class, Client, ClusterConfig, Context, Node, NodeError, NodeId, QueryContext, Service, Table};
+use hovercraft::{
+    Class, Client, ClusterConfig, Context, Node, NodeError, NodeId, QueryContext, Service, Table,
+};
 use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::service::stop_node;
@@ -31,12 +33,23 @@ fn a_node_repairs_its_damaged_tables() {
     let mut cluster = Cluster::with_service(3, durable, Shelf::default);
     let mut client = Client::<Shelf>::connect(&cluster.options()).unwrap();
     assert_eq!(client.call(&Request::Fill).unwrap(), ROWS);
-    let filled = cluster.statuses().iter().map(|status| status.applied).max().unwrap();
+    let filled = cluster
+        .statuses()
+        .iter()
+        .map(|status| status.applied)
+        .max()
+        .unwrap();
     cluster.until(|| cluster.status(2).applied >= filled);
     let checkpoints = || counter(&cluster.status(2), "node.checkpoints_saved");
     let before = checkpoints();
     let mut operator = Operator::connect(&cluster.options()).unwrap();
-    operator.command_to(cluster.config.nodes[2].requests, &AdminCommand::Snapshot(0), GUARD).unwrap();
+    operator
+        .command_to(
+            cluster.config.nodes[2].requests,
+            &AdminCommand::Snapshot(0),
+            GUARD,
+        )
+        .unwrap();
     cluster.until(|| checkpoints() > before);
 
     cluster.stop(2);
@@ -44,14 +57,22 @@ fn a_node_repairs_its_damaged_tables() {
     cluster.restart(2);
     assert_eq!(client.call(&Request::Count).unwrap(), ROWS);
     cluster.until(|| cluster.node(2).restarts() > 0);
-    assert_eq!(cluster.node(2).last_error().unwrap().kind(), NodeErrorKind::Damaged);
+    assert_eq!(
+        cluster.node(2).last_error().unwrap().kind(),
+        NodeErrorKind::Damaged
+    );
     cluster.until(|| cluster.node(2).is_ready());
 
     // A majority now needs the repaired node.
     cluster.stop(0);
     assert_eq!(client.call(&Request::Count).unwrap(), ROWS);
     assert_eq!(counter(&cluster.status(2), "node.states_diverged"), 0);
-    cluster.until(|| cluster.node(2).blocking_read_stale(&Request::Len).is_ok_and(|rows| rows == ROWS));
+    cluster.until(|| {
+        cluster
+            .node(2)
+            .blocking_read_stale(&Request::Len)
+            .is_ok_and(|rows| rows == ROWS)
+    });
 }
 
 #[test]
@@ -66,7 +87,10 @@ fn clones_role_changes_and_health_checks_outlive_restarts() {
         move || {
             let panics = std::mem::take(&mut *next_start.lock().unwrap());
             assert!(!panics, "requested by the test");
-            Fragile { count: 0, fails: Arc::clone(&fails) }
+            Fragile {
+                count: 0,
+                fails: Arc::clone(&fails),
+            }
         }
     };
     let with_metrics = |config: &mut ClusterConfig| {
@@ -86,13 +110,19 @@ fn clones_role_changes_and_health_checks_outlive_restarts() {
     assert_eq!(roles.next(), Some(Role::Follower));
     cluster.until(|| node.restarts() == 1);
     let error = node.last_error().unwrap();
-    assert!(error.kind() == NodeErrorKind::Service && error.to_string().contains("a secret"), "{error}");
+    assert!(
+        error.kind() == NodeErrorKind::Service && error.to_string().contains("a secret"),
+        "{error}"
+    );
     assert!(node.is_live() && !node.is_ready() && !node.is_leader());
     let reason = "it is restarting after a failure: service failure";
     assert_eq!(node.unready_reason().unwrap(), reason);
     assert!(get(&node, "/livez").starts_with("HTTP/1.1 200 "));
     let unready = get(&node, "/readyz");
-    assert!(unready.starts_with("HTTP/1.1 503 ") && unready.ends_with(&format!("{reason}\n")), "{unready}");
+    assert!(
+        unready.starts_with("HTTP/1.1 503 ") && unready.ends_with(&format!("{reason}\n")),
+        "{unready}"
+    );
 
     *held = true;
     drop(held);
@@ -113,8 +143,14 @@ fn a_node_that_fails_at_every_start_can_be_stopped() {
         let fails = Arc::clone(&fails);
         let has_started = AtomicBool::new(false);
         move || {
-            assert!(!has_started.swap(true, Ordering::SeqCst), "requested by the test");
-            Fragile { count: 0, fails: Arc::clone(&fails) }
+            assert!(
+                !has_started.swap(true, Ordering::SeqCst),
+                "requested by the test"
+            );
+            Fragile {
+                count: 0,
+                fails: Arc::clone(&fails),
+            }
         }
     };
     let cluster = Cluster::with_service(1, durable, new);
@@ -129,7 +165,10 @@ fn a_node_that_fails_at_every_start_can_be_stopped() {
     // The error is that of a start which the request to stop has met, if there was one.
     _ = cluster.node(0).blocking_shutdown();
     assert!(!cluster.node(0).is_live());
-    assert_eq!(cluster.node(0).last_error().unwrap().kind(), NodeErrorKind::Panicked);
+    assert_eq!(
+        cluster.node(0).last_error().unwrap().kind(),
+        NodeErrorKind::Panicked
+    );
 }
 
 #[test]
@@ -142,7 +181,11 @@ fn an_incompatible_build_stops_and_every_waiter_gets_the_error() {
 
     // Until the others run, the node cannot know that it has the wrong service.
     let node = Node::spawn(&cluster.config, NodeId(3), "other", Ledger::default).unwrap();
-    cluster.until(|| node.unready_reason().unwrap().contains("waits until its cluster adds it"));
+    cluster.until(|| {
+        node.unready_reason()
+            .unwrap()
+            .contains("waits until its cluster adds it")
+    });
     type Wait = fn(&Node<Ledger>) -> Result<(), NodeError>;
     let waits: [Wait; 4] = [
         Node::blocking_ready,
@@ -158,9 +201,15 @@ fn an_incompatible_build_stops_and_every_waiter_gets_the_error() {
 
     for waiter in waiters {
         let error = waiter.join().unwrap().unwrap_err();
-        assert!(error.kind() == NodeErrorKind::Incompatible && error.to_string().contains("ledger"), "{error}");
+        assert!(
+            error.kind() == NodeErrorKind::Incompatible && error.to_string().contains("ledger"),
+            "{error}"
+        );
     }
-    assert_eq!(node.blocking_shutdown().unwrap_err().kind(), NodeErrorKind::Incompatible);
+    assert_eq!(
+        node.blocking_shutdown().unwrap_err().kind(),
+        NodeErrorKind::Incompatible
+    );
     assert!(node.restarts() == 0 && !node.is_live());
 }
 
@@ -169,7 +218,9 @@ fn a_future_can_move_between_executors() {
     let directory = TempDir::new();
     let config = uninitialized(&directory);
     let first = runtime();
-    let node = first.block_on(async { Node::spawn(&config, NodeId(1), "ledger", Ledger::default) }).unwrap();
+    let node = first
+        .block_on(async { Node::spawn(&config, NodeId(1), "ledger", Ledger::default) })
+        .unwrap();
     let mut ready = pin!(node.ready());
     first.block_on(async {
         tokio::select! {
@@ -185,12 +236,18 @@ fn a_future_can_move_between_executors() {
         block_on(ready).unwrap();
     });
 
-    let second = Builder::new_multi_thread().worker_threads(1).build().unwrap();
+    let second = Builder::new_multi_thread()
+        .worker_threads(1)
+        .build()
+        .unwrap();
     let clone = node.clone();
     let stopped = second.spawn(async move { clone.stopped().await });
     block_on(node.shutdown()).unwrap();
     second.block_on(stopped).unwrap().unwrap();
-    assert_eq!(node.blocking_ready().unwrap_err().kind(), NodeErrorKind::Stopped);
+    assert_eq!(
+        node.blocking_ready().unwrap_err().kind(),
+        NodeErrorKind::Stopped
+    );
 }
 
 #[test]
@@ -202,7 +259,11 @@ fn dropping_the_last_clone_stops_the_node() {
     let clone = node.clone();
     drop(node);
     hovercraft::init(&config, GUARD).unwrap();
-    assert!(pin!(clone.stopped()).poll(&mut task::Context::from_waker(Waker::noop())).is_pending());
+    assert!(
+        pin!(clone.stopped())
+            .poll(&mut task::Context::from_waker(Waker::noop()))
+            .is_pending()
+    );
 
     drop(clone);
     UdpSocket::bind(config.nodes[0].requests).unwrap();
@@ -223,7 +284,11 @@ fn durable(config: &mut ClusterConfig) {
 }
 
 fn uninitialized(directory: &TempDir) -> ClusterConfig {
-    ClusterConfig { fan_out: FanOut::Unicast, runtime_dir: Some(directory.0.clone()), ..config(1) }
+    ClusterConfig {
+        fan_out: FanOut::Unicast,
+        runtime_dir: Some(directory.0.clone()),
+        ..config(1)
+    }
 }
 
 fn runtime() -> Runtime {
@@ -233,7 +298,9 @@ fn runtime() -> Runtime {
 /// Returns the HTTP response of the node's metrics server.
 fn get<S>(node: &Node<S>, path: &str) -> String {
     let mut stream = TcpStream::connect(node.metrics_address().unwrap()).unwrap();
-    stream.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).unwrap();
+    stream
+        .write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes())
+        .unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     response
@@ -241,12 +308,25 @@ fn get<S>(node: &Node<S>, path: &str) -> String {
 
 /// Changes a byte in the middle of the largest file of the tables, far from what a start reads.
 fn damage_a_row(node_dir: &Path) {
-    let entries = |directory: PathBuf| fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    let tables = entries(node_dir.join("snapshots")).filter(|path| path.extension().is_some_and(|end| end == "tables"));
-    let largest = tables.flat_map(entries).max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
+    let entries = |directory: PathBuf| {
+        fs::read_dir(directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+    };
+    let tables = entries(node_dir.join("snapshots"))
+        .filter(|path| path.extension().is_some_and(|end| end == "tables"));
+    let largest = tables
+        .flat_map(entries)
+        .max_by_key(|path| fs::metadata(path).unwrap().len())
+        .unwrap();
     let bytes = fs::read(&largest).unwrap();
     let middle = bytes.len() / 2;
-    fs::File::options().write(true).open(largest).unwrap().write_all_at(&[!bytes[middle]], middle as u64).unwrap();
+    fs::File::options()
+        .write(true)
+        .open(largest)
+        .unwrap()
+        .write_all_at(&[!bytes[middle]], middle as u64)
+        .unwrap();
 }
 
 const ROWS: u64 = 500;
@@ -270,7 +350,11 @@ impl Service for Shelf {
     type Event = ();
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Len) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Len) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, _: &mut Context<'_>) -> u64 {

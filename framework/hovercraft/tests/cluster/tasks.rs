@@ -18,17 +18,26 @@ use crate::harness::{Cluster, config, counter, failure, number};
 use crate::ledger::{Gate, Ledger};
 
 fn runtime() -> Runtime {
-    Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
+    Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap()
 }
 
 #[test]
 fn tasks_share_one_client_and_each_operation_is_executed_once() {
     let cluster = Cluster::start_unicast(3);
     // More tasks than operations in flight: the others wait for their turn.
-    let options = ClientOptions { outstanding_max: 16, ..cluster.options() };
+    let options = ClientOptions {
+        outstanding_max: 16,
+        ..cluster.options()
+    };
     runtime().block_on(async {
         let client = AsyncClient::<Bytes>::connect(&options).unwrap();
-        let tasks: Vec<_> = (0..500).map(|_| tokio::spawn(client.call(b"add a 1"))).collect();
+        let tasks: Vec<_> = (0..500)
+            .map(|_| tokio::spawn(client.call(b"add a 1")))
+            .collect();
         let mut replies = BTreeSet::new();
         for task in tasks {
             replies.insert(number(task.await.unwrap()));
@@ -36,7 +45,10 @@ fn tasks_share_one_client_and_each_operation_is_executed_once() {
         assert_eq!(replies, (1..=500).collect());
         assert_eq!(number(client.call_as(Class::Read, b"get a").await), 500);
         let limit = options.request_max;
-        assert_eq!(failure(client.call(&vec![b'x'; limit + 1]).await), (CallErrorKind::RequestTooLarge, Executed::No));
+        assert_eq!(
+            failure(client.call(&vec![b'x'; limit + 1]).await),
+            (CallErrorKind::RequestTooLarge, Executed::No)
+        );
     });
     cluster.converge();
     let opened: u64 = counter(&cluster.status(0), "applier.sessions_opened");
@@ -51,7 +63,10 @@ fn a_dropped_future_gives_its_operation_up_and_makes_room_for_another() {
         |config| (config.fan_out, config.threads) = (FanOut::Unicast, Threads::Two),
         Ledger::behind(&gate),
     );
-    let options = ClientOptions { outstanding_max: 1, ..cluster.options() };
+    let options = ClientOptions {
+        outstanding_max: 1,
+        ..cluster.options()
+    };
     runtime().block_on(async {
         let client = AsyncClient::<Bytes>::connect(&options).unwrap();
         let waiting = tokio::spawn(client.call(b"wait"));
@@ -85,7 +100,10 @@ fn gated() -> (Cluster, Arc<Gate>) {
 #[test]
 fn calls_wait_for_room_in_order_and_a_dropped_one_is_not_executed() {
     let (cluster, gate) = gated();
-    let options = ClientOptions { outstanding_max: 1, ..cluster.options() };
+    let options = ClientOptions {
+        outstanding_max: 1,
+        ..cluster.options()
+    };
     runtime().block_on(async {
         let client = AsyncClient::<Bytes>::connect(&options).unwrap();
         let mut calls = vec![begin(client.call(b"wait")).await];
@@ -127,15 +145,26 @@ fn the_wait_for_room_counts_towards_the_timeout_and_leaves_no_outcome_unknown() 
     runtime().block_on(async {
         let long_timeout = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
         assert_eq!(number(long_timeout.call_as(Class::Read, b"get a").await), 0);
-        let options = ClientOptions { outstanding_max: 1, timeout: Duration::from_secs(2), ..cluster.options() };
+        let options = ClientOptions {
+            outstanding_max: 1,
+            timeout: Duration::from_secs(2),
+            ..cluster.options()
+        };
         let client = AsyncClient::<Bytes>::connect(&options).unwrap();
         while !client.renew().await {}
-        let (sent, waiting) = (begin(client.call(b"wait")).await, begin(client.call(b"add a 1")).await);
-        assert_eq!(failure(sent.await), (CallErrorKind::Timeout, Executed::Maybe));
+        let sent = begin(client.call(b"wait")).await;
+        let waiting = begin(client.call(b"add a 1")).await;
+        assert_eq!(
+            failure(sent.await),
+            (CallErrorKind::Timeout, Executed::Maybe)
+        );
         gate.open();
         // The client could send the call now, and the group would answer it immediately.
         let (kind, executed) = failure(waiting.await);
-        assert!(matches!(kind, CallErrorKind::Overloaded | CallErrorKind::Unavailable), "{kind:?}");
+        assert!(
+            matches!(kind, CallErrorKind::Overloaded | CallErrorKind::Unavailable),
+            "{kind:?}"
+        );
         assert_eq!(executed, Executed::No);
         assert_eq!(number(long_timeout.call_as(Class::Read, b"get a").await), 0);
     });
@@ -149,11 +178,23 @@ fn every_subscription_gets_every_message_once_and_the_end_of_the_session() {
         // The first message waits for a subscription.
         assert_eq!(number(client.call(b"tell one").await), 1);
         let mut first = client.subscribe();
-        assert_eq!(first.next().await, Some(Event::Message { number: 1, body: "one".into() }));
+        assert_eq!(
+            first.next().await,
+            Some(Event::Message {
+                number: 1,
+                body: "one".into()
+            })
+        );
         let mut subscriptions = [first, client.subscribe()];
         assert_eq!(number(client.call(b"tell two").await), 1);
         for subscription in &mut subscriptions {
-            assert_eq!(subscription.next().await, Some(Event::Message { number: 2, body: "two".into() }));
+            assert_eq!(
+                subscription.next().await,
+                Some(Event::Message {
+                    number: 2,
+                    body: "two".into()
+                })
+            );
         }
         client.close().await;
         for subscription in &mut subscriptions {
@@ -161,7 +202,13 @@ fn every_subscription_gets_every_message_once_and_the_end_of_the_session() {
         }
         assert_eq!(number(client.call(b"tell three").await), 1);
         let [first, _] = &mut subscriptions;
-        assert_eq!(first.next().await, Some(Event::Message { number: 1, body: "three".into() }));
+        assert_eq!(
+            first.next().await,
+            Some(Event::Message {
+                number: 1,
+                body: "three".into()
+            })
+        );
     });
 }
 
@@ -174,7 +221,8 @@ fn operations_end_with_the_runtime_of_their_client() {
     let second = runtime();
     second.block_on(async {
         // Without a session the client holds both operations.
-        let (write, read) = (begin(client.call(b"add a 1")).await, begin(client.call_as(Class::Read, b"get a")).await);
+        let write = begin(client.call(b"add a 1")).await;
+        let read = begin(client.call_as(Class::Read, b"get a")).await;
         drop(tokio::task::spawn_blocking(move || drop(first)).await);
         for result in [write.await, read.await, client.call(b"add a 1").await] {
             assert_eq!(failure(result), (CallErrorKind::Cancelled, Executed::No));

@@ -5,7 +5,9 @@ use std::time::Duration;
 use hovercraft::client::CallErrorKind;
 use hovercraft::service::{BoxError, Bytes, Needs, Parallel, ParallelService, Reply, StateMachine};
 use hovercraft::testing::{Caller, Harness};
-use hovercraft::{Class, ClientId, Context, Executed, Instant, QueryContext, Service, SessionEnd, Table, UnixTime};
+use hovercraft::{
+    Class, ClientId, Context, Executed, Instant, QueryContext, Service, SessionEnd, Table, UnixTime,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::harness::failure;
@@ -73,7 +75,11 @@ impl Service for Probe {
     type Event = String;
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Look | Request::PanicInRead) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Look | Request::PanicInRead) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn allow_over_quota(request: &Request) -> bool {
@@ -118,7 +124,10 @@ impl Service for Probe {
             PERIODIC => context.set_timer(id, context.now() + SECOND).unwrap(),
             RESTLESS => context.set_timer(id, context.now()).unwrap(),
             PANICS => panic!("a bug in timer"),
-            _ => self.opened.iter().for_each(|client| context.send(*client, &format!("timer {id}"))),
+            _ => self
+                .opened
+                .iter()
+                .for_each(|client| context.send(*client, &format!("timer {id}"))),
         }
     }
 
@@ -126,7 +135,12 @@ impl Service for Probe {
         self.opened.push(client);
     }
 
-    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, _: &mut Context<'_, String>) {
+    fn session_closed(
+        &mut self,
+        client: ClientId,
+        reason: SessionEnd,
+        _: &mut Context<'_, String>,
+    ) {
         self.closed.push((client, reason));
     }
 }
@@ -139,7 +153,11 @@ impl ParallelService for Probe {
     }
 
     fn needs(request: &Request) -> Needs {
-        Needs::one(if let Request::SetTimer(id, _) = request { id % 2 } else { 0 })
+        Needs::one(if let Request::SetTimer(id, _) = request {
+            id % 2
+        } else {
+            0
+        })
     }
 }
 
@@ -151,13 +169,24 @@ fn at(millis: u64) -> Instant {
 fn timers_fire_in_order_each_at_its_own_time() {
     let mut probe = Harness::new(Probe::default);
     for (id, millis) in [(1, 2500), (2, 500), (PERIODIC, 1000), (3, 3001)] {
-        probe.call(&Request::SetTimer(id, Duration::from_millis(millis))).unwrap();
+        probe
+            .call(&Request::SetTimer(id, Duration::from_millis(millis)))
+            .unwrap();
     }
 
     probe.advance(3 * SECOND);
-    let expected = [(2, at(500)), (PERIODIC, at(1000)), (PERIODIC, at(2000)), (1, at(2500)), (PERIODIC, at(3000))];
+    let expected = [
+        (2, at(500)),
+        (PERIODIC, at(1000)),
+        (PERIODIC, at(2000)),
+        (1, at(2500)),
+        (PERIODIC, at(3000)),
+    ];
     assert_eq!(probe.state().fired, expected);
-    assert_eq!((probe.now(), probe.next_timer()), (at(3000), Some(at(3001))));
+    assert_eq!(
+        (probe.now(), probe.next_timer()),
+        (at(3000), Some(at(3001)))
+    );
 }
 
 #[test]
@@ -175,7 +204,10 @@ fn a_call_fires_an_overdue_timer_but_not_one_that_is_about_to_be_due() {
     probe.call(&Request::SetTimer(2, Duration::ZERO)).unwrap();
     assert_eq!(probe.state().fired, [(1, at(1000))]);
     probe.call(&Request::Look).unwrap();
-    assert_eq!(probe.state().fired, [(1, at(1000)), (2, at(1000) + nanosecond)]);
+    assert_eq!(
+        probe.state().fired,
+        [(1, at(1000)), (2, at(1000) + nanosecond)]
+    );
 }
 
 #[test]
@@ -194,7 +226,9 @@ fn a_call_fires_a_timer_that_was_overdue_in_the_backup() {
 #[should_panic(expected = "timers in a row")]
 fn an_endless_chain_of_overdue_timers_fails_instead_of_hanging() {
     let mut probe = Harness::new(Probe::default);
-    probe.call(&Request::SetTimer(RESTLESS, Duration::ZERO)).unwrap();
+    probe
+        .call(&Request::SetTimer(RESTLESS, Duration::ZERO))
+        .unwrap();
     probe.advance(SECOND);
 }
 
@@ -202,12 +236,18 @@ fn an_endless_chain_of_overdue_timers_fails_instead_of_hanging() {
 fn the_wall_clock_moves_along_and_can_be_set() {
     let mut probe = Harness::new(Probe::default);
     probe.advance(90 * SECOND);
-    assert_eq!(probe.call(&Request::Look).unwrap().wall_clock.to_string(), "2030-01-01T00:01:30Z");
+    assert_eq!(
+        probe.call(&Request::Look).unwrap().wall_clock.to_string(),
+        "2030-01-01T00:01:30Z"
+    );
 
     probe.set_wall_clock("2024-02-28T23:59:59Z".parse().unwrap());
     probe.advance(SECOND);
     assert_eq!(probe.wall_clock().to_string(), "2024-02-29T00:00:00Z");
-    assert_eq!(probe.call(&Request::Look).unwrap().wall_clock, probe.wall_clock());
+    assert_eq!(
+        probe.call(&Request::Look).unwrap().wall_clock,
+        probe.wall_clock()
+    );
     assert_eq!(probe.now(), at(91_000));
 }
 
@@ -218,18 +258,33 @@ fn sessions_get_their_own_events_until_the_test_ends_them() {
     let bob = probe.connect();
     assert_eq!(probe.state().opened, [ada.id(), bob.id()]);
 
-    probe.call_from(ada, &Request::Send(bob.id(), "hello".to_owned())).unwrap();
-    probe.call_from(ada, &Request::SetTimer(1, 86_400 * SECOND)).unwrap();
+    probe
+        .call_from(ada, &Request::Send(bob.id(), "hello".to_owned()))
+        .unwrap();
+    probe
+        .call_from(ada, &Request::SetTimer(1, 86_400 * SECOND))
+        .unwrap();
     probe.advance(86_400 * SECOND);
     assert_eq!(probe.events(ada), ["timer 1"]);
     assert_eq!(probe.events(bob), ["hello", "timer 1"]);
 
     probe.expire(bob);
-    probe.call_from(ada, &Request::Send(bob.id(), "too late".to_owned())).unwrap();
+    probe
+        .call_from(ada, &Request::Send(bob.id(), "too late".to_owned()))
+        .unwrap();
     probe.close(ada);
     assert!(probe.events(bob).is_empty());
-    assert_eq!(probe.state().closed, [(bob.id(), SessionEnd::Expired), (ada.id(), SessionEnd::Closed)]);
-    assert_eq!(failure(probe.call_from(ada, &Request::Look)), (CallErrorKind::SessionExpired, Executed::No));
+    assert_eq!(
+        probe.state().closed,
+        [
+            (bob.id(), SessionEnd::Expired),
+            (ada.id(), SessionEnd::Closed)
+        ]
+    );
+    assert_eq!(
+        failure(probe.call_from(ada, &Request::Look)),
+        (CallErrorKind::SessionExpired, Executed::No)
+    );
 }
 
 #[test]
@@ -249,7 +304,9 @@ fn an_event_above_the_reply_limit_fails_the_test() {
     let mut probe = Harness::new(Probe::default);
     probe.set_reply_max(100);
     let session = probe.session();
-    probe.call(&Request::Send(session.id(), "x".repeat(100))).unwrap();
+    probe
+        .call(&Request::Send(session.id(), "x".repeat(100)))
+        .unwrap();
     probe.events(session);
 }
 
@@ -257,16 +314,25 @@ fn an_event_above_the_reply_limit_fails_the_test() {
 fn the_service_sees_the_credentials_of_each_caller() {
     let mut probe = Harness::new(Probe::default);
     let seen = probe.call(&Request::Insert(1)).unwrap();
-    assert_eq!((seen.client, seen.key, seen.is_operator), (Some(probe.session().id()), Some(1000), false));
+    assert_eq!(
+        (seen.client, seen.key, seen.is_operator),
+        (Some(probe.session().id()), Some(1000), false)
+    );
 
     let operator = probe.connect_as(Caller::default().key(7).operator().anonymous());
     let seen = probe.call_from(operator, &Request::Insert(2)).unwrap();
-    assert_eq!((seen.client, seen.key, seen.is_operator), (None, Some(7), true));
+    assert_eq!(
+        (seen.client, seen.key, seen.is_operator),
+        (None, Some(7), true)
+    );
     assert_eq!(probe.state().opened.len(), 1);
 
     let reader = probe.connect_as(Caller::default().read_only());
     assert!(probe.call_from(reader, &Request::Look).is_ok());
-    assert_eq!(failure(probe.call_from(reader, &Request::Insert(3))), (CallErrorKind::PermissionDenied, Executed::No));
+    assert_eq!(
+        failure(probe.call_from(reader, &Request::Insert(3))),
+        (CallErrorKind::PermissionDenied, Executed::No)
+    );
 }
 
 #[test]
@@ -274,7 +340,10 @@ fn only_allowed_writes_run_above_the_quota() {
     let mut probe = Harness::new(Probe::default);
     probe.set_quota(0);
     probe.call(&Request::Insert(1)).unwrap();
-    assert_eq!(failure(probe.call(&Request::Insert(2))), (CallErrorKind::OverQuota, Executed::No));
+    assert_eq!(
+        failure(probe.call(&Request::Insert(2))),
+        (CallErrorKind::OverQuota, Executed::No)
+    );
 
     probe.call(&Request::Look).unwrap();
     probe.call(&Request::Delete(1)).unwrap();
@@ -290,8 +359,14 @@ fn a_restart_keeps_exactly_what_a_snapshot_contains() {
     assert_eq!(probe.state().writes_since_start, 2);
 
     probe.restart();
-    assert_eq!(probe.call_idempotent("once", &Request::Insert(1)), Ok(first));
-    assert_eq!((probe.state().writes_since_start, probe.state().rows.len()), (0, 1));
+    assert_eq!(
+        probe.call_idempotent("once", &Request::Insert(1)),
+        Ok(first)
+    );
+    assert_eq!(
+        (probe.state().writes_since_start, probe.state().rows.len()),
+        (0, 1)
+    );
     probe.advance(SECOND);
     assert_eq!(probe.events(session), ["timer 5"]);
 }
@@ -316,8 +391,14 @@ fn a_restore_loses_later_writes_and_begins_a_timeline() {
 
         let seen = probe.call(&Request::Insert(1)).unwrap();
         assert!(seen.token > lost.token && seen.seed != lost.seed);
-        assert_eq!((seen.wall_clock, seen.leases_end), (lost.wall_clock, at(90_000)));
-        assert_eq!(failure(probe.call_from(late, &Request::Look)), (CallErrorKind::SessionExpired, Executed::No));
+        assert_eq!(
+            (seen.wall_clock, seen.leases_end),
+            (lost.wall_clock, at(90_000))
+        );
+        assert_eq!(
+            failure(probe.call_from(late, &Request::Look)),
+            (CallErrorKind::SessionExpired, Executed::No)
+        );
         lost = seen;
     }
 }
@@ -376,7 +457,11 @@ fn the_timers_of_a_parallel_service_fire_in_their_partitions() {
     probe.restart();
     probe.advance(3 * SECOND);
 
-    let fired: Vec<_> = probe.state().iter().map(|partition| partition.fired.clone()).collect();
+    let fired: Vec<_> = probe
+        .state()
+        .iter()
+        .map(|partition| partition.fired.clone())
+        .collect();
     assert_eq!(fired, [[(4, at(2000))], [(5, at(1000))]]);
 }
 
@@ -386,7 +471,11 @@ struct Tape(Vec<u8>);
 
 impl StateMachine for Tape {
     fn classify(request: &[u8]) -> Class {
-        if request.is_empty() { Class::Read } else { Class::Write }
+        if request.is_empty() {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
@@ -413,16 +502,25 @@ impl StateMachine for Tape {
 #[test]
 fn a_state_machine_exchanges_bytes_up_to_the_limits() {
     let mut tape = Harness::new(Tape::default);
-    assert_eq!(failure(tape.call(b"fail")), (CallErrorKind::Service, Executed::Yes));
+    assert_eq!(
+        failure(tape.call(b"fail")),
+        (CallErrorKind::Service, Executed::Yes)
+    );
 
     let large = vec![7; 100_000];
-    assert_eq!(failure(tape.call(&large)), (CallErrorKind::RequestTooLarge, Executed::No));
+    assert_eq!(
+        failure(tape.call(&large)),
+        (CallErrorKind::RequestTooLarge, Executed::No)
+    );
     tape.set_request_max(large.len());
     tape.call(&large).unwrap();
     tape.restart();
     assert!(tape.state().0 == large);
 
-    assert_eq!(failure(tape.call(b"")), (CallErrorKind::ReplyTooLarge, Executed::Yes));
+    assert_eq!(
+        failure(tape.call(b"")),
+        (CallErrorKind::ReplyTooLarge, Executed::Yes)
+    );
     tape.set_reply_max(large.len());
     assert!(tape.call(b"").unwrap() == large);
 }

@@ -21,11 +21,20 @@ impl ParallelMachine for Ledger {
     }
 
     fn needs(request: &[u8]) -> Needs {
-        Needs::one(request.split(|byte| *byte == b' ').nth(1).map_or(b'a', |name| name[0]).into())
+        Needs::one(
+            request
+                .split(|byte| *byte == b' ')
+                .nth(1)
+                .map_or(b'a', |name| name[0])
+                .into(),
+        )
     }
 
     fn read_view(&self) -> Option<Self> {
-        Some(Self { numbers: self.numbers.clone(), gate: None })
+        Some(Self {
+            numbers: self.numbers.clone(),
+            gate: None,
+        })
     }
 }
 
@@ -34,13 +43,21 @@ impl ParallelMachine for Ledger {
 #[test]
 fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
     for threads in [Threads::One, Threads::Two] {
-        let adapt = |config: &mut ClusterConfig| (config.fan_out, config.threads) = (FanOut::Unicast, threads);
+        let adapt = |config: &mut ClusterConfig| {
+            (config.fan_out, config.threads) = (FanOut::Unicast, threads)
+        };
         let cluster = Cluster::with_service(3, adapt, Parallel::<Ledger, Bytewise>::default);
         let mut pipelined = cluster.pipelined();
         let finish = |client: &mut PipelinedClient<Bytes>, count| {
             let mut outcomes = Vec::new();
             cluster.until(|| {
-                outcomes.extend(client.wait(Duration::from_millis(10)).unwrap().into_iter().map(|done| done.result));
+                outcomes.extend(
+                    client
+                        .wait(Duration::from_millis(10))
+                        .unwrap()
+                        .into_iter()
+                        .map(|done| done.result),
+                );
                 outcomes.len() == count
             });
             outcomes
@@ -48,7 +65,13 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
         for request in [b"add a 1", b"add b 1"].repeat(200) {
             pipelined.submit(request).unwrap();
         }
-        assert_eq!(finish(&mut pipelined, 400).into_iter().map(number).sum::<u64>(), 200 * 201);
+        assert_eq!(
+            finish(&mut pipelined, 400)
+                .into_iter()
+                .map(number)
+                .sum::<u64>(),
+            200 * 201
+        );
         let mut client = cluster.client();
         assert_eq!(number(client.call_as(Class::Read, b"get a")), 200);
         cluster.until(|| counter(&cluster.status(0), "applier.requests_on_workers") > 0);
@@ -56,17 +79,26 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
         pipelined.submit(b"panic a").unwrap();
         cluster.until(|| {
             assert_eq!(pipelined.wait(Duration::from_millis(10)).unwrap(), []);
-            cluster.statuses().iter().all(|status| status.halted.is_some())
+            cluster
+                .statuses()
+                .iter()
+                .all(|status| status.halted.is_some())
         });
         let index = cluster.status(0).halted.unwrap();
         let mut operator = Operator::connect(&cluster.options()).unwrap();
         let refused = operator.skip(index + 1, GUARD).unwrap_err();
-        assert!(refused.to_string().contains("may have answered it"), "{refused}");
+        assert!(
+            refused.to_string().contains("may have answered it"),
+            "{refused}"
+        );
         cluster.until(|| {
             skip_panic(&cluster, &mut operator);
             cluster.status(0).applied >= index
         });
-        assert_eq!(failure(finish(&mut pipelined, 1).remove(0)), (CallErrorKind::Skipped, Executed::No));
+        assert_eq!(
+            failure(finish(&mut pipelined, 1).remove(0)),
+            (CallErrorKind::Skipped, Executed::No)
+        );
         assert_eq!(number(client.call(b"add a 1")), 201);
 
         // The timer fires with one of the additions or with a tick entry. No addition is lost with
@@ -81,7 +113,10 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
             outcomes.extend(pipelined.wait(Duration::from_millis(10)).unwrap());
             skip_panic(&cluster, &mut operator);
             let status = cluster.status(0);
-            status.skipped.get(1).is_some_and(|index| status.applied >= *index)
+            status
+                .skipped
+                .get(1)
+                .is_some_and(|index| status.applied >= *index)
         });
         finish(&mut pipelined, 21 - outcomes.len());
         assert_eq!(number(client.call_as(Class::Read, b"get b")), 220);
@@ -92,6 +127,12 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
 fn skip_panic<S>(cluster: &Cluster<S>, operator: &mut Operator) {
     let status = cluster.status(0);
     if let Some(index) = status.halted {
-        _ = operator.command(&AdminCommand::Skip(Operation { index, position: status.halted_position }), GUARD);
+        _ = operator.command(
+            &AdminCommand::Skip(Operation {
+                index,
+                position: status.halted_position,
+            }),
+            GUARD,
+        );
     }
 }

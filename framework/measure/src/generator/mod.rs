@@ -48,7 +48,11 @@ pub enum Target {
 impl Target {
     /// Options of the clients, if the target is a cluster.
     pub fn cluster(&self) -> Option<&ClientOptions> {
-        if let Self::Cluster(options) = self { Some(options) } else { None }
+        if let Self::Cluster(options) = self {
+            Some(options)
+        } else {
+            None
+        }
     }
 
     /// Creates the protocol state machine and the socket of one logical client.
@@ -56,7 +60,11 @@ impl Target {
         match *self {
             Self::Cluster(ref options) => Ok((options.endpoint(seed), options.socket()?)),
             Self::Server { address, timeout } => {
-                let config = ClientConfig { sessions: false, timeout, ..ClientConfig::default() };
+                let config = ClientConfig {
+                    sessions: false,
+                    timeout,
+                    ..ClientConfig::default()
+                };
                 let group = Receivers::Unicast(vec![address]);
                 let core = Endpoint::new(
                     config,
@@ -69,7 +77,13 @@ impl Target {
                     },
                     seed,
                 );
-                Ok((core, Group::Unicast { members: vec![address] }.sender_socket(1)?))
+                Ok((
+                    core,
+                    Group::Unicast {
+                        members: vec![address],
+                    }
+                    .sender_socket(1)?,
+                ))
             }
         }
     }
@@ -271,9 +285,16 @@ pub fn run(
     requests: &MakeRequests<'_>,
     observer: &mut dyn Observer,
 ) -> Result<Report, GeneratorError> {
-    assert!(options.threads > 0 && options.clients >= options.threads, "every thread needs at least one client");
-    let shared =
-        Shared { options, start: options.clock.now(), answered: AtomicU64::new(0), stop: AtomicBool::new(false) };
+    assert!(
+        options.threads > 0 && options.clients >= options.threads,
+        "every thread needs at least one client"
+    );
+    let shared = Shared {
+        options,
+        start: options.clock.now(),
+        answered: AtomicU64::new(0),
+        stop: AtomicBool::new(false),
+    };
     let mut results = Vec::new();
     std::thread::scope(|scope| {
         let (ended, end) = mpsc::channel();
@@ -282,7 +303,10 @@ pub fn run(
             let ended = ended.clone();
             scope.spawn(move || {
                 // Sending fails only if the receiver has stopped waiting.
-                _ = ended.send(Worker::new(shared, part).and_then(|worker| worker.run(requests(part).as_mut())));
+                _ = ended.send(
+                    Worker::new(shared, part)
+                        .and_then(|worker| worker.run(requests(part).as_mut())),
+                );
             });
         }
         drop(ended);
@@ -348,8 +372,12 @@ fn watch<T>(
             ended = true;
             observer.ends(answered());
         } else {
-            let share = now.since(shared.start).as_secs_f64() / end.since(shared.start).as_secs_f64().max(1e-9);
-            let done = shared.options.operations_max.map_or(0.0, |max| answered() as f64 / max.max(1) as f64);
+            let share = now.since(shared.start).as_secs_f64()
+                / end.since(shared.start).as_secs_f64().max(1e-9);
+            let done = shared
+                .options
+                .operations_max
+                .map_or(0.0, |max| answered() as f64 / max.max(1) as f64);
             observer.progress(share.max(done).min(1.0), answered());
         }
         if observer.give_up() && !shared.stop.swap(true, Ordering::Relaxed) {
@@ -365,7 +393,9 @@ impl Counts {
         self.drops += other.drops;
         self.packets_sent += other.packets_sent;
         self.packets_received += other.packets_received;
-        self.kernel_drops = other.kernel_drops.map(|more| self.kernel_drops.unwrap_or(0) + more);
+        self.kernel_drops = other
+            .kernel_drops
+            .map(|more| self.kernel_drops.unwrap_or(0) + more);
     }
 
     fn since(&self, before: &Self) -> Self {
@@ -374,7 +404,10 @@ impl Counts {
             drops: self.drops - before.drops,
             packets_sent: self.packets_sent - before.packets_sent,
             packets_received: self.packets_received - before.packets_received,
-            kernel_drops: self.kernel_drops.zip(before.kernel_drops).map(|(now, before)| now - before),
+            kernel_drops: self
+                .kernel_drops
+                .zip(before.kernel_drops)
+                .map(|(now, before)| now - before),
         }
     }
 }
@@ -390,7 +423,13 @@ mod tests {
     #[test]
     fn closed_loop_of_several_clients_ends_by_count() {
         let (server, _echo) = echo();
-        let report = load(server, Pace::Closed { window: 4 }, Duration::ZERO, LONG, Some(1000));
+        let report = load(
+            server,
+            Pace::Closed { window: 4 },
+            Duration::ZERO,
+            LONG,
+            Some(1000),
+        );
         let total = &report.measured.total;
         assert_eq!((total.offered, total.from_due.count()), (1000, 1000));
         assert_eq!(total.answered + total.timed_out, 1000);
@@ -404,7 +443,10 @@ mod tests {
     #[test]
     fn open_loop_sends_on_schedule_and_reports_the_measured_time() {
         let (server, _echo) = echo();
-        let pace = Pace::Open { process: Process::Poisson, rate: 2000.0 };
+        let pace = Pace::Open {
+            process: Process::Poisson,
+            rate: 2000.0,
+        };
         let warm_up = Duration::from_millis(20);
         let duration = Duration::from_millis(200);
         let report = load(server, pace, warm_up, duration, None);
@@ -412,7 +454,10 @@ mod tests {
         // 400 expected; six standard deviations are 120. Every due operation is sent, however busy
         // the machine is.
         assert!((280..=520).contains(&total.offered), "{}", total.offered);
-        assert_eq!(total.answered + total.timed_out + total.overrun, total.offered);
+        assert_eq!(
+            total.answered + total.timed_out + total.overrun,
+            total.offered
+        );
         assert!(total.gaps.len() > 200);
         assert_eq!(total.lag.count(), total.offered - total.overrun);
     }
@@ -422,11 +467,25 @@ mod tests {
         let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
         let server = Address::from(silent.local_addr().expect("a bound socket has an address"));
         let limit = Duration::from_millis(50);
-        let target = Target::Server { address: server, timeout: limit / 2 };
-        let options =
-            Options { silence_max: Some(limit), ..options(target, Pace::Closed { window: 1 }, LONG, LONG, None) };
+        let target = Target::Server {
+            address: server,
+            timeout: limit / 2,
+        };
+        let options = Options {
+            silence_max: Some(limit),
+            ..options(target, Pace::Closed { window: 1 }, LONG, LONG, None)
+        };
         let ended = run(&options, &|_| Box::new(Ping), &mut Heard::default());
-        assert!(matches!(ended, Err(GeneratorError::Silent { last_error: LastError::NoNode, .. })), "{ended:?}");
+        assert!(
+            matches!(
+                ended,
+                Err(GeneratorError::Silent {
+                    last_error: LastError::NoNode,
+                    ..
+                })
+            ),
+            "{ended:?}"
+        );
     }
 
     /// The cluster is silent, so no session opens and no operation is sent.
@@ -437,24 +496,67 @@ mod tests {
         let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
         let mut config = ClusterConfig::local(1, &LocalPorts::default());
         (config.insecure, config.fan_out) = (true, FanOut::Unicast);
-        config.nodes[0].requests = silent.local_addr().expect("a bound socket has an address").into();
+        config.nodes[0].requests = silent
+            .local_addr()
+            .expect("a bound socket has an address")
+            .into();
         let mut client = config.client_options();
         client.timeout = Duration::from_millis(10);
-        let once =
-            options(Target::Cluster(Box::new(client)), Pace::Closed { window: 1 }, Duration::ZERO, LONG, Some(2));
+        let once = options(
+            Target::Cluster(Box::new(client)),
+            Pace::Closed { window: 1 },
+            Duration::ZERO,
+            LONG,
+            Some(2),
+        );
         let load = |options| run(&options, &|_| Box::new(Ping), &mut Heard::default());
-        assert_eq!(load(once.clone()).expect("the load runs").measured.total.refused, 2);
-        let repeated = load(Options { retries_unsent: true, silence_max: Some(Duration::from_millis(100)), ..once });
-        assert!(matches!(repeated, Err(GeneratorError::Silent { .. })), "{repeated:?}");
+        assert_eq!(
+            load(once.clone())
+                .expect("the load runs")
+                .measured
+                .total
+                .refused,
+            2
+        );
+        let repeated = load(Options {
+            retries_unsent: true,
+            silence_max: Some(Duration::from_millis(100)),
+            ..once
+        });
+        assert!(
+            matches!(repeated, Err(GeneratorError::Silent { .. })),
+            "{repeated:?}"
+        );
     }
 
     /// Options of three clients on two threads.
-    fn options(target: Target, pace: Pace, warm_up: Duration, duration: Duration, max: Option<u64>) -> Options {
-        Options { threads: 2, warm_up, operations_max: max, seed: 1, ..Options::new(target, pace, 3, duration) }
+    fn options(
+        target: Target,
+        pace: Pace,
+        warm_up: Duration,
+        duration: Duration,
+        max: Option<u64>,
+    ) -> Options {
+        Options {
+            threads: 2,
+            warm_up,
+            operations_max: max,
+            seed: 1,
+            ..Options::new(target, pace, 3, duration)
+        }
     }
 
-    fn load(server: Address, pace: Pace, warm_up: Duration, duration: Duration, max: Option<u64>) -> Report {
-        let target = Target::Server { address: server, timeout: Duration::from_secs(2) };
+    fn load(
+        server: Address,
+        pace: Pace,
+        warm_up: Duration,
+        duration: Duration,
+        max: Option<u64>,
+    ) -> Report {
+        let target = Target::Server {
+            address: server,
+            timeout: Duration::from_secs(2),
+        };
         let options = options(target, pace, warm_up, duration, max);
         let mut heard = Heard::default();
         let report = run(&options, &|_| Box::new(Ping), &mut heard).expect("the load runs");
@@ -468,7 +570,11 @@ mod tests {
 
     impl Requests for Ping {
         fn draw(&mut self) -> Request {
-            Request { class: Class::Write, body: Bytes::from_static(b"ping"), then: None }
+            Request {
+                class: Class::Write,
+                body: Bytes::from_static(b"ping"),
+                then: None,
+            }
         }
     }
 

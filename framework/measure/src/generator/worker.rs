@@ -77,8 +77,15 @@ struct Sequel {
 
 impl Waiting {
     #[inline]
-    fn new(operation: InFlight, then: Option<(Class, Bytes)>, again: Option<(Class, Bytes)>) -> Self {
-        Self { operation, sequel: (then.is_some() || again.is_some()).then(|| Box::new(Sequel { then, again })) }
+    fn new(
+        operation: InFlight,
+        then: Option<(Class, Bytes)>,
+        again: Option<(Class, Bytes)>,
+    ) -> Self {
+        Self {
+            operation,
+            sequel: (then.is_some() || again.is_some()).then(|| Box::new(Sequel { then, again })),
+        }
     }
 }
 
@@ -107,7 +114,10 @@ impl Ring {
 
     #[inline]
     fn remove(&mut self, ticket: Ticket) -> Option<Waiting> {
-        let waiting = self.slots.get_mut(ticket.0.checked_sub(self.first)? as usize)?.take();
+        let waiting = self
+            .slots
+            .get_mut(ticket.0.checked_sub(self.first)? as usize)?
+            .take();
         while let Some(None) = self.slots.front() {
             self.slots.pop_front();
             self.first += 1;
@@ -131,10 +141,18 @@ impl<'a> Worker<'a> {
         let mut own = Vec::new();
         for client in 0..clients {
             let number = (client * options.threads + part) as u64;
-            let seed = options.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(number);
+            let seed = options
+                .seed
+                .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+                .wrapping_add(number);
             let (core, socket) = options.target.client(seed)?;
             setup.add_socket(socket, SocketOptions::default());
-            own.push(LogicalClient { core, timeout: Instant::FAR_FUTURE, touched: false, waiting: Ring::default() });
+            own.push(LogicalClient {
+                core,
+                timeout: Instant::FAR_FUTURE,
+                touched: false,
+                waiting: Ring::default(),
+            });
         }
         let protector = options
             .target
@@ -154,7 +172,9 @@ impl<'a> Worker<'a> {
             parts: options.threads,
             warm_up: options.warm_up,
             duration: options.duration,
-            operations_max: options.operations_max.map(|max| max.div_ceil(options.threads as u64)),
+            operations_max: options
+                .operations_max
+                .map(|max| max.div_ceil(options.threads as u64)),
             seed: options.seed,
         };
         Ok(Self {
@@ -174,7 +194,10 @@ impl<'a> Worker<'a> {
         })
     }
 
-    pub(super) fn run(mut self, requests: &mut dyn Requests) -> Result<WorkerReport, GeneratorError> {
+    pub(super) fn run(
+        mut self,
+        requests: &mut dyn Requests,
+    ) -> Result<WorkerReport, GeneratorError> {
         let measured_from = self.shared.start + self.shared.options.warm_up;
         let measured_until = measured_from + self.shared.options.duration;
         loop {
@@ -201,7 +224,11 @@ impl<'a> Worker<'a> {
                 return Ok(self.into_report());
             }
             let wake = if more { now } else { self.load.wake() };
-            let wake = self.clients.iter().map(|client| client.timeout).fold(wake, Instant::min);
+            let wake = self
+                .clients
+                .iter()
+                .map(|client| client.timeout)
+                .fold(wake, Instant::min);
             // Wake up regularly, so that an abort is noticed when nothing else happens.
             let wake = wake.min(now + PROGRESS);
             self.datapath.inner_mut().wait(Some(wake))?;
@@ -215,8 +242,12 @@ impl<'a> Worker<'a> {
             if !self.datapath.inner().readable(socket) {
                 continue;
             }
-            self.datapath.receive(socket, RECEIVE_BUDGET, &mut self.received)?;
-            let now = self.received.read_at().unwrap_or_else(|| self.shared.options.clock.now());
+            self.datapath
+                .receive(socket, RECEIVE_BUDGET, &mut self.received)?;
+            let now = self
+                .received
+                .read_at()
+                .unwrap_or_else(|| self.shared.options.clock.now());
             for received in self.received.iter() {
                 client.core.handle_waiting_datagram(
                     now,
@@ -233,7 +264,11 @@ impl<'a> Worker<'a> {
 
     /// Submits the due operations, and handles the packets and completions that the clients
     /// produce. Returns whether more operations are due.
-    fn submit_and_drain(&mut self, now: Instant, requests: &mut dyn Requests) -> Result<bool, GeneratorError> {
+    fn submit_and_drain(
+        &mut self,
+        now: Instant,
+        requests: &mut dyn Requests,
+    ) -> Result<bool, GeneratorError> {
         let mut budget = SUBMIT_BUDGET;
         loop {
             while budget > 0
@@ -241,13 +276,19 @@ impl<'a> Worker<'a> {
             {
                 budget -= 1;
                 let request = requests.draw();
-                let again = self.shared.options.retries_unsent.then(|| (request.class, request.body.clone()));
+                let again = self
+                    .shared
+                    .options
+                    .retries_unsent
+                    .then(|| (request.class, request.body.clone()));
                 let client = &mut self.clients[due.client];
                 match client.core.submit(now, request.class, request.body) {
                     Ok(ticket) => {
                         client.touched = true;
                         let operation = self.load.submitted(due, now).in_class(requests.label());
-                        client.waiting.insert(ticket, Waiting::new(operation, request.then, again));
+                        client
+                            .waiting
+                            .insert(ticket, Waiting::new(operation, request.then, again));
                     }
                     Err(SubmitError::Full { .. }) => self.load.refused(due),
                     Err(error) => return Err(GeneratorError::Submit(error)),
@@ -255,7 +296,8 @@ impl<'a> Worker<'a> {
             }
             let mut completed = false;
             for index in 0..self.clients.len() {
-                completed |= std::mem::take(&mut self.clients[index].touched) && self.drain(now, index, requests);
+                completed |= std::mem::take(&mut self.clients[index].touched)
+                    && self.drain(now, index, requests);
             }
             if !completed || budget == 0 {
                 return Ok(budget == 0);
@@ -270,10 +312,20 @@ impl<'a> Worker<'a> {
         loop {
             let client = &mut self.clients[index];
             match client.core.poll_output(now) {
-                EndpointOutput::Transmit { to: Recipient::Group, packet } => {
-                    self.transmit.push_many(SocketId(index), client.core.group().addresses(), packet);
+                EndpointOutput::Transmit {
+                    to: Recipient::Group,
+                    packet,
+                } => {
+                    self.transmit.push_many(
+                        SocketId(index),
+                        client.core.group().addresses(),
+                        packet,
+                    );
                 }
-                EndpointOutput::Transmit { to: Recipient::Address(address), packet } => {
+                EndpointOutput::Transmit {
+                    to: Recipient::Address(address),
+                    packet,
+                } => {
                     self.transmit.push(SocketId(index), address, packet);
                 }
                 EndpointOutput::Done(completion) => {
@@ -288,42 +340,67 @@ impl<'a> Worker<'a> {
         }
     }
 
-    fn done(&mut self, now: Instant, index: usize, completion: Completion, requests: &mut dyn Requests) {
+    fn done(
+        &mut self,
+        now: Instant,
+        index: usize,
+        completion: Completion,
+        requests: &mut dyn Requests,
+    ) {
         let client = &mut self.clients[index];
-        let Some(Waiting { operation, sequel }) = client.waiting.remove(completion.ticket) else { return };
+        let Some(Waiting { operation, sequel }) = client.waiting.remove(completion.ticket) else {
+            return;
+        };
         if let Some(from) = completion.from {
             *self.replies.entry(from).or_default() += 1;
             (self.replied, self.silent_since, self.silent) = (now, None, None);
         } else if let Some(limit) = self.shared.options.silence_max {
-            let silence = now.since(*self.silent_since.get_or_insert(completion.submitted.max(self.replied)));
+            let silence = now.since(
+                *self
+                    .silent_since
+                    .get_or_insert(completion.submitted.max(self.replied)),
+            );
             let last_error = client.core.last_error(now);
             if silence >= limit || matches!(last_error, LastError::Key(_)) {
-                self.silent = Some(GeneratorError::Silent { silence, last_error });
+                self.silent = Some(GeneratorError::Silent {
+                    silence,
+                    last_error,
+                });
             }
         }
         if let Some(sequel) = sequel {
             let (next, then) = match completion.outcome {
                 Outcome::Ok(_) => (sequel.then, None),
-                Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) => (sequel.again, sequel.then),
+                Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) => {
+                    (sequel.again, sequel.then)
+                }
                 _ => (None, None),
             };
             if let Some((class, body)) = next
                 && let Ok(ticket) = client.core.submit(now, class, body.clone())
             {
                 let again = self.shared.options.retries_unsent.then_some((class, body));
-                return client.waiting.insert(ticket, Waiting::new(operation, then, again));
+                return client
+                    .waiting
+                    .insert(ticket, Waiting::new(operation, then, again));
             }
         }
 
         let result = client.core.result(now, completion.outcome);
-        requests.ended(&Ended { sent: operation.sent(), at: now, result: result.as_ref() });
+        requests.ended(&Ended {
+            sent: operation.sent(),
+            at: now,
+            result: result.as_ref(),
+        });
         let end = match result {
             Ok(_) => {
                 self.shared.answered.fetch_add(1, Ordering::Relaxed);
                 End::Answered
             }
             Err(error) => match (error.kind(), error.executed()) {
-                (CallErrorKind::Timeout | CallErrorKind::Unauthenticated, Executed::Maybe) => End::TimedOut,
+                (CallErrorKind::Timeout | CallErrorKind::Unauthenticated, Executed::Maybe) => {
+                    End::TimedOut
+                }
                 (
                     CallErrorKind::Unavailable
                     | CallErrorKind::Overloaded
@@ -331,9 +408,12 @@ impl<'a> Worker<'a> {
                     | CallErrorKind::RequestTooLarge,
                     _,
                 ) => End::Refused,
-                (CallErrorKind::SessionExpired | CallErrorKind::ClusterReplaced | CallErrorKind::ReplyLost, _) => {
-                    End::Failed
-                }
+                (
+                    CallErrorKind::SessionExpired
+                    | CallErrorKind::ClusterReplaced
+                    | CallErrorKind::ReplyLost,
+                    _,
+                ) => End::Failed,
                 // This is no sign of overload: the request would fail at any rate.
                 _ => {
                     self.failure.get_or_insert_with(|| error.to_string());

@@ -21,7 +21,9 @@ pub fn exponential(gaps: &[f64]) -> Option<f64> {
     // be infinite, so F(x) counts as the smallest positive number.
     let ln_below = |gap: f64| (-(-gap / mean).exp_m1()).max(f64::MIN_POSITIVE).ln();
     let sum: f64 = (0..count)
-        .map(|place| (2 * place + 1) as f64 * (ln_below(sorted[place]) - sorted[count - 1 - place] / mean))
+        .map(|place| {
+            (2 * place + 1) as f64 * (ln_below(sorted[place]) - sorted[count - 1 - place] / mean)
+        })
         .sum();
     let statistic = -(count as f64) - sum / count as f64;
     Some(statistic * (1.0 + 0.6 / count as f64))
@@ -36,14 +38,19 @@ mod tests {
     fn exact_quantiles_fit_almost_perfectly() {
         // The n quantiles of an exponential distribution at (i - 1/2) / n fit as well as n values
         // can.
-        let gaps: Vec<f64> = (0..50).map(|i| -(1.0 - (f64::from(i) + 0.5) / 50.0).ln()).collect();
+        let gaps: Vec<f64> = (0..50)
+            .map(|i| -(1.0 - (f64::from(i) + 0.5) / 50.0).ln())
+            .collect();
         assert!(exponential(&gaps).expect("there are enough gaps") < 0.1);
     }
 
     #[test]
     fn exponential_gaps_fail_once_in_a_hundred_times() {
         let failures = (0..1000)
-            .filter(|&seed| exponential(&known::exponential(300, seed)).expect("there are enough gaps") > CRITICAL)
+            .filter(|&seed| {
+                exponential(&known::exponential(300, seed)).expect("there are enough gaps")
+                    > CRITICAL
+            })
             .count();
         // 10 expected; four standard deviations are 13.
         assert!((1..=23).contains(&failures), "{failures}");
@@ -56,7 +63,10 @@ mod tests {
         bursts.iter_mut().step_by(2).for_each(|gap| *gap = 0.0);
         let uniform: Vec<f64> = (0..200).map(f64::from).collect();
         for (name, gaps) in [("equal", equal), ("bursts", bursts), ("uniform", uniform)] {
-            assert!(exponential(&gaps).expect("there are enough gaps") > CRITICAL, "{name}");
+            assert!(
+                exponential(&gaps).expect("there are enough gaps") > CRITICAL,
+                "{name}"
+            );
         }
     }
 

@@ -44,11 +44,18 @@ pub fn statistic(series: &[f64]) -> Option<f64> {
     let residuals: f64 = rows
         .clone()
         .map(|at| {
-            let fitted: f64 = row(at).iter().zip(&coefficients).map(|(value, by)| value * by).sum();
+            let fitted: f64 = row(at)
+                .iter()
+                .zip(&coefficients)
+                .map(|(value, by)| value * by)
+                .sum();
             (differences[at] - fitted).powi(2)
         })
         .sum();
-    let freedom = rows.len().checked_sub(width).filter(|&freedom| freedom > 0)?;
+    let freedom = rows
+        .len()
+        .checked_sub(width)
+        .filter(|&freedom| freedom > 0)?;
     let mut unit = vec![0.0; width];
     unit[0] = 1.0;
     // The first element of the inverse matrix.
@@ -60,7 +67,8 @@ pub fn statistic(series: &[f64]) -> Option<f64> {
 fn solve(mut matrix: Vec<Vec<f64>>, mut right: Vec<f64>) -> Option<Vec<f64>> {
     let width = right.len();
     for column in 0..width {
-        let pivot = (column..width).max_by(|&a, &b| matrix[a][column].abs().total_cmp(&matrix[b][column].abs()))?;
+        let pivot = (column..width)
+            .max_by(|&a, &b| matrix[a][column].abs().total_cmp(&matrix[b][column].abs()))?;
         matrix.swap(column, pivot);
         right.swap(column, pivot);
         if matrix[column][column].abs() < 1e-300 {
@@ -70,12 +78,17 @@ fn solve(mut matrix: Vec<Vec<f64>>, mut right: Vec<f64>) -> Option<Vec<f64>> {
         let pivot = &above[column];
         for (offset, row) in below.iter_mut().enumerate() {
             let factor = row[column] / pivot[column];
-            row.iter_mut().zip(pivot).skip(column).for_each(|(value, by)| *value -= factor * by);
+            row.iter_mut()
+                .zip(pivot)
+                .skip(column)
+                .for_each(|(value, by)| *value -= factor * by);
             right[column + 1 + offset] -= factor * right[column];
         }
     }
     for column in (0..width).rev() {
-        let known: f64 = (column + 1..width).map(|other| matrix[column][other] * right[other]).sum();
+        let known: f64 = (column + 1..width)
+            .map(|other| matrix[column][other] * right[other])
+            .sum();
         right[column] = (right[column] - known) / matrix[column][column];
     }
     Some(right)
@@ -88,19 +101,28 @@ mod tests {
 
     #[test]
     fn regular_equations_are_solved_and_singular_ones_are_not() {
-        let solution = solve(vec![vec![0.0, 2.0], vec![1.0, 1.0]], vec![4.0, 5.0]).expect("the matrix is regular");
+        let solution = solve(vec![vec![0.0, 2.0], vec![1.0, 1.0]], vec![4.0, 5.0])
+            .expect("the matrix is regular");
         assert!((solution[0] - 3.0).abs() < 1e-12 && (solution[1] - 2.0).abs() < 1e-12);
-        assert_eq!(solve(vec![vec![1.0, 1.0], vec![1.0, 1.0]], vec![1.0, 2.0]), None);
+        assert_eq!(
+            solve(vec![vec![1.0, 1.0], vec![1.0, 1.0]], vec![1.0, 2.0]),
+            None
+        );
     }
 
     #[test]
     fn series_that_return_to_their_mean_pass() {
         for (memory, passes_min) in [(0.0, 50), (0.5, 48), (0.8, 35)] {
             let passes = |seed: &u64| {
-                statistic(&known::autoregressive(200, memory, *seed)).expect("there are enough values") < CRITICAL
+                statistic(&known::autoregressive(200, memory, *seed))
+                    .expect("there are enough values")
+                    < CRITICAL
             };
             let passed = (0..50).filter(passes).count();
-            assert!(passed >= passes_min, "{passed} of 50 passed with a memory of {memory}");
+            assert!(
+                passed >= passes_min,
+                "{passed} of 50 passed with a memory of {memory}"
+            );
         }
         assert_eq!(statistic(&[7.0; 100]), Some(f64::NEG_INFINITY));
     }
@@ -109,7 +131,8 @@ mod tests {
     fn a_random_walk_passes_about_one_time_in_twenty() {
         let passed = (0..1000)
             .filter(|&seed| {
-                statistic(&known::autoregressive(100, 1.0, seed)).expect("there are enough values") < CRITICAL
+                statistic(&known::autoregressive(100, 1.0, seed)).expect("there are enough values")
+                    < CRITICAL
             })
             .count();
         // 50 expected; four standard deviations are 28.
@@ -119,7 +142,11 @@ mod tests {
     #[test]
     fn a_growing_queue_fails() {
         let noise = known::autoregressive(100, 0.0, 1);
-        let growing: Vec<f64> = noise.iter().enumerate().map(|(at, noise)| at as f64 + noise).collect();
+        let growing: Vec<f64> = noise
+            .iter()
+            .enumerate()
+            .map(|(at, noise)| at as f64 + noise)
+            .collect();
         assert!(statistic(&growing).expect("there are enough values") > CRITICAL);
     }
 

@@ -13,7 +13,10 @@ pub const CONFIDENCE: f64 = 0.95;
 /// # Panics
 /// If `share` is not between 0 and 1.
 pub fn ranks(count: usize, share: f64) -> Option<(usize, usize)> {
-    assert!(share > 0.0 && share < 1.0, "the quantile must lie between 0 and 1");
+    assert!(
+        share > 0.0 && share < 1.0,
+        "the quantile must lie between 0 and 1"
+    );
     let tail = (1.0 - CONFIDENCE) / 2.0;
     // `below` is P(at most k values below the quantile). The lower rank is the highest one with at
     // most the tail's weight below it. The upper rank is the lowest one with at most the tail's

@@ -35,7 +35,9 @@ pub(crate) mod known {
     /// Independent, exponentially distributed values with a mean of 1.
     pub(crate) fn exponential(count: usize, seed: u64) -> Vec<f64> {
         let mut rng = rng(seed);
-        (0..count).map(|_| -(1.0 - rng.random::<f64>()).ln()).collect()
+        (0..count)
+            .map(|_| -(1.0 - rng.random::<f64>()).ln())
+            .collect()
     }
 
     /// Autoregressive series: each value is `memory` times the previous one plus independent noise.

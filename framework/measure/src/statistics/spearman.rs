@@ -18,15 +18,21 @@ pub fn autocorrelation(series: &[f64]) -> f64 {
         return 0.0;
     }
     let at = |lag: usize| {
-        let covariance: f64 = ranks.iter().zip(&ranks[lag..]).map(|(one, two)| (one - mean) * (two - mean)).sum();
+        let covariance: f64 = ranks
+            .iter()
+            .zip(&ranks[lag..])
+            .map(|(one, two)| (one - mean) * (two - mean))
+            .sum();
         covariance / variance
     };
-    (1..=LAGS.min(series.len().saturating_sub(1))).map(at).fold(
-        0.0,
-        |most: f64, next| {
-            if next.abs() > most.abs() { next } else { most }
-        },
-    )
+    (1..=LAGS.min(series.len().saturating_sub(1)))
+        .map(at)
+        .fold(
+            0.0,
+            |most: f64, next| {
+                if next.abs() > most.abs() { next } else { most }
+            },
+        )
 }
 
 /// Limit for the absolute value of [`autocorrelation`] if `count` values are independent.
@@ -39,11 +45,14 @@ fn ranks(series: &[f64]) -> Vec<f64> {
     let mut order: Vec<usize> = (0..series.len()).collect();
     order.sort_by(|&a, &b| series[a].total_cmp(&series[b]));
     let mut ranks = vec![0.0; series.len()];
-    for equal in order.chunk_by(|&a, &b| series[a] == series[b]).scan(0, |start, chunk| {
-        let begin = *start;
-        *start += chunk.len();
-        Some((begin, chunk))
-    }) {
+    for equal in order
+        .chunk_by(|&a, &b| series[a] == series[b])
+        .scan(0, |start, chunk| {
+            let begin = *start;
+            *start += chunk.len();
+            Some((begin, chunk))
+        })
+    {
         let (begin, places) = equal;
         let rank = begin as f64 + (places.len() as f64 + 1.0) / 2.0;
         places.iter().for_each(|&place| ranks[place] = rank);
@@ -63,7 +72,8 @@ mod tests {
 
     #[test]
     fn independent_values_fail_once_in_a_hundred_times() {
-        let dependent = |seed: &u64| autocorrelation(&known::exponential(500, *seed)).abs() > critical(500);
+        let dependent =
+            |seed: &u64| autocorrelation(&known::exponential(500, *seed)).abs() > critical(500);
         let failures = (0..1000).filter(dependent).count();
         // 10 expected; four standard deviations are 13.
         assert!(failures <= 23, "{failures}");
@@ -71,7 +81,10 @@ mod tests {
 
     #[test]
     fn dependence_is_found_despite_a_long_tail() {
-        let series: Vec<f64> = known::autoregressive(1000, 0.5, 3).iter().map(|value| value.exp()).collect();
+        let series: Vec<f64> = known::autoregressive(1000, 0.5, 3)
+            .iter()
+            .map(|value| value.exp())
+            .collect();
         let found = autocorrelation(&series);
         // Rank correlation of normally distributed values with a correlation of 0.5.
         assert!((found - 0.48).abs() < 0.1, "{found}");

@@ -12,8 +12,9 @@ use crate::fan_out::interface::InterfaceError;
 pub enum GroupError {
     /// The group's address is not a multicast address.
     #[error(
-        "{address} is not a multicast address, which a group needs; multicast addresses go from 224.0.0.0 to \
-         239.255.255.255; choose one from 239.0.0.0/8, which is for private use (for example 239.77.0.1:7000)"
+        "{address} is not a multicast address, which a group needs; multicast addresses go from \
+         224.0.0.0 to 239.255.255.255; choose one from 239.0.0.0/8, which is for private use (for \
+         example 239.77.0.1:7000)"
     )]
     NotMulticast {
         /// The group's address.
@@ -21,8 +22,8 @@ pub enum GroupError {
     },
     /// The address is reserved for network equipment.
     #[error(
-        "{address} is in 224.0.0.0/24, which is reserved for network equipment; choose an address from 239.0.0.0/8, \
-         which is for private use (for example 239.77.0.1:7000)"
+        "{address} is in 224.0.0.0/24, which is reserved for network equipment; choose an address \
+         from 239.0.0.0/8, which is for private use (for example 239.77.0.1:7000)"
     )]
     Reserved {
         /// The group's address.
@@ -38,7 +39,9 @@ pub enum GroupError {
     #[error("the group has no members; list the address of each member in `members`")]
     NoMembers,
     /// The address of a member does not belong to a single host.
-    #[error("{member} is not the address of one host; set the address at which the member receives")]
+    #[error(
+        "{member} is not the address of one host; set the address at which the member receives"
+    )]
     NotAHost {
         /// Address of the member.
         member: Address,
@@ -62,8 +65,8 @@ pub enum JoinError {
     Interface(#[from] InterfaceError),
     /// Another program uses the port exclusively.
     #[error(
-        "UDP port {} is in use by another program, so this process cannot receive at {address}; stop that program \
-         (`ss -ulnp 'sport = :{}'` shows it) or choose another port",
+        "UDP port {} is in use by another program, so this process cannot receive at {address}; \
+         stop that program (`ss -ulnp 'sport = :{}'` shows it) or choose another port",
         address.port(),
         address.port()
     )]
@@ -73,8 +76,8 @@ pub enum JoinError {
     },
     /// The socket could not be bound, for a reason that no other variant covers.
     #[error(
-        "cannot receive at {address}: {source}; check that this host has the address (`ip addr`), and use a port of \
-         at least 1024 unless the program is privileged"
+        "cannot receive at {address}: {source}; check that this host has the address (`ip addr`), \
+         and use a port of at least 1024 unless the program is privileged"
     )]
     Bind {
         /// Address of the group or of the member.
@@ -84,8 +87,8 @@ pub enum JoinError {
     },
     /// The system refused to join the multicast group.
     #[error(
-        "cannot join {address} on interface {interface}: {source}; choose another interface, or disable IP multicast \
-         with fan_out = \"unicast\""
+        "cannot join {address} on interface {interface}: {source}; choose another interface, or \
+         disable IP multicast with fan_out = \"unicast\""
     )]
     Refused {
         /// The group's address.
@@ -97,8 +100,8 @@ pub enum JoinError {
     },
     /// This process is not a member of the group.
     #[error(
-        "{own} is not a member of the group; the members are {members}; add this address or use one of \
-         them"
+        "{own} is not a member of the group; the members are {members}; add this address or use \
+         one of them"
     )]
     NotAMember {
         /// Address of this process.
@@ -127,10 +130,15 @@ pub enum SenderError {
     #[error(transparent)]
     Interface(#[from] InterfaceError),
     /// The TTL is greater than 255.
-    #[error("the TTL is {0}, but must be from 0 (this host) to 255; the usual value is 1 (this network)")]
+    #[error(
+        "the TTL is {0}, but must be from 0 (this host) to 255; the usual value is 1 (this \
+         network)"
+    )]
     Ttl(u32),
     /// The socket could not be created.
-    #[error("cannot open a UDP socket at {ip}: {source}; check the limit on open files (`ulimit -n`)")]
+    #[error(
+        "cannot open a UDP socket at {ip}: {source}; check the limit on open files (`ulimit -n`)"
+    )]
     Bind {
         /// Address to which the socket should have been bound.
         ip: IpAddr,
@@ -139,8 +147,8 @@ pub enum SenderError {
     },
     /// The system refused the options for multicast.
     #[error(
-        "cannot prepare a socket for sending to {address} on interface {interface}: {source}; choose another \
-         interface, or disable IP multicast with fan_out = \"unicast\""
+        "cannot prepare a socket for sending to {address} on interface {interface}: {source}; \
+         choose another interface, or disable IP multicast with fan_out = \"unicast\""
     )]
     Refused {
         /// The group's address.
@@ -152,8 +160,8 @@ pub enum SenderError {
     },
     /// The socket has a loopback address, to which members on other hosts cannot answer.
     #[error(
-        "the sending socket is bound to {bound}, an address that hosts on interface {interface} cannot answer; bind it \
-         to {ip}, or use the loopback interface for the group"
+        "the sending socket is bound to {bound}, an address that hosts on interface {interface} \
+         cannot answer; bind it to {ip}, or use the loopback interface for the group"
     )]
     LoopbackOnly {
         /// Address of the socket.

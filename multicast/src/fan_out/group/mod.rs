@@ -96,10 +96,15 @@ impl Group {
     pub fn join(&self, own: Address) -> Result<UdpSocket, JoinError> {
         self.validate()?;
         match self {
-            Self::Multicast { address, interface } => join_multicast(*address, &interface.resolve()?),
+            Self::Multicast { address, interface } => {
+                join_multicast(*address, &interface.resolve()?)
+            }
             Self::Unicast { members } => {
                 if !members.contains(&own) {
-                    return Err(JoinError::NotAMember { own, members: list(members) });
+                    return Err(JoinError::NotAMember {
+                        own,
+                        members: list(members),
+                    });
                 }
                 // Without SO_REUSEADDR: with it, a second process could bind this address and
                 // silently take datagrams from the first.
@@ -116,7 +121,9 @@ impl Group {
     pub fn sender_socket(&self, ttl: u32) -> Result<UdpSocket, SenderError> {
         self.validate()?;
         let ip = match self {
-            Self::Multicast { address, interface } => interface.resolve()?.address_like(address.ip()),
+            Self::Multicast { address, interface } => {
+                interface.resolve()?.address_like(address.ip())
+            }
             Self::Unicast { members } if members.iter().any(|member| member.ip().is_ipv6()) => {
                 Ipv6Addr::UNSPECIFIED.into()
             }
@@ -138,7 +145,9 @@ impl Group {
     /// [`SenderError`] with the cause and a remedy.
     pub fn configure_sender(&self, socket: &UdpSocket, ttl: u32) -> Result<(), SenderError> {
         self.validate()?;
-        let Self::Multicast { address, interface } = self else { return Ok(()) };
+        let Self::Multicast { address, interface } = self else {
+            return Ok(());
+        };
         if ttl > 255 {
             return Err(SenderError::Ttl(ttl));
         }
@@ -176,26 +185,46 @@ impl Group {
 impl fmt::Display for Group {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Multicast { address, interface } => write!(f, "multicast {address} on {interface}"),
+            Self::Multicast { address, interface } => {
+                write!(f, "multicast {address} on {interface}")
+            }
             Self::Unicast { members } => write!(f, "unicast to {}", list(members)),
         }
     }
 }
 
-pub(crate) fn join_multicast(address: Address, interface: &LocalInterface) -> Result<UdpSocket, JoinError> {
-    let refused = |source| JoinError::Refused { address, interface: interface.name.clone(), source };
-    let socket = Socket::new(Domain::for_address(address.into()), Type::DGRAM, Some(Protocol::UDP)).map_err(refused)?;
+pub(crate) fn join_multicast(
+    address: Address,
+    interface: &LocalInterface,
+) -> Result<UdpSocket, JoinError> {
+    let refused = |source| JoinError::Refused {
+        address,
+        interface: interface.name.clone(),
+        source,
+    };
+    let socket = Socket::new(
+        Domain::for_address(address.into()),
+        Type::DGRAM,
+        Some(Protocol::UDP),
+    )
+    .map_err(refused)?;
     socket.set_reuse_address(true).map_err(refused)?;
     // The socket is bound to the group's address. Bound to any address it would receive all
     // datagrams to this port.
-    socket.bind(&SocketAddr::from(address).into()).map_err(|error| JoinError::bind(address, error))?;
+    socket
+        .bind(&SocketAddr::from(address).into())
+        .map_err(|error| JoinError::bind(address, error))?;
     receive_only_joined_groups(&socket, address.ip().is_ipv4()).map_err(refused)?;
     match address.ip() {
         IpAddr::V4(ip) => {
-            socket.join_multicast_v4_n(&ip, &interface.for_ipv4_groups()).map_err(refused)?;
+            socket
+                .join_multicast_v4_n(&ip, &interface.for_ipv4_groups())
+                .map_err(refused)?;
         }
         IpAddr::V6(ip) => {
-            socket.join_multicast_v6(&ip, interface.index).map_err(refused)?;
+            socket
+                .join_multicast_v6(&ip, interface.index)
+                .map_err(refused)?;
         }
     }
     tracing::debug!(%address, interface = interface.name, "joined a multicast group");
@@ -211,5 +240,9 @@ fn is_reserved(ip: IpAddr) -> bool {
 }
 
 fn list(addresses: &[Address]) -> String {
-    addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    addresses
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use hovercraft_core::admin::{AdminCommand, AdminReply, Entries, EntriesReport, LogStatus, Precondition};
+use hovercraft_core::admin::{
+    AdminCommand, AdminReply, Entries, EntriesReport, LogStatus, Precondition,
+};
 use hovercraft_core::id::{ClusterId, LogIndex};
 use hovercraft_core::snapshot::{CHUNK_LEN, ChunkWindow};
 use hovercraft_core::storage::StoredRecord;
@@ -67,7 +69,8 @@ impl Assembly {
             while let Some(record) = StoredRecord::parse(&mut self.partial) {
                 self.records.push(record);
             }
-            self.is_complete = piece.len() != CHUNK_LEN || self.partial.len() > StoredRecord::LEN_MAX;
+            self.is_complete =
+                piece.len() != CHUNK_LEN || self.partial.len() > StoredRecord::LEN_MAX;
         }
     }
 
@@ -75,7 +78,11 @@ impl Assembly {
     /// keeps the node's walk through its log short.
     fn query(&self, number: u64, last: LogIndex) -> Entries {
         let offset = self.partial.len() as u64 + (number - self.next) * CHUNK_LEN as u64;
-        Entries { first: self.first + self.records.len() as u64, last: Some(last), offset }
+        Entries {
+            first: self.first + self.records.len() as u64,
+            last: Some(last),
+            offset,
+        }
     }
 }
 
@@ -87,9 +94,17 @@ impl Operator<dyn Transport + '_> {
     ///
     /// # Errors
     /// The node does not answer, or refuses.
-    pub fn entries(&mut self, address: Address, first: LogIndex) -> BoxFuture<'_, Result<Batch, OperatorError>> {
+    pub fn entries(
+        &mut self,
+        address: Address,
+        first: LogIndex,
+    ) -> BoxFuture<'_, Result<Batch, OperatorError>> {
         Box::pin(async move {
-            let request = encode(Entries { first, last: None, offset: 0 });
+            let request = encode(Entries {
+                first,
+                last: None,
+                offset: 0,
+            });
             let report = decode(address, &self.ask_one(address, request, SILENCE_MAX).await?)?;
             let cluster = ClusterId(report.cluster);
             let status = report.status.ok_or(OperatorError::Unreadable { address })?;
@@ -98,16 +113,29 @@ impl Operator<dyn Transport + '_> {
             assembly.add(0, report.piece);
 
             let mut in_flight = BTreeMap::new();
-            let copied = self.copy_pieces(address, cluster, status.executed, &mut assembly, &mut in_flight).await;
+            let copied = self
+                .copy_pieces(
+                    address,
+                    cluster,
+                    status.executed,
+                    &mut assembly,
+                    &mut in_flight,
+                )
+                .await;
             for ticket in in_flight.into_keys() {
                 self.cancel(ticket);
             }
-            self.transport.with_endpoint(|endpoint, _| endpoint.set_admin_wait(Duration::ZERO));
+            self.transport
+                .with_endpoint(|endpoint, _| endpoint.set_admin_wait(Duration::ZERO));
 
             // The records so far are valid, and a lasting error shows again in the next batch.
             match copied {
                 Err(error) if assembly.records.is_empty() => Err(error),
-                _ => Ok(Batch { cluster, status, records: assembly.records }),
+                _ => Ok(Batch {
+                    cluster,
+                    status,
+                    records: assembly.records,
+                }),
             }
         })
     }
@@ -121,7 +149,9 @@ impl Operator<dyn Transport + '_> {
         assembly: &mut Assembly,
         in_flight: &mut BTreeMap<Ticket, u64>,
     ) -> Result<(), OperatorError> {
-        let no_reply = || OperatorError::NoReply { asked: vec![address] };
+        let no_reply = || OperatorError::NoReply {
+            asked: vec![address],
+        };
         let end = self.now() + BATCH_TIME;
         let mut window = ChunkWindow::new(PIECES_AHEAD_MAX as usize);
         let mut unasked = assembly.next;
@@ -138,7 +168,8 @@ impl Operator<dyn Transport + '_> {
 
             // The client retransmits lost queries by itself.
             window.take_overtaken(self.now());
-            self.transport.with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
+            self.transport
+                .with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
             for number in (unasked..assembly.next + PIECES_AHEAD_MAX).take(window.room()) {
                 match self.submit(address, encode(assembly.query(number, last))) {
                     Err(SubmitError::Full { .. }) if !in_flight.is_empty() => break,
@@ -149,8 +180,12 @@ impl Operator<dyn Transport + '_> {
             }
 
             for completion in self.wait(TIMEOUT).await? {
-                let Some(number) = in_flight.remove(&completion.ticket) else { continue };
-                let Outcome::Ok(reply) = completion.outcome else { return Err(no_reply()) };
+                let Some(number) = in_flight.remove(&completion.ticket) else {
+                    continue;
+                };
+                let Outcome::Ok(reply) = completion.outcome else {
+                    return Err(no_reply());
+                };
                 heard_at = self.now();
                 window.arrived(heard_at, number);
 
@@ -185,19 +220,34 @@ mod tests {
     use super::*;
 
     fn record(body_len: usize) -> StoredRecord {
-        StoredRecord { term: 1, entry: [7; _], body: vec![body_len as u8; body_len].into() }
+        StoredRecord {
+            term: 1,
+            entry: [7; _],
+            body: vec![body_len as u8; body_len].into(),
+        }
     }
 
     #[test]
     fn pieces_in_any_order_give_the_records_and_move_the_anchor_of_later_queries() {
         let records = [record(10), record(3 * CHUNK_LEN), record(0)];
-        let stream: Vec<u8> = records.iter().flat_map(|record| [&record.head()[..], &record.body].concat()).collect();
-        let piece = |number: usize| Bytes::copy_from_slice(stream.chunks(CHUNK_LEN).nth(number).unwrap());
+        let stream: Vec<u8> = records
+            .iter()
+            .flat_map(|record| [&record.head()[..], &record.body].concat())
+            .collect();
+        let piece =
+            |number: usize| Bytes::copy_from_slice(stream.chunks(CHUNK_LEN).nth(number).unwrap());
 
         let mut assembly = Assembly::new(5);
         assembly.add(0, piece(0));
         let offset = (2 * CHUNK_LEN - StoredRecord::HEAD_LEN - 10) as u64;
-        assert_eq!(assembly.query(2, 9), Entries { first: 6, last: Some(9), offset });
+        assert_eq!(
+            assembly.query(2, 9),
+            Entries {
+                first: 6,
+                last: Some(9),
+                offset
+            }
+        );
 
         for number in [3, 2, 1] {
             assert!(!assembly.is_complete);

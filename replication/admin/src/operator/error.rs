@@ -14,8 +14,9 @@ use r2p2::client::SubmitError;
 pub enum OperatorError {
     /// No node answered.
     #[error(
-        "no node answers at {}; read their logs or `/readyz` for the reason. If they run and report no fault, check \
-         that these are their addresses, and that this program has the key of the cluster",
+        "no node answers at {}; read their logs or `/readyz` for the reason. If they run and \
+         report no fault, check that these are their addresses, and that this program has the key \
+         of the cluster",
         asked.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     NoReply {
@@ -28,8 +29,8 @@ pub enum OperatorError {
     Waiting(String),
     /// The reply cannot be decoded.
     #[error(
-        "the reply from {address} is not from a node of this version; check that it is the `requests` address of a \
-         node, and that the node runs the same version of this program"
+        "the reply from {address} is not from a node of this version; check that it is the \
+         `requests` address of a node, and that the node runs the same version of this program"
     )]
     Unreadable {
         /// The address asked.
@@ -43,8 +44,8 @@ pub enum OperatorError {
     },
     /// The group has no leader, so nothing can be changed.
     #[error(
-        "the group (membership epoch {epoch}) has no leader; a majority of its voters must be running, see \
-         `hovercraft status`"
+        "the group (membership epoch {epoch}) has no leader; a majority of its voters must be \
+         running, see `hovercraft status`"
     )]
     NoLeader {
         /// Epoch of the newest known membership.
@@ -59,8 +60,8 @@ pub enum OperatorError {
     Refused(Refusal),
     /// The node belongs to another group than the configuration names.
     #[error(
-        "the node at {address} belongs to group {}, but this configuration is for group {}; check `group` and the \
-         addresses",
+        "the node at {address} belongs to group {}, but this configuration is for group {}; check \
+         `group` and the addresses",
         found.0,
         configured.0
     )]
@@ -74,8 +75,8 @@ pub enum OperatorError {
     },
     /// The node belongs to another cluster than the one that the command has chosen.
     #[error(
-        "the node at {address} belongs to another cluster ({found}) than the one this command is for ({chosen}); \
-         `hovercraft status` lists the nodes of each cluster"
+        "the node at {address} belongs to another cluster ({found}) than the one this command is \
+         for ({chosen}); `hovercraft status` lists the nodes of each cluster"
     )]
     OtherCluster {
         /// The address asked.
@@ -87,18 +88,23 @@ pub enum OperatorError {
     },
     /// Two clusters have a leader. Each is given with the address of its leader.
     #[error(
-        "two clusters have a leader: {} at {}, and {} at {}. `hovercraft status` lists their nodes. Stop those of \
-         the one that you do not want, or use a configuration that only lists the other",
+        "two clusters have a leader: {} at {}, and {} at {}. `hovercraft status` lists their \
+         nodes. Stop those of the one that you do not want, or use a configuration that only lists \
+         the other",
         .0[0].0, .0[0].1, .0[1].0, .0[1].1
     )]
     TwoClusters([(ClusterId, Address); 2]),
     /// The node that a command was to add or remove has had another incarnation since it started.
-    #[error("the group has added or removed {0} meanwhile; check `hovercraft status` before you repeat the command")]
+    #[error(
+        "the group has added or removed {0} meanwhile; check `hovercraft status` before you \
+         repeat the command"
+    )]
     OtherIncarnation(NodeId),
     /// Recovery is refused, because a node knows a leader.
     #[error(
-        "the node at {address} reports that {leader} leads, so there is nothing to recover, and nothing was \
-         changed. Recovering would split it into two clusters; remove lost nodes with `hovercraft cluster remove`"
+        "the node at {address} reports that {leader} leads, so there is nothing to recover, and \
+         nothing was changed. Recovering would split it into two clusters; remove lost nodes with \
+         `hovercraft cluster remove`"
     )]
     HasLeader {
         /// The node that has reported the leader.
@@ -108,13 +114,14 @@ pub enum OperatorError {
     },
     /// The leader has started to add the node, but has not committed the membership change.
     #[error(
-        "the leader has started to add the node, but could not commit that; a majority of the voters must be running"
+        "the leader has started to add the node, but could not commit that; a majority of the \
+         voters must be running"
     )]
     NotCommitted,
     /// The membership change has started, but is not complete within the time limit.
     #[error(
-        "the change has started but is not complete yet (membership epoch {epoch}); `hovercraft status` \
-         shows its progress"
+        "the change has started but is not complete yet (membership epoch {epoch}); `hovercraft \
+         status` shows its progress"
     )]
     NotYet {
         /// Epoch of the newest known membership.
@@ -153,20 +160,23 @@ impl OperatorError {
 pub enum InitError {
     /// A node has data, so a cluster has begun before.
     #[error(
-        "{0} has data, so this cluster has begun already, and nothing was changed. A node without data joins by itself \
-         while a majority runs; `hovercraft status` says what it waits for"
+        "{0} has data, so this cluster has begun already, and nothing was changed. A node without \
+         data joins by itself while a majority runs; `hovercraft status` says what it waits for"
     )]
     HasData(NodeId),
     /// The given node has no data itself, but receives messages from another node that does.
     /// `cluster init` did not query that other node, and has changed nothing.
-    #[error("{0} has no data, but hears a node that has, so nothing was changed; `hovercraft status` says more")]
+    #[error(
+        "{0} has no data, but hears a node that has, so nothing was changed; `hovercraft status` \
+         says more"
+    )]
     HearsData(NodeId),
     /// These nodes have not answered, so `cluster init` cannot rule out that they already have
     /// data.
     #[error(
-        "these nodes do not answer, so nothing was changed: {}. Read their logs, and start those that do not run. If \
-         they report no fault, check addresses and key file. `hovercraft cluster init --without ID` begins \
-         without a node that has never run or is lost for good",
+        "these nodes do not answer, so nothing was changed: {}. Read their logs, and start those \
+         that do not run. If they report no fault, check addresses and key file. `hovercraft \
+         cluster init --without ID` begins without a node that has never run or is lost for good",
         .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     Silent(Vec<NodeId>),
@@ -180,8 +190,9 @@ pub enum InitError {
     /// The command `cluster init` was sent to the nodes, but the cluster does not serve requests
     /// yet.
     #[error(
-        "a cluster may have begun, but does not serve yet: {0}. `hovercraft status` shows the state of each node. If \
-         too few of them have data for a majority, stop all, empty their data directories, and repeat the command"
+        "a cluster may have begun, but does not serve yet: {0}. `hovercraft status` shows the \
+         state of each node. If too few of them have data for a majority, stop all, empty their \
+         data directories, and repeat the command"
     )]
     Incomplete(OperatorError),
 }
@@ -219,19 +230,24 @@ pub enum BackupError {
     NoSuchNode,
     /// No node is known to have all acknowledged writes.
     #[error(
-        "{0}, so no node is known to have all acknowledged writes; start the missing nodes, or choose a node with \
-         --from"
+        "{0}, so no node is known to have all acknowledged writes; start the missing nodes, or \
+         choose a node with --from"
     )]
     NoLeader(String),
     /// The node has not taken a snapshot in time.
-    #[error("the node at {0} has not taken a snapshot in time; read its log, or wait longer with --timeout SECONDS")]
+    #[error(
+        "the node at {0} has not taken a snapshot in time; read its log, or wait longer with \
+         --timeout SECONDS"
+    )]
     NotTaken(Address),
     /// The time limit has passed during the copy. The value is the percentage that was copied.
     #[error("only {0} % of the backup were copied in time; wait longer with --timeout SECONDS")]
     Incomplete(u64),
     /// The backup received from the node at this address differs from the snapshot that the node
     /// announced.
-    #[error("the copy received from {0} differs from the snapshot that the node announced; try again")]
+    #[error(
+        "the copy received from {0} differs from the snapshot that the node announced; try again"
+    )]
     Damaged(Address),
 }
 

@@ -48,8 +48,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::admin::{
-    AdminCommand, AdminReply, Applicant, Chunk, ChunkReport, Founders, MembersReport, Operation, Precondition, Query,
-    RefusalReason, Release, ServiceReport, SnapshotsReport, cluster_of, node_id,
+    AdminCommand, AdminReply, Applicant, Chunk, ChunkReport, Founders, MembersReport, Operation,
+    Precondition, Query, RefusalReason, Release, ServiceReport, SnapshotsReport, cluster_of,
+    node_id,
 };
 use hovercraft_core::client::LastError;
 use hovercraft_core::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
@@ -134,7 +135,11 @@ impl Attempts {
     /// # Errors
     /// [`OperatorError::OtherIncarnation`] if the command would now add or remove another
     /// incarnation than at its first attempt.
-    fn precondition(&mut self, command: &AdminCommand, report: &MembersReport) -> Result<Precondition, OperatorError> {
+    fn precondition(
+        &mut self,
+        command: &AdminCommand,
+        report: &MembersReport,
+    ) -> Result<Precondition, OperatorError> {
         let membership = &report.membership;
         let node = match command {
             AdminCommand::Add(application) => application.announced_node(),
@@ -178,8 +183,14 @@ impl<T: Transport> Operator<T> {
     /// Creates a client that sends administrative commands to a cluster through `transport`. This
     /// call sends nothing.
     pub fn new(mut transport: T) -> Self {
-        let group = <dyn Transport>::with_endpoint(&mut transport, |endpoint, _| endpoint.group_id());
-        Self { learnt: Vec::new(), target: Target::new(group), pace: Pace::default(), transport }
+        let group =
+            <dyn Transport>::with_endpoint(&mut transport, |endpoint, _| endpoint.group_id());
+        Self {
+            learnt: Vec::new(),
+            target: Target::new(group),
+            pace: Pace::default(),
+            transport,
+        }
     }
 
     /// Returns another cluster of the group that has answered when this operator chose its cluster,
@@ -227,8 +238,14 @@ impl Operator<dyn Transport + '_> {
     ///
     /// # Errors
     /// Why the node sent no status, and what to do about it.
-    pub async fn status(&mut self, address: Address, timeout: Duration) -> Result<StatusReport, OperatorError> {
-        let reply = self.ask_one(address, Query::Status.encode(), timeout).await?;
+    pub async fn status(
+        &mut self,
+        address: Address,
+        timeout: Duration,
+    ) -> Result<StatusReport, OperatorError> {
+        let reply = self
+            .ask_one(address, Query::Status.encode(), timeout)
+            .await?;
         StatusReport::decode(reply).map_err(|_| OperatorError::Unreadable { address })
     }
 
@@ -242,7 +259,10 @@ impl Operator<dyn Transport + '_> {
         timeout: Duration,
     ) -> Result<Vec<StatusReport>, OperatorError> {
         let replies = self.ask(addresses, Query::Status.encode(), timeout).await?;
-        Ok(replies.into_iter().filter_map(|(_, reply)| StatusReport::decode(reply?).ok()).collect())
+        Ok(replies
+            .into_iter()
+            .filter_map(|(_, reply)| StatusReport::decode(reply?).ok())
+            .collect())
     }
 
     /// Returns the newest membership that any node reports within `timeout`. Unless a cluster is
@@ -255,7 +275,10 @@ impl Operator<dyn Transport + '_> {
     /// [`OperatorError::NoReply`] if no node has answered, and [`OperatorError::TwoClusters`] if
     /// the choice is ambiguous. If the only answers came from nodes that are waiting for a cluster,
     /// or that belong to another group or cluster, the error says so.
-    pub fn members(&mut self, timeout: Duration) -> BoxFuture<'_, Result<MembersReport, OperatorError>> {
+    pub fn members(
+        &mut self,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<MembersReport, OperatorError>> {
         Box::pin(async move {
             let end = self.now() + timeout;
             let mut newest: Option<MembersReport> = None;
@@ -264,17 +287,33 @@ impl Operator<dyn Transport + '_> {
             loop {
                 let known = self.known_addresses();
                 let target = self.target;
-                let grace = if target.is_chosen() { GRACE } else { GRACE_FOR_CHOICE };
-                let grace_after = |replies: &Replies| is_agreed(&reports_for(target, replies)).then_some(grace);
+                let grace = if target.is_chosen() {
+                    GRACE
+                } else {
+                    GRACE_FOR_CHOICE
+                };
+                let grace_after =
+                    |replies: &Replies| is_agreed(&reports_for(target, replies)).then_some(grace);
                 let timeout = end.since(self.now()).min(TIMEOUT);
-                let replies = self.ask_until(&known, Query::Members.encode(), timeout, grace_after).await?;
+                let replies = self
+                    .ask_until(&known, Query::Members.encode(), timeout, grace_after)
+                    .await?;
 
                 self.target.choose_among(&reports_for(target, &replies))?;
                 let reports = reports_for(self.target, &replies);
                 let earlier = newest.filter(|report| self.target.includes(report));
-                newest = reports.iter().map(|(_, report)| report.clone()).chain(earlier).max_by_key(order);
+                newest = reports
+                    .iter()
+                    .map(|(_, report)| report.clone())
+                    .chain(earlier)
+                    .max_by_key(order);
                 if let Some(report) = &newest {
-                    self.learnt = report.membership.members.values().map(|member| member.addresses.requests).collect();
+                    self.learnt = report
+                        .membership
+                        .members
+                        .values()
+                        .map(|member| member.addresses.requests)
+                        .collect();
                     let has_asked_all = self.learnt.iter().all(|at| known.contains(at));
                     if report.leader.is_some() && (has_asked_all || is_agreed(&reports)) {
                         return Ok(report.clone());
@@ -284,13 +323,17 @@ impl Operator<dyn Transport + '_> {
                 for (at, reply) in &replies {
                     match reply.as_ref().map(|reply| self.decode_members(*at, reply)) {
                         None => {}
-                        Some(Ok(_) | Err(OperatorError::Unreadable { .. })) => _ = refusals.remove(at),
+                        Some(Ok(_) | Err(OperatorError::Unreadable { .. })) => {
+                            _ = refusals.remove(at)
+                        }
                         Some(Err(refusal)) => _ = refusals.insert(*at, refusal),
                     }
                 }
-                let have_all_refused = !known.is_empty() && known.iter().all(|at| refusals.contains_key(at));
+                let have_all_refused =
+                    !known.is_empty() && known.iter().all(|at| refusals.contains_key(at));
                 if self.now() >= end || newest.is_none() && have_all_refused {
-                    return newest.ok_or_else(|| explain_absence(refusals.into_values().collect(), known));
+                    return newest
+                        .ok_or_else(|| explain_absence(refusals.into_values().collect(), known));
                 }
                 self.pause().await?;
             }
@@ -300,8 +343,15 @@ impl Operator<dyn Transport + '_> {
     /// Returns the seeds, which change when their names get other addresses, and the last known
     /// members.
     fn known_addresses(&mut self) -> Vec<Address> {
-        let mut known = self.transport.with_endpoint(|endpoint, _| endpoint.seeds().to_vec());
-        let further: Vec<Address> = self.learnt.iter().copied().filter(|at| !known.contains(at)).collect();
+        let mut known = self
+            .transport
+            .with_endpoint(|endpoint, _| endpoint.seeds().to_vec());
+        let further: Vec<Address> = self
+            .learnt
+            .iter()
+            .copied()
+            .filter(|at| !known.contains(at))
+            .collect();
         known.extend(further);
         known
     }
@@ -310,12 +360,22 @@ impl Operator<dyn Transport + '_> {
     ///
     /// # Errors
     /// Why the node sent no report, or that it belongs to another group or cluster.
-    pub async fn members_of(&mut self, address: Address, timeout: Duration) -> Result<MembersReport, OperatorError> {
-        let reply = self.ask_one(address, Query::Members.encode(), timeout).await?;
+    pub async fn members_of(
+        &mut self,
+        address: Address,
+        timeout: Duration,
+    ) -> Result<MembersReport, OperatorError> {
+        let reply = self
+            .ask_one(address, Query::Members.encode(), timeout)
+            .await?;
         self.decode_members(address, &reply)
     }
 
-    fn decode_members(&self, address: Address, reply: &[u8]) -> Result<MembersReport, OperatorError> {
+    fn decode_members(
+        &self,
+        address: Address,
+        reply: &[u8],
+    ) -> Result<MembersReport, OperatorError> {
         if let Some(refusal) = AdminReply::waiting(reply) {
             return Err(OperatorError::Waiting(refusal.text));
         }
@@ -335,15 +395,19 @@ impl Operator<dyn Transport + '_> {
         let cluster_in = |replies: &Replies| {
             replies.iter().find_map(|(at, reply)| {
                 let status = StatusReport::decode(reply.clone()?).ok()?;
-                let is_meant = status.node == u32::from(node) && target.check_group(*at, GroupId(status.group)).is_ok();
+                let is_meant = status.node == u32::from(node)
+                    && target.check_group(*at, GroupId(status.group)).is_ok();
                 is_meant.then_some(ClusterId(status.cluster))
             })
         };
 
         let known = self.known_addresses();
         let grace_after = |replies: &Replies| cluster_in(replies).map(|_| Duration::ZERO);
-        let replies = self.ask_until(&known, Query::Status.encode(), TIMEOUT, grace_after).await?;
-        self.target.choose(cluster_in(&replies).unwrap_or(ClusterId::UNKNOWN));
+        let replies = self
+            .ask_until(&known, Query::Status.encode(), TIMEOUT, grace_after)
+            .await?;
+        self.target
+            .choose(cluster_in(&replies).unwrap_or(ClusterId::UNKNOWN));
         Ok(())
     }
 
@@ -352,19 +416,32 @@ impl Operator<dyn Transport + '_> {
     /// # Errors
     /// [`OperatorError::NoLeader`] if the group has no leader, [`OperatorError::NoReply`] if no
     /// node has answered.
-    pub async fn members_by_leader(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
+    pub async fn members_by_leader(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<MembersReport, OperatorError> {
         let end = self.now() + timeout;
         loop {
             let report = self.members(end.since(self.now())).await?;
             if let Some((id, leader)) = report.leader() {
-                let replies = self.ask(&[leader.addresses.requests], Query::Members.encode(), TIMEOUT).await?;
-                let theirs = reports_for(self.target, &replies).pop().map(|(_, report)| report);
+                let replies = self
+                    .ask(
+                        &[leader.addresses.requests],
+                        Query::Members.encode(),
+                        TIMEOUT,
+                    )
+                    .await?;
+                let theirs = reports_for(self.target, &replies)
+                    .pop()
+                    .map(|(_, report)| report);
                 if let Some(theirs) = theirs.filter(|theirs| theirs.leader == Some(id.node())) {
                     return Ok(theirs);
                 }
             }
             if self.now() >= end {
-                return Err(OperatorError::NoLeader { epoch: report.membership.epoch });
+                return Err(OperatorError::NoLeader {
+                    epoch: report.membership.epoch,
+                });
             }
             self.pause().await?;
         }
@@ -379,13 +456,18 @@ impl Operator<dyn Transport + '_> {
     pub async fn service(&mut self, timeout: Duration) -> Result<Arc<Descriptor>, OperatorError> {
         let end = self.now() + timeout;
         loop {
-            let report = self.members_by_leader(end.since(self.now()).max(TIMEOUT)).await?;
-            let leader = Vec::from_iter(report.leader().map(|(_, leader)| leader.addresses.requests));
+            let report = self
+                .members_by_leader(end.since(self.now()).max(TIMEOUT))
+                .await?;
+            let leader =
+                Vec::from_iter(report.leader().map(|(_, leader)| leader.addresses.requests));
             if let Some(service) = self.service_of(&leader, TIMEOUT).await? {
                 return Ok(service);
             }
             if self.now() >= end {
-                return Err(OperatorError::NoLeader { epoch: report.membership.epoch });
+                return Err(OperatorError::NoLeader {
+                    epoch: report.membership.epoch,
+                });
             }
             self.pause().await?;
         }
@@ -402,9 +484,18 @@ impl Operator<dyn Transport + '_> {
         nodes: &[Address],
         timeout: Duration,
     ) -> Result<Option<Arc<Descriptor>>, OperatorError> {
-        let grace_after = |replies: &Replies| replies.iter().any(|(_, reply)| reply.is_some()).then_some(GRACE);
-        let replies = self.ask_until(nodes, Query::Service.encode(), timeout, grace_after).await?;
-        let services = replies.into_iter().filter_map(|(_, reply)| ServiceReport::decode(&reply?)?.in_force);
+        let grace_after = |replies: &Replies| {
+            replies
+                .iter()
+                .any(|(_, reply)| reply.is_some())
+                .then_some(GRACE)
+        };
+        let replies = self
+            .ask_until(nodes, Query::Service.encode(), timeout, grace_after)
+            .await?;
+        let services = replies
+            .into_iter()
+            .filter_map(|(_, reply)| ServiceReport::decode(&reply?)?.in_force);
         Ok(services.max_by_key(|service| service.version()))
     }
 
@@ -426,7 +517,8 @@ impl Operator<dyn Transport + '_> {
             let mut attempts = Attempts::default();
             loop {
                 if let Some(report) = self.members_for(&mut attempts, end).await?
-                    && let Some(accepted) = self.attempt(command, &report, &mut attempts, end).await?
+                    && let Some(accepted) =
+                        self.attempt(command, &report, &mut attempts, end).await?
                 {
                     return Ok(accepted);
                 }
@@ -469,7 +561,9 @@ impl Operator<dyn Transport + '_> {
         end: Instant,
     ) -> Result<Option<Accepted>, OperatorError> {
         let Some(to) = report.leader().map(|(_, leader)| leader.addresses.requests) else {
-            attempts.failure = Some(OperatorError::NoLeader { epoch: report.membership.epoch });
+            attempts.failure = Some(OperatorError::NoLeader {
+                epoch: report.membership.epoch,
+            });
             return Ok(None);
         };
         let refused_since = attempts.refused_since.take().filter(|(by, _)| *by == to);
@@ -478,7 +572,10 @@ impl Operator<dyn Transport + '_> {
         if command.has_precondition() {
             match self.members_of(to, timeout).await {
                 Ok(seen) => precondition = attempts.precondition(command, &seen)?,
-                Err(error) if error.is_silence() || matches!(error, OperatorError::OtherCluster { .. }) => {
+                Err(error)
+                    if error.is_silence()
+                        || matches!(error, OperatorError::OtherCluster { .. }) =>
+                {
                     attempts.failure.get_or_insert(error);
                     return Ok(None);
                 }
@@ -504,9 +601,13 @@ impl Operator<dyn Transport + '_> {
                 let reason = refusal.reason;
                 let error = OperatorError::Refused(refusal);
                 match reason {
-                    RefusalReason::NotLeader | RefusalReason::Busy | RefusalReason::Outdated => error,
+                    RefusalReason::NotLeader | RefusalReason::Busy | RefusalReason::Outdated => {
+                        error
+                    }
                     RefusalReason::NoQuorum | RefusalReason::Conflict => {
-                        let (_, since) = *attempts.refused_since.insert(refused_since.unwrap_or((to, now)));
+                        let (_, since) = *attempts
+                            .refused_since
+                            .insert(refused_since.unwrap_or((to, now)));
                         if now.since(since) >= REFUSAL_LASTS {
                             return Err(error);
                         }
@@ -560,10 +661,16 @@ impl Operator<dyn Transport + '_> {
         precondition: Precondition,
         timeout: Duration,
     ) -> Result<Accepted, OperatorError> {
-        let reply = self.ask_one(address, command.encode_with(precondition), timeout).await?;
+        let reply = self
+            .ask_one(address, command.encode_with(precondition), timeout)
+            .await?;
         match AdminReply::decode(&reply) {
             None => Err(OperatorError::Unreadable { address }),
-            Some(AdminReply::Accepted { epoch, member }) => Ok(Accepted { by: address, epoch, member }),
+            Some(AdminReply::Accepted { epoch, member }) => Ok(Accepted {
+                by: address,
+                epoch,
+                member,
+            }),
             Some(AdminReply::Refused(refusal)) => Err(OperatorError::Refused(refusal)),
         }
     }
@@ -583,7 +690,8 @@ impl Operator<dyn Transport + '_> {
         timeout: Duration,
         mut done: impl FnMut(&MembersReport) -> bool,
     ) -> Result<MembersReport, OperatorError> {
-        self.insist(command, timeout, Goal::Members(&mut done)).await
+        self.insist(command, timeout, Goal::Members(&mut done))
+            .await
     }
 
     /// Sends `command` to the leader, and waits until `done` returns true for the leader's status
@@ -598,7 +706,9 @@ impl Operator<dyn Transport + '_> {
         timeout: Duration,
         mut done: impl FnMut(&StatusReport) -> bool,
     ) -> Result<(), OperatorError> {
-        self.insist(command, timeout, Goal::Leader(&mut done)).await.map(|_| ())
+        self.insist(command, timeout, Goal::Leader(&mut done))
+            .await
+            .map(|_| ())
     }
 
     /// Adds a node to the membership before its process is started, unless it is a member already.
@@ -615,7 +725,10 @@ impl Operator<dyn Transport + '_> {
     ) -> Result<MembersReport, OperatorError> {
         let command = AdminCommand::Add(Applicant::announced(node, addresses, learner).into());
         let is_added = |report: &MembersReport| {
-            report.membership.of_node(node).is_some_and(|(_, member)| member.role != MemberRole::Leaving)
+            report
+                .membership
+                .of_node(node)
+                .is_some_and(|(_, member)| member.role != MemberRole::Leaving)
         };
         self.carry_out(&command, timeout, is_added).await
     }
@@ -625,9 +738,14 @@ impl Operator<dyn Transport + '_> {
     ///
     /// # Errors
     /// The errors of [`Operator::carry_out`].
-    pub async fn remove(&mut self, node: NodeId, timeout: Duration) -> Result<MembersReport, OperatorError> {
+    pub async fn remove(
+        &mut self,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Result<MembersReport, OperatorError> {
         let is_removed = |report: &MembersReport| !report.membership.expects(node);
-        self.carry_out(&AdminCommand::Remove(node.into()), timeout, is_removed).await
+        self.carry_out(&AdminCommand::Remove(node.into()), timeout, is_removed)
+            .await
     }
 
     /// Transfers the leadership to the node `to`; with `None`, to any other node. Returns the
@@ -642,18 +760,37 @@ impl Operator<dyn Transport + '_> {
     ) -> Result<(NodeId, MembersReport), TransferError> {
         let report = self.members(timeout).await?;
         let before = report.leader.ok_or(TransferError::NoLeader)?;
-        if to.is_none() && report.membership.incoming().all(|voter| voter.node() == before) {
+        if to.is_none()
+            && report
+                .membership
+                .incoming()
+                .all(|voter| voter.node() == before)
+        {
             return Err(TransferError::OnlyVoter);
         }
         // A diverged leader hands over at once, so each repetition would cause two elections.
         if let Some((id, member)) = to.and_then(|to| report.membership.of_node(to))
-            && self.status(member.addresses.requests, TIMEOUT).await.is_ok_and(|status| status.diverged_at.is_some())
+            && self
+                .status(member.addresses.requests, TIMEOUT)
+                .await
+                .is_ok_and(|status| status.diverged_at.is_some())
         {
             return Err(TransferError::Diverged(id.node()));
         }
-        let is_done =
-            |report: &MembersReport| report.leader.is_some_and(|now| to.map_or(now != before, |to| now == to));
-        Ok((before, self.carry_out(&AdminCommand::Transfer(to.map_or(0, u32::from)), timeout, is_done).await?))
+        let is_done = |report: &MembersReport| {
+            report
+                .leader
+                .is_some_and(|now| to.map_or(now != before, |to| now == to))
+        };
+        Ok((
+            before,
+            self.carry_out(
+                &AdminCommand::Transfer(to.map_or(0, u32::from)),
+                timeout,
+                is_done,
+            )
+            .await?,
+        ))
     }
 
     /// Puts upgrades on hold: the current version of the service stays in force, even when all
@@ -662,7 +799,10 @@ impl Operator<dyn Transport + '_> {
     /// # Errors
     /// The errors of [`Operator::carry_out`].
     pub async fn hold_upgrade(&mut self, timeout: Duration) -> Result<(), OperatorError> {
-        self.settle(&AdminCommand::Hold(()), timeout, |leader| leader.is_upgrade_held).await
+        self.settle(&AdminCommand::Hold(()), timeout, |leader| {
+            leader.is_upgrade_held
+        })
+        .await
     }
 
     /// Skips the operation of the entry at `index` on which the leader's service has panicked, and
@@ -677,12 +817,21 @@ impl Operator<dyn Transport + '_> {
     /// [`OperatorError::Unready`] if the leader still replays its log after an earlier skip.
     pub async fn skip(&mut self, index: LogIndex, timeout: Duration) -> Result<(), OperatorError> {
         let end = self.now() + timeout;
-        let halted_in =
-            |status: &StatusReport| u8::try_from(status.halted_position).ok().filter(|_| status.halted == Some(index));
+        let halted_in = |status: &StatusReport| {
+            u8::try_from(status.halted_position)
+                .ok()
+                .filter(|_| status.halted == Some(index))
+        };
         let position = loop {
-            let report = self.members_by_leader(end.since(self.now()).max(STEADY)).await?;
-            let Some((_, leader)) = report.leader() else { break 0 };
-            let status = self.status(leader.addresses.requests, end.since(self.now()).max(STEADY)).await?;
+            let report = self
+                .members_by_leader(end.since(self.now()).max(STEADY))
+                .await?;
+            let Some((_, leader)) = report.leader() else {
+                break 0;
+            };
+            let status = self
+                .status(leader.addresses.requests, end.since(self.now()).max(STEADY))
+                .await?;
             match halted_in(&status) {
                 Some(position) => break position,
                 None if !status.skipped.contains(&index) => break 0,
@@ -691,14 +840,25 @@ impl Operator<dyn Transport + '_> {
                 // operation.
                 None if self.now() < end => self.pause().await?,
                 None => {
-                    let reasons = vec![format!("the leader has not executed entry {index} again yet")];
+                    let reasons = vec![format!(
+                        "the leader has not executed entry {index} again yet"
+                    )];
                     return Err(OperatorError::Unready { timeout, reasons });
                 }
             }
         };
-        let is_done = |leader: &StatusReport| leader.skipped.contains(&index) && halted_in(leader) != Some(position);
-        self.settle(&AdminCommand::Skip(Operation { index, position: position.into() }), end.since(self.now()), is_done)
-            .await
+        let is_done = |leader: &StatusReport| {
+            leader.skipped.contains(&index) && halted_in(leader) != Some(position)
+        };
+        self.settle(
+            &AdminCommand::Skip(Operation {
+                index,
+                position: position.into(),
+            }),
+            end.since(self.now()),
+            is_done,
+        )
+        .await
     }
 
     /// Lets the cluster switch to a new service version again, after upgrades were put on hold. The
@@ -708,14 +868,24 @@ impl Operator<dyn Transport + '_> {
     ///
     /// # Errors
     /// The errors of [`Operator::carry_out`].
-    pub async fn release_upgrade(&mut self, without: &[NodeId], timeout: Duration) -> Result<(), OperatorError> {
+    pub async fn release_upgrade(
+        &mut self,
+        without: &[NodeId],
+        timeout: Duration,
+    ) -> Result<(), OperatorError> {
         let is_done = |leader: &StatusReport| {
-            let has_changed =
-                leader.version_in_force >= leader.program_version && leader.format_in_force >= leader.program_format;
-            !leader.is_upgrade_held && (has_changed || without.is_empty() && leader.upgrade_waits.is_some())
+            let has_changed = leader.version_in_force >= leader.program_version
+                && leader.format_in_force >= leader.program_format;
+            !leader.is_upgrade_held
+                && (has_changed || without.is_empty() && leader.upgrade_waits.is_some())
         };
         let without = without.iter().copied().map(u32::from).collect();
-        self.settle(&AdminCommand::Release(Release { without }), timeout, is_done).await
+        self.settle(
+            &AdminCommand::Release(Release { without }),
+            timeout,
+            is_done,
+        )
+        .await
     }
 
     /// Returns the status of the node at `address`, once its view of the leader has stayed
@@ -742,7 +912,9 @@ impl Operator<dyn Transport + '_> {
             }
             self.pause().await?;
             let leader = status.leader;
-            status = self.status(address, end.since(self.now()).max(STEADY)).await?;
+            status = self
+                .status(address, end.since(self.now()).max(STEADY))
+                .await?;
             if status.leader != leader {
                 since = self.now();
             }
@@ -767,15 +939,22 @@ impl Operator<dyn Transport + '_> {
     ) -> BoxFuture<'_, Result<Option<MembersReport>, OperatorError>> {
         Box::pin(async move {
             let end = self.now() + timeout;
-            let has_recovered =
-                |report: &MembersReport| report.leader == Some(node) && report.membership.members.len() == 1;
+            let has_recovered = |report: &MembersReport| {
+                report.leader == Some(node) && report.membership.members.len() == 1
+            };
             self.forget_cluster();
             let seen = self.members_of(address, timeout).await?;
             if has_recovered(&seen) {
                 return Ok(Some(seen));
             }
 
-            self.learn(seen.membership.members.values().map(|member| member.addresses.requests).collect());
+            self.learn(
+                seen.membership
+                    .members
+                    .values()
+                    .map(|member| member.addresses.requests)
+                    .collect(),
+            );
             let known = self.known_addresses();
             let replies = self.ask(&known, Query::Members.encode(), TIMEOUT).await?;
             for (address, report) in reports_for(self.target, &replies) {
@@ -786,13 +965,25 @@ impl Operator<dyn Transport + '_> {
 
             // From here on, the node may have acted although its replies are lost.
             let undecided = |error: OperatorError| {
-                if error.is_silence() { OperatorError::Undecided(Box::new(error)) } else { error }
+                if error.is_silence() {
+                    OperatorError::Undecided(Box::new(error))
+                } else {
+                    error
+                }
             };
-            self.send(address, &AdminCommand::Recover(node.into()), seen.precondition(), timeout)
-                .await
-                .map_err(undecided)?;
+            self.send(
+                address,
+                &AdminCommand::Recover(node.into()),
+                seen.precondition(),
+                timeout,
+            )
+            .await
+            .map_err(undecided)?;
             loop {
-                let report = self.members_of(address, end.since(self.now()).max(STEADY)).await.map_err(undecided)?;
+                let report = self
+                    .members_of(address, end.since(self.now()).max(STEADY))
+                    .await
+                    .map_err(undecided)?;
                 if has_recovered(&report) {
                     return Ok(Some(report));
                 }
@@ -833,21 +1024,31 @@ impl Operator<dyn Transport + '_> {
                         return Ok(report);
                     }
                     let now = self.now();
-                    let is_due = accepted.is_none_or(|(at, term)| term != report.term || now.since(at) >= RETRY_AFTER);
+                    let is_due = accepted.is_none_or(|(at, term)| {
+                        term != report.term || now.since(at) >= RETRY_AFTER
+                    });
                     if is_due
-                        && let Some(Accepted { epoch, .. }) = self.attempt(command, &report, &mut attempts, end).await?
+                        && let Some(Accepted { epoch, .. }) =
+                            self.attempt(command, &report, &mut attempts, end).await?
                     {
                         if matches!(command, AdminCommand::Add(_) | AdminCommand::Remove(_)) {
                             epoch_min = epoch;
                         }
                         accepted = Some((self.now(), report.term));
-                        attempts.failure = Some(OperatorError::NotYet { epoch: report.membership.epoch });
+                        attempts.failure = Some(OperatorError::NotYet {
+                            epoch: report.membership.epoch,
+                        });
                         continue;
                     }
                 }
                 if let Some(failure) = attempts.failure.take_if(|_| self.now() >= end) {
-                    let is_open = attempts.may_have_begun && !matches!(failure, OperatorError::NotYet { .. });
-                    return Err(if is_open { OperatorError::Undecided(Box::new(failure)) } else { failure });
+                    let is_open =
+                        attempts.may_have_begun && !matches!(failure, OperatorError::NotYet { .. });
+                    return Err(if is_open {
+                        OperatorError::Undecided(Box::new(failure))
+                    } else {
+                        failure
+                    });
                 }
                 self.pause().await?;
             }
@@ -856,33 +1057,44 @@ impl Operator<dyn Transport + '_> {
 
     /// Whether an operator's command has taken effect. `goal` tests either the membership in
     /// `report`, or the status of the leader that `report` names.
-    async fn is_reached(&mut self, goal: &mut Goal<'_>, report: &MembersReport) -> Result<bool, OperatorError> {
+    async fn is_reached(
+        &mut self,
+        goal: &mut Goal<'_>,
+        report: &MembersReport,
+    ) -> Result<bool, OperatorError> {
         match (goal, report.leader()) {
             (Goal::Members(done), _) => Ok(done(report)),
             (Goal::Leader(_), None) => Ok(false),
-            (Goal::Leader(done), Some((_, leader))) => match self.status(leader.addresses.requests, TIMEOUT).await {
-                Ok(status) => {
-                    let leads = matches!(status.role.as_str(), "leader" | "unreplicated");
-                    Ok(leads && !status.is_changing && done(&status))
+            (Goal::Leader(done), Some((_, leader))) => {
+                match self.status(leader.addresses.requests, TIMEOUT).await {
+                    Ok(status) => {
+                        let leads = matches!(status.role.as_str(), "leader" | "unreplicated");
+                        Ok(leads && !status.is_changing && done(&status))
+                    }
+                    Err(OperatorError::NoReply { .. }) => Ok(false),
+                    Err(error) => Err(error),
                 }
-                Err(OperatorError::NoReply { .. }) => Ok(false),
-                Err(error) => Err(error),
-            },
+            }
         }
     }
 
     fn submit(&mut self, to: Address, request: Bytes) -> Result<Ticket, SubmitError> {
-        self.transport.with_endpoint(|endpoint, now| endpoint.submit_admin(now, to, request))
+        self.transport
+            .with_endpoint(|endpoint, now| endpoint.submit_admin(now, to, request))
     }
 
     fn cancel(&mut self, ticket: Ticket) {
-        self.transport.with_endpoint(|endpoint, now| endpoint.cancel(now, ticket));
+        self.transport
+            .with_endpoint(|endpoint, now| endpoint.cancel(now, ticket));
     }
 
     /// Waits until at least one request has completed or `timeout` has passed, and returns all
     /// completed requests.
     async fn wait(&mut self, timeout: Duration) -> Result<Vec<Completion>, OperatorError> {
-        self.transport.completions(timeout).await.map_err(OperatorError::Socket)
+        self.transport
+            .completions(timeout)
+            .await
+            .map_err(OperatorError::Socket)
     }
 
     /// Returns the time on the transport's clock.
@@ -898,9 +1110,17 @@ impl Operator<dyn Transport + '_> {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, OperatorError>> {
         Box::pin(async move {
-            let reply = self.ask(&[address], request, timeout).await?.pop().and_then(|(_, reply)| reply);
-            let reply = reply.ok_or(OperatorError::NoReply { asked: vec![address] })?;
-            AdminReply::waiting(&reply).map_or(Ok(reply), |refusal| Err(OperatorError::Waiting(refusal.text)))
+            let reply = self
+                .ask(&[address], request, timeout)
+                .await?
+                .pop()
+                .and_then(|(_, reply)| reply);
+            let reply = reply.ok_or(OperatorError::NoReply {
+                asked: vec![address],
+            })?;
+            AdminReply::waiting(&reply).map_or(Ok(reply), |refusal| {
+                Err(OperatorError::Waiting(refusal.text))
+            })
         })
     }
 
@@ -925,7 +1145,8 @@ impl Operator<dyn Transport + '_> {
         grace_after: impl Fn(&Replies) -> Option<Duration>,
     ) -> Result<Vec<(Address, Option<Bytes>)>, OperatorError> {
         let mut end = self.now() + timeout;
-        let mut replies: Vec<(Address, Option<Bytes>)> = nodes.iter().map(|node| (*node, None)).collect();
+        let mut replies: Vec<(Address, Option<Bytes>)> =
+            nodes.iter().map(|node| (*node, None)).collect();
         // The client limits the number of requests in flight.
         let mut waiting = Vec::new();
         let mut next = 0;
@@ -947,7 +1168,12 @@ impl Operator<dyn Transport + '_> {
                 break;
             }
             for completion in self.wait(left).await? {
-                let Some(at) = waiting.iter().position(|(ticket, _)| *ticket == completion.ticket) else { continue };
+                let Some(at) = waiting
+                    .iter()
+                    .position(|(ticket, _)| *ticket == completion.ticket)
+                else {
+                    continue;
+                };
                 let (_, node) = waiting.swap_remove(at);
                 if let Outcome::Ok(reply) = completion.outcome {
                     replies[node].1 = Some(reply);
@@ -957,7 +1183,10 @@ impl Operator<dyn Transport + '_> {
                 end = end.min(self.now() + grace);
             }
         }
-        let longest = replies.iter().filter_map(|(_, reply)| reply.as_ref().map(Bytes::len)).max();
+        let longest = replies
+            .iter()
+            .filter_map(|(_, reply)| reply.as_ref().map(Bytes::len))
+            .max();
         self.pace.note(self.now(), longest.unwrap_or(0));
         // A node sends this refusal in place of any reply. It counts only if no node accepts the
         // key, because a node that lags behind may not know that a revocation was undone.
@@ -967,7 +1196,11 @@ impl Operator<dyn Transport + '_> {
                 (forbidden, *reply) = (Some(refusal), None);
             }
         }
-        match (forbidden, self.transport.with_endpoint(|endpoint, now| endpoint.last_error(now))) {
+        match (
+            forbidden,
+            self.transport
+                .with_endpoint(|endpoint, now| endpoint.last_error(now)),
+        ) {
             _ if replies.iter().any(|(_, reply)| reply.is_some()) => Ok(replies),
             (Some(refusal), _) => Err(OperatorError::Forbidden(refusal.text)),
             (None, LastError::Key(refusal)) => Err(OperatorError::Forbidden(refusal.to_string())),
@@ -1006,30 +1239,54 @@ type Replies = [(Address, Option<Bytes>)];
 
 /// Decodes the membership reports among `replies`, except those of other groups and clusters.
 fn reports_for(target: Target, replies: &Replies) -> Vec<(Address, MembersReport)> {
-    let reports = replies.iter().filter_map(|(at, reply)| Some((*at, MembersReport::decode(reply.as_ref()?)?)));
-    reports.filter(|(_, report)| target.includes(report)).collect()
+    let reports = replies
+        .iter()
+        .filter_map(|(at, reply)| Some((*at, MembersReport::decode(reply.as_ref()?)?)));
+    reports
+        .filter(|(_, report)| target.includes(report))
+        .collect()
 }
 
 /// Returns why none of the `asked` addresses has reported a membership, given their `refusals`.
 fn explain_absence(mut refusals: Vec<OperatorError>, asked: Vec<Address>) -> OperatorError {
     // A few nodes of another group or cluster do not explain why the others are silent.
-    let foreign = refusals.iter().filter(|refusal| !refusal.is_silence()).count();
+    let foreign = refusals
+        .iter()
+        .filter(|refusal| !refusal.is_silence())
+        .count();
     let are_most_foreign = 2 * foreign > asked.len();
     refusals.retain(|refusal| refusal.is_silence() != are_most_foreign);
-    refusals.into_iter().next().unwrap_or(OperatorError::NoReply { asked })
+    refusals
+        .into_iter()
+        .next()
+        .unwrap_or(OperatorError::NoReply { asked })
 }
 
 /// Returns a value by which reports sort from the oldest to the newest.
 fn order(report: &MembersReport) -> (u64, Term, bool) {
-    (report.membership.epoch, report.term, report.leader.is_some())
+    (
+        report.membership.epoch,
+        report.term,
+        report.leader.is_some(),
+    )
 }
 
 /// Whether a quorum of voters has reported the newest membership and its leader.
 fn is_agreed(all: &[(Address, MembersReport)]) -> bool {
-    let Some(newest) = all.iter().map(|(_, report)| report).max_by_key(|report| order(report)) else { return false };
+    let Some(newest) = all
+        .iter()
+        .map(|(_, report)| report)
+        .max_by_key(|report| order(report))
+    else {
+        return false;
+    };
     let agrees = |id| {
-        let address = newest.membership.get(id).map(|member| member.addresses.requests);
-        all.iter().any(|(at, report)| Some(*at) == address && order(report) == order(newest))
+        let address = newest
+            .membership
+            .get(id)
+            .map(|member| member.addresses.requests);
+        all.iter()
+            .any(|(at, report)| Some(*at) == address && order(report) == order(newest))
     };
     newest.leader.is_some() && newest.membership.is_quorum(agrees)
 }
@@ -1065,13 +1322,21 @@ impl Operator<dyn Transport + '_> {
     ) -> BoxFuture<'a, Result<MembersReport, InitError>> {
         Box::pin(async move {
             let end = self.now() + timeout;
-            if let Some(node) = without.iter().find(|node| nodes.iter().all(|known| known.node != **node)) {
-                return Err(InitError::Mismatch(format!("the configuration has no node {node}")));
+            if let Some(node) = without
+                .iter()
+                .find(|node| nodes.iter().all(|known| known.node != **node))
+            {
+                return Err(InitError::Mismatch(format!(
+                    "the configuration has no node {node}"
+                )));
             }
             let first = || nodes.iter().filter(|node| !node.joins);
-            let (given_up, all) = (first().filter(|node| without.contains(&node.node)).count(), first().count());
+            let given_up = first().filter(|node| without.contains(&node.node)).count();
+            let all = first().count();
             if 2 * given_up >= all {
-                let why = format!("without {given_up} of the {all} first members, no majority of them is left");
+                let why = format!(
+                    "without {given_up} of the {all} first members, no majority of them is left"
+                );
                 return Err(InitError::Mismatch(why));
             }
             // One round does not show that all nodes were without data at the same time. A node may
@@ -1081,10 +1346,14 @@ impl Operator<dyn Transport + '_> {
                 match self.waiting_processes(nodes, without).await {
                     Ok(found) if before.as_ref() == Some(&found) => break found,
                     Ok(_) if self.now() >= end + STEADY => {
-                        return Err(InitError::Mismatch("the nodes restart again and again".to_owned()));
+                        return Err(InitError::Mismatch(
+                            "the nodes restart again and again".to_owned(),
+                        ));
                     }
                     Ok(found) => before = Some(found),
-                    Err(InitError::Silent(_) | InitError::HearsData(_)) if self.now() < end => self.pause().await?,
+                    Err(InitError::Silent(_) | InitError::HearsData(_)) if self.now() < end => {
+                        self.pause().await?
+                    }
                     Err(error) => return Err(error),
                 }
             };
@@ -1093,8 +1362,19 @@ impl Operator<dyn Transport + '_> {
             let end = end.max(self.now() + STEADY);
             // One node decides between two commands that name different processes.
             let command = AdminCommand::Init(Founders::new(&boot_ids));
-            match self.send(named[0], &command, Precondition::default(), end.since(self.now())).await {
-                Ok(_) => self.complete_init(&named, &boot_ids, end).await.map_err(InitError::Incomplete),
+            match self
+                .send(
+                    named[0],
+                    &command,
+                    Precondition::default(),
+                    end.since(self.now()),
+                )
+                .await
+            {
+                Ok(_) => self
+                    .complete_init(&named, &boot_ids, end)
+                    .await
+                    .map_err(InitError::Incomplete),
                 Err(error @ OperatorError::NoReply { .. }) => Err(InitError::Incomplete(error)),
                 Err(error) => Err(error.into()),
             }
@@ -1110,23 +1390,43 @@ impl Operator<dyn Transport + '_> {
         without: &[NodeId],
     ) -> Result<BTreeMap<NodeId, u64>, InitError> {
         let addresses: Vec<Address> = nodes.iter().map(|node| node.address).collect();
-        let replies = self.ask(&addresses, Query::Status.encode(), TIMEOUT).await?;
-        let (mut boot_ids, mut silent, mut hearing, mut service) = (BTreeMap::new(), Vec::new(), None, None);
+        let replies = self
+            .ask(&addresses, Query::Status.encode(), TIMEOUT)
+            .await?;
+        let mut boot_ids = BTreeMap::new();
+        let mut silent = Vec::new();
+        let mut hearing = None;
+        let mut service = None;
         let mut has_run = false;
-        for (&ConfiguredNode { node, address, joins }, (_, reply)) in nodes.iter().zip(replies) {
+        for (
+            &ConfiguredNode {
+                node,
+                address,
+                joins,
+            },
+            (_, reply),
+        ) in nodes.iter().zip(replies)
+        {
             let mut boot_id = UNCLAIMED;
             if let Some(reply) = reply {
-                let status = StatusReport::decode(reply).map_err(|_| OperatorError::Unreadable { address })?;
+                let status = StatusReport::decode(reply)
+                    .map_err(|_| OperatorError::Unreadable { address })?;
                 self.target.check_group(address, GroupId(status.group))?;
                 if status.node != u32::from(node.0) {
-                    return Err(InitError::Mismatch(format!("n{} answers at the address of {node}", status.node)));
+                    return Err(InitError::Mismatch(format!(
+                        "n{} answers at the address of {node}",
+                        status.node
+                    )));
                 }
                 boot_id = status.boot_id.ok_or(InitError::HasData(node))?;
                 hearing = hearing.or(status.hears_data.then_some(node));
                 has_run |= status.has_heard_data;
                 let (other, name) = service.get_or_insert((node, status.service.clone()));
                 if *name != status.service {
-                    let why = format!("{other} runs the service `{name}`, and {node} runs `{}`", status.service);
+                    let why = format!(
+                        "{other} runs the service `{name}`, and {node} runs `{}`",
+                        status.service
+                    );
                     return Err(InitError::Mismatch(why));
                 }
             } else if !without.contains(&node) {
@@ -1153,7 +1453,8 @@ impl Operator<dyn Transport + '_> {
     ) -> Result<MembersReport, OperatorError> {
         // A node that misses this learns the membership from the first one.
         let command = AdminCommand::Init(Founders::new(boot_ids));
-        self.ask(named, command.encode_with(Precondition::default()), TIMEOUT).await?;
+        self.ask(named, command.encode_with(Precondition::default()), TIMEOUT)
+            .await?;
 
         self.target.choose(cluster_of(boot_ids));
         for &address in named {
@@ -1165,7 +1466,8 @@ impl Operator<dyn Transport + '_> {
                 }
             }
         }
-        self.members_by_leader(end.since(self.now()).max(TIMEOUT)).await
+        self.members_by_leader(end.since(self.now()).max(TIMEOUT))
+            .await
     }
 }
 
@@ -1176,7 +1478,10 @@ impl Operator<dyn Transport + '_> {
     ///
     /// # Errors
     /// [`OperatorError::NoReply`] if no node answers within `timeout`.
-    pub fn overview(&mut self, timeout: Duration) -> BoxFuture<'_, Result<Overview, OperatorError>> {
+    pub fn overview(
+        &mut self,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Overview, OperatorError>> {
         Box::pin(async move {
             let end = self.now() + timeout;
             let members = loop {
@@ -1185,8 +1490,12 @@ impl Operator<dyn Transport + '_> {
                     members => break members?,
                 }
             };
-            let addresses: Vec<_> =
-                members.membership.members.values().map(|member| member.addresses.requests).collect();
+            let addresses: Vec<_> = members
+                .membership
+                .members
+                .values()
+                .map(|member| member.addresses.requests)
+                .collect();
             let statuses = self.statuses(&addresses, TIMEOUT.min(timeout)).await?;
             Ok(Overview::new(members, statuses))
         })
@@ -1225,7 +1534,11 @@ impl Operator<dyn Transport + '_> {
     ///
     /// # Errors
     /// [`OperatorError::NoReply`] if no node answers within `timeout`.
-    pub async fn can_stop(&mut self, node: NodeId, timeout: Duration) -> Result<StopVerdict, OperatorError> {
+    pub async fn can_stop(
+        &mut self,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Result<StopVerdict, OperatorError> {
         let end = self.now() + timeout;
         let mut overview = self.overview(timeout).await?;
         loop {
@@ -1277,7 +1590,10 @@ impl Operator<dyn Transport + '_> {
         let is_open = |result: &Result<(), OperatorError>| match result {
             Err(error) if error.is_silence() => true,
             Err(OperatorError::Refused(refusal)) => {
-                matches!(refusal.reason, RefusalReason::Busy | RefusalReason::Outdated)
+                matches!(
+                    refusal.reason,
+                    RefusalReason::Busy | RefusalReason::Outdated
+                )
             }
             _ => false,
         };
@@ -1289,9 +1605,19 @@ impl Operator<dyn Transport + '_> {
             let overview = self.overview(end.since(self.now()).max(TIMEOUT)).await?;
             let membership = &overview.members().membership;
             results.retain(|node, result| !is_open(result) || membership.awaited.contains(node));
-            for (id, member) in membership.members.iter().filter(|(id, _)| node.is_none_or(|node| id.node() == node)) {
+            for (id, member) in membership
+                .members
+                .iter()
+                .filter(|(id, _)| node.is_none_or(|node| id.node() == node))
+            {
                 if results.get(&id.node()).is_none_or(is_open) {
-                    let result = self.command_to(member.addresses.requests, &AdminCommand::Snapshot(0), TIMEOUT).await;
+                    let result = self
+                        .command_to(
+                            member.addresses.requests,
+                            &AdminCommand::Snapshot(0),
+                            TIMEOUT,
+                        )
+                        .await;
                     results.insert(id.node(), result.map(|_| ()));
                 }
             }
@@ -1329,11 +1655,17 @@ impl Operator<dyn Transport + '_> {
                 if let Some(node) = from {
                     self.choose_cluster_of(node).await?;
                 }
-                let overview = self.overview(search_end.since(self.now()).max(TIMEOUT)).await;
-                let chosen = overview.map_err(BackupError::from).and_then(|overview| source(&overview, from));
+                let overview = self
+                    .overview(search_end.since(self.now()).max(TIMEOUT))
+                    .await;
+                let chosen = overview
+                    .map_err(BackupError::from)
+                    .and_then(|overview| source(&overview, from));
                 let copied = match chosen {
                     Ok(source) => {
-                        let copied = self.attempt_backup(source, from.is_none(), snapshot_store, end, progress).await;
+                        let copied = self
+                            .attempt_backup(source, from.is_none(), snapshot_store, end, progress)
+                            .await;
                         search_end = end.min(self.now() + SEARCH_MAX);
                         copied
                     }
@@ -1341,7 +1673,9 @@ impl Operator<dyn Transport + '_> {
                 };
                 match copied {
                     Ok(copied) => return Ok(copied),
-                    Err(error) if error.may_pass() && self.now() < search_end => self.pause().await?,
+                    Err(error) if error.may_pass() && self.now() < search_end => {
+                        self.pause().await?
+                    }
                     Err(error) => {
                         snapshot_store.abandon()?;
                         return Err(error);
@@ -1363,29 +1697,49 @@ impl Operator<dyn Transport + '_> {
         // that it is committed. But the leader has every such entry in its log. That holds for a
         // halted leader too: operations before and behind the one that has panicked may be
         // acknowledged.
-        let wanted = if wants_all { status.last } else { status.applied };
+        let wanted = if wants_all {
+            status.last
+        } else {
+            status.applied
+        };
         let kept = self.snapshots(address).await?;
-        let info = match snapshot_store.receiving().filter(|begun| kept.contains(begun)) {
+        let info = match snapshot_store
+            .receiving()
+            .filter(|begun| kept.contains(begun))
+        {
             Some(begun) => begun,
             None => self.take_snapshot(address, &status, wanted, end).await?,
         };
         snapshot_store.begin(info)?;
         let mut waiting = BTreeMap::new();
-        let copied = self.copy(address, info, snapshot_store, end, &mut waiting, progress).await;
+        let copied = self
+            .copy(address, info, snapshot_store, end, &mut waiting, progress)
+            .await;
         for ticket in waiting.into_keys() {
             self.cancel(ticket);
         }
-        self.transport.with_endpoint(|endpoint, _| endpoint.set_admin_wait(Duration::ZERO));
+        self.transport
+            .with_endpoint(|endpoint, _| endpoint.set_admin_wait(Duration::ZERO));
         copied?;
         match snapshot_store.seal()? {
-            Sealed::Whole(info) => Ok(Copied { info, from: node, status }),
-            Sealed::Missing(_) | Sealed::Another | Sealed::NothingBegun => Err(BackupError::Damaged(address)),
+            Sealed::Whole(info) => Ok(Copied {
+                info,
+                from: node,
+                status,
+            }),
+            Sealed::Missing(_) | Sealed::Another | Sealed::NothingBegun => {
+                Err(BackupError::Damaged(address))
+            }
         }
     }
 
     async fn snapshots(&mut self, address: Address) -> Result<Vec<SnapshotInfo>, OperatorError> {
-        let reply = self.ask_one(address, Query::Snapshots.encode(), SILENCE_MAX).await?;
-        Ok(SnapshotsReport::decode(&reply).ok_or(OperatorError::Unreadable { address })?.snapshots)
+        let reply = self
+            .ask_one(address, Query::Snapshots.encode(), SILENCE_MAX)
+            .await?;
+        Ok(SnapshotsReport::decode(&reply)
+            .ok_or(OperatorError::Unreadable { address })?
+            .snapshots)
     }
 
     /// Makes the node at `address` take a snapshot that contains the entry `wanted`, unless it has
@@ -1401,14 +1755,18 @@ impl Operator<dyn Transport + '_> {
         let mut asked_at: Option<Instant> = None;
         loop {
             let kept = self.snapshots(address).await?;
-            if let Some(newest) = kept.last().filter(|newest| newest.index >= wanted || mutated!(BackupOfAnySnapshot)) {
+            if let Some(newest) = kept
+                .last()
+                .filter(|newest| newest.index >= wanted || mutated!(BackupOfAnySnapshot))
+            {
                 return Ok(*newest);
             }
             // A node that restarts forgets the command.
             if asked_at.is_none_or(|at| self.now().since(at) >= SILENCE_MAX) {
                 let status = self.status(address, SILENCE_MAX).await?;
                 if status.applied >= wanted || status.halted.is_some() {
-                    self.command_to(address, &AdminCommand::Snapshot(wanted), SILENCE_MAX).await?;
+                    self.command_to(address, &AdminCommand::Snapshot(wanted), SILENCE_MAX)
+                        .await?;
                     asked_at = Some(self.now());
                 } else if (status.term, &status.role) != (chosen.term, &chosen.role) {
                     return Err(BackupError::NotTaken(address));
@@ -1432,7 +1790,8 @@ impl Operator<dyn Transport + '_> {
         waiting: &mut BTreeMap<Ticket, u64>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), BackupError> {
-        let (mut next, mut heard_at) = (0, self.now());
+        let mut next = 0;
+        let mut heard_at = self.now();
         let mut window = ChunkWindow::new(CHUNKS_IN_FLIGHT_MAX);
         while let Some(first) = snapshot_store.missing(0) {
             progress(first, info.chunks());
@@ -1441,10 +1800,17 @@ impl Operator<dyn Transport + '_> {
             }
             // The client repeats the requests for lost chunks by itself.
             window.take_overtaken(self.now());
-            self.transport.with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
+            self.transport
+                .with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
             for _ in 0..window.room().min(CHUNKS_IN_FLIGHT_MAX - waiting.len()) {
-                let Some(number) = snapshot_store.missing(next) else { break };
-                let request = AdminCommand::Chunk(Chunk { id: info.id, number }).encode_with(Precondition::default());
+                let Some(number) = snapshot_store.missing(next) else {
+                    break;
+                };
+                let request = AdminCommand::Chunk(Chunk {
+                    id: info.id,
+                    number,
+                })
+                .encode_with(Precondition::default());
                 match self.submit(address, request) {
                     Err(SubmitError::Full { .. }) if !waiting.is_empty() => break,
                     ticket => _ = waiting.insert(ticket.map_err(OperatorError::from)?, number),
@@ -1457,20 +1823,29 @@ impl Operator<dyn Transport + '_> {
                 return Err(BackupError::Damaged(address));
             }
             for completion in self.wait(TIMEOUT).await? {
-                let Some(number) = waiting.remove(&completion.ticket) else { continue };
+                let Some(number) = waiting.remove(&completion.ticket) else {
+                    continue;
+                };
                 window.arrived(self.now(), number);
                 let Outcome::Ok(reply) = completion.outcome else {
-                    return Err(OperatorError::NoReply { asked: vec![address] }.into());
+                    return Err(OperatorError::NoReply {
+                        asked: vec![address],
+                    }
+                    .into());
                 };
                 if let Some(AdminReply::Refused(refusal)) = AdminReply::decode(&reply) {
                     return Err(OperatorError::Refused(refusal).into());
                 }
-                let report = ChunkReport::decode(reply).ok_or(OperatorError::Unreadable { address })?;
+                let report =
+                    ChunkReport::decode(reply).ok_or(OperatorError::Unreadable { address })?;
                 snapshot_store.receive(&report.chunk)?;
                 heard_at = self.now();
             }
             if self.now().since(heard_at) >= SILENCE_MAX {
-                return Err(OperatorError::NoReply { asked: vec![address] }.into());
+                return Err(OperatorError::NoReply {
+                    asked: vec![address],
+                }
+                .into());
             }
         }
         progress(info.chunks(), info.chunks());
@@ -1479,14 +1854,35 @@ impl Operator<dyn Transport + '_> {
 }
 
 /// The node from which a backup is copied, with its address and its report.
-fn source(overview: &Overview, from: Option<NodeId>) -> Result<(NodeId, Address, StatusReport), BackupError> {
+fn source(
+    overview: &Overview,
+    from: Option<NodeId>,
+) -> Result<(NodeId, Address, StatusReport), BackupError> {
     let node = match from {
         Some(node) => node,
-        None => NodeId(overview.confirmed_leader().map_err(BackupError::NoLeader)?.node as u16),
+        None => NodeId(
+            overview
+                .confirmed_leader()
+                .map_err(BackupError::NoLeader)?
+                .node as u16,
+        ),
     };
-    let (_, member) = overview.members().membership.of_node(node).ok_or(BackupError::NoSuchNode)?;
+    let (_, member) = overview
+        .members()
+        .membership
+        .of_node(node)
+        .ok_or(BackupError::NoSuchNode)?;
     let address = member.addresses.requests;
-    Ok((node, address, overview.status(node).cloned().ok_or(OperatorError::NoReply { asked: vec![address] })?))
+    Ok((
+        node,
+        address,
+        overview
+            .status(node)
+            .cloned()
+            .ok_or(OperatorError::NoReply {
+                asked: vec![address],
+            })?,
+    ))
 }
 
 #[cfg(test)]

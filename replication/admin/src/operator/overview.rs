@@ -35,10 +35,17 @@ impl Overview {
     /// Combines a membership with the reports of those processes that have answered.
     pub fn new(members: MembersReport, statuses: Vec<StatusReport>) -> Self {
         let belongs = |status: &StatusReport| {
-            status.group == members.group.0 && ClusterId(status.cluster).agrees_with(members.cluster)
+            status.group == members.group.0
+                && ClusterId(status.cluster).agrees_with(members.cluster)
         };
-        let (statuses, foreign) = statuses.into_iter().partition(|status| belongs(status) || members.is_unreplicated());
-        Self { members, statuses, foreign }
+        let (statuses, foreign) = statuses
+            .into_iter()
+            .partition(|status| belongs(status) || members.is_unreplicated());
+        Self {
+            members,
+            statuses,
+            foreign,
+        }
     }
 
     /// The membership and its leader.
@@ -48,7 +55,9 @@ impl Overview {
 
     /// Returns the status report of `node`, or `None` if that node has not answered.
     pub fn status(&self, node: NodeId) -> Option<&StatusReport> {
-        self.statuses.iter().find(|status| status.node == u32::from(node.0))
+        self.statuses
+            .iter()
+            .find(|status| status.node == u32::from(node.0))
     }
 
     /// Returns the leader's status report. The report must confirm that the node still leads, and
@@ -58,7 +67,9 @@ impl Overview {
     /// A text that says why this overview of the cluster may be out of date.
     pub fn leader(&self) -> Result<&StatusReport, String> {
         let leader = self.members.leader.ok_or("there is no leader")?;
-        let status = self.status(leader).ok_or_else(|| format!("{leader}, the last known leader, does not answer"))?;
+        let status = self
+            .status(leader)
+            .ok_or_else(|| format!("{leader}, the last known leader, does not answer"))?;
         match status.role.as_str() {
             "unreplicated" => Ok(status),
             "leader" if status.epoch == self.members.membership.epoch => Ok(status),
@@ -78,7 +89,9 @@ impl Overview {
         let leader = self.leader()?;
         let confirms = |id: MemberId| {
             let status = self.status(id.node());
-            status.is_some_and(|status| (status.incarnation, status.term) == (id.incarnation().0, leader.term))
+            status.is_some_and(|status| {
+                (status.incarnation, status.term) == (id.incarnation().0, leader.term)
+            })
         };
         if leader.role == "unreplicated" || self.members.membership.is_quorum(confirms) {
             Ok(leader)
@@ -94,18 +107,28 @@ impl Overview {
         let is_meant = |other: NodeId| node.is_none_or(|node| node == other);
         let mut reasons = Vec::new();
         match self.leader() {
-            Ok(leader) if leader.is_changing || membership.is_joint() => reasons.push(CHANGING.to_owned()),
+            Ok(leader) if leader.is_changing || membership.is_joint() => {
+                reasons.push(CHANGING.to_owned())
+            }
             Ok(_) => {}
             Err(reason) => reasons.push(reason),
         }
-        for absent in membership.awaited.iter().filter(|other| is_meant(**other) && !mutated!(WaitForgetsAwaited)) {
+        for absent in membership
+            .awaited
+            .iter()
+            .filter(|other| is_meant(**other) && !mutated!(WaitForgetsAwaited))
+        {
             reasons.push(format!(
-                "{absent} has lost its state and has not joined again; start it, or run `hovercraft cluster remove {}`",
+                "{absent} has lost its state and has not joined again; start it, or run \
+                 `hovercraft cluster remove {}`",
                 absent.0
             ));
         }
         let is_unknown = |node: &NodeId| !membership.expects(*node);
-        reasons.extend(node.filter(is_unknown).map(|node| format!("{node} is not a member")));
+        reasons.extend(
+            node.filter(is_unknown)
+                .map(|node| format!("{node} is not a member")),
+        );
         let members = membership.members.keys().filter(|id| is_meant(id.node()));
         reasons.extend(members.filter_map(|id| self.unready_member(*id)));
         reasons
@@ -120,12 +143,21 @@ impl Overview {
     /// program a majority.
     pub fn without(&self, node: NodeId) -> StopVerdict {
         let membership = &self.members.membership;
-        let alarms: Vec<String> = membership.members.keys().filter_map(|id| self.alarm(*id)).collect();
+        let alarms: Vec<String> = membership
+            .members
+            .keys()
+            .filter_map(|id| self.alarm(*id))
+            .collect();
         let others = || membership.voters().filter(|id| id.node() != node);
         // A leaving voter is not ready, so it counts in neither majority. It may stop at any time.
-        let counts =
-            |id: MemberId| (id.node() != node || mutated!(StoppingNodeCounted)) && self.unready_member(id).is_none();
-        let remaining: Vec<NodeId> = others().filter(|id| counts(*id)).map(MemberId::node).collect();
+        let counts = |id: MemberId| {
+            (id.node() != node || mutated!(StoppingNodeCounted))
+                && self.unready_member(id).is_none()
+        };
+        let remaining: Vec<NodeId> = others()
+            .filter(|id| counts(*id))
+            .map(MemberId::node)
+            .collect();
         // The leader may give a learner its vote just before the learner stops.
         let promoted = membership
             .of_node(node)
@@ -135,7 +167,10 @@ impl Overview {
         let reasons = match self.leader() {
             _ if !alarms.is_empty() => alarms,
             Err(reason) => vec![reason],
-            Ok(_) if membership.of_node(node).is_none() && !membership.removed.contains_key(&node) => {
+            Ok(_)
+                if membership.of_node(node).is_none()
+                    && !membership.removed.contains_key(&node) =>
+            {
                 vec![format!("the cluster has no node {node}")]
             }
             Ok(leader) if leader.role == "unreplicated" => {
@@ -144,10 +179,19 @@ impl Overview {
             Ok(leader) if leader.is_changing => vec![CHANGING.to_owned()],
             Ok(_) if future.is_quorum(counts) => Vec::new(),
             Ok(_) => {
-                let (ready, all) = (remaining.len(), future.voters().count());
-                let change = if future.is_joint() { " both before and after the change of the members" } else { "" };
-                let count = format!("{ready} of {all} voters would be ready, which is no majority{change}");
-                [count].into_iter().chain(others().filter_map(|id| self.unready_member(id))).collect()
+                let ready = remaining.len();
+                let all = future.voters().count();
+                let change = if future.is_joint() {
+                    " both before and after the change of the members"
+                } else {
+                    ""
+                };
+                let count =
+                    format!("{ready} of {all} voters would be ready, which is no majority{change}");
+                [count]
+                    .into_iter()
+                    .chain(others().filter_map(|id| self.unready_member(id)))
+                    .collect()
             }
         };
         StopVerdict { remaining, reasons }
@@ -156,26 +200,33 @@ impl Overview {
     /// If the state of the member `id` needs an operator's decision, returns a text with the reason
     /// and the choices.
     fn alarm(&self, id: MemberId) -> Option<String> {
-        let (node, status) = (id.node(), self.status(id.node())?);
+        let node = id.node();
+        let status = self.status(id.node())?;
         if status.is_repair_held {
-            let cause = status.difference.as_ref().map(|difference| difference.summary()).unwrap_or_default();
+            let cause = status
+                .difference
+                .as_ref()
+                .map(|difference| difference.summary())
+                .unwrap_or_default();
             Some(format!(
-                "{node} differs from a majority with another program, and keeps its state: {cause}. If {node} has the \
-                 new program, go back: restart it with the previous one. If the majority is right, run `hovercraft \
-                 cluster accept-state` with one of its nodes. If only {node} is right, stop all other nodes and run \
-                 `hovercraft cluster recover {}`. Decide soon: once its log is full, {node} stores no further writes",
+                "{node} differs from a majority with another program, and keeps its state: \
+                 {cause}. If {node} has the new program, go back: restart it with the previous \
+                 one. If the majority is right, run `hovercraft cluster accept-state` with one of \
+                 its nodes. If only {node} is right, stop all other nodes and run `hovercraft \
+                 cluster recover {}`. Decide soon: once its log is full, {node} stores no further \
+                 writes",
                 node.0
             ))
         } else if let Some(index) = status.disputed_at {
             Some(format!(
-                "{node} finds no majority for any state at entry {index}. Start missing nodes, or choose a state with \
-                 `hovercraft cluster accept-state`"
+                "{node} finds no majority for any state at entry {index}. Start missing nodes, or \
+                 choose a state with `hovercraft cluster accept-state`"
             ))
         } else {
             let index = status.halted.filter(|_| self.has_other_build(status))?;
             Some(format!(
-                "the service on {node} has panicked on entry {index}, and other nodes run another program. Restart \
-                 {node} with a program that can execute the entry"
+                "the service on {node} has panicked on entry {index}, and other nodes run another \
+                 program. Restart {node} with a program that can execute the entry"
             ))
         }
     }
@@ -183,8 +234,15 @@ impl Overview {
     /// Whether any member runs another build of the program than the node that has reported
     /// `status`.
     fn has_other_build(&self, status: &StatusReport) -> bool {
-        let members = self.members.membership.members.keys().filter_map(|id| self.status(id.node()));
-        members.filter(|other| !other.is_waiting()).any(|other| other.build != status.build)
+        let members = self
+            .members
+            .membership
+            .members
+            .keys()
+            .filter_map(|id| self.status(id.node()));
+        members
+            .filter(|other| !other.is_waiting())
+            .any(|other| other.build != status.build)
     }
 
     /// Returns why the member `id` is not ready, as a text that names it; `None` if it is ready.
@@ -193,31 +251,49 @@ impl Overview {
             return Some(alarm);
         }
         let reason = match self.status(id.node()) {
-            None if self.foreign.iter().any(|status| status.node == u32::from(id.node())) => {
+            None if self
+                .foreign
+                .iter()
+                .any(|status| status.node == u32::from(id.node())) =>
+            {
                 Some("a node of another cluster runs at its address".to_owned())
             }
             None => Some("it does not answer".to_owned()),
             Some(status) if status.role == "unreplicated" => None,
             Some(status) if status.is_waiting() => status.unready(),
-            Some(status) if status.incarnation != id.incarnation().0 => {
-                Some(format!("incarnation {} runs, but {} is the member", status.incarnation, id.incarnation().0))
-            }
-            Some(status) => status.unready().or_else(|| self.doubt_of_leader(id, status).map(str::to_owned)),
+            Some(status) if status.incarnation != id.incarnation().0 => Some(format!(
+                "incarnation {} runs, but {} is the member",
+                status.incarnation,
+                id.incarnation().0
+            )),
+            Some(status) => status
+                .unready()
+                .or_else(|| self.doubt_of_leader(id, status).map(str::to_owned)),
         };
         // The verdict on a new program comes up to half a second after it has caught up.
-        let is_untried = |status: &StatusReport| !status.is_compared && self.has_other_build(status);
         let is_untried =
-            self.status(id.node()).is_some_and(|status| status.role != "unreplicated" && is_untried(status));
-        let untried = is_untried.then(|| "its state has not been compared with that of the other program yet".into());
-        reason.or(untried).map(|reason| format!("{}: {reason}", id.node()))
+            |status: &StatusReport| !status.is_compared && self.has_other_build(status);
+        let is_untried = self
+            .status(id.node())
+            .is_some_and(|status| status.role != "unreplicated" && is_untried(status));
+        let untried = is_untried
+            .then(|| "its state has not been compared with that of the other program yet".into());
+        reason
+            .or(untried)
+            .map(|reason| format!("{}: {reason}", id.node()))
     }
 
     /// Returns the reason why a process that reports itself as ready is not ready according to the
     /// leader's status, if any.
     fn doubt_of_leader(&self, id: MemberId, status: &StatusReport) -> Option<&'static str> {
-        let leader = self.leader().ok().filter(|leader| leader.node != status.node)?;
+        let leader = self
+            .leader()
+            .ok()
+            .filter(|leader| leader.node != status.node)?;
         let peer = leader.peers.iter().find(|peer| peer.node == status.node);
-        let heard = peer.and_then(|peer| peer.heard_us_ago).map(Duration::from_micros);
+        let heard = peer
+            .and_then(|peer| peer.heard_us_ago)
+            .map(Duration::from_micros);
         if (status.cluster, status.term) != (leader.cluster, leader.term) {
             Some("it follows another leader")
         } else if status.epoch != leader.epoch {
@@ -228,7 +304,8 @@ impl Overview {
         } else if heard.is_none_or(|ago| ago > LAG_MAX) {
             Some("the leader does not hear it")
         } else {
-            peer.is_some_and(|peer| !peer.in_step).then_some("the leader sends it earlier entries")
+            peer.is_some_and(|peer| !peer.in_step)
+                .then_some("the leader sends it earlier entries")
         }
     }
 }
@@ -252,24 +329,64 @@ mod tests {
 
     /// Nodes 1, 2 and so on with these roles. All have caught up, and n1 leads.
     fn group(roles: &[MemberRole]) -> Overview {
-        let mut membership = Membership { epoch: 5, ..Membership::default() };
-        let (mut statuses, mut peers) = (Vec::new(), Vec::new());
+        let mut membership = Membership {
+            epoch: 5,
+            ..Membership::default()
+        };
+        let mut statuses = Vec::new();
+        let mut peers = Vec::new();
         for (id, role) in (1..).zip(roles) {
             let at = Address::v4(Ipv4Addr::LOCALHOST, id);
-            let addresses = Addresses { peers: at, requests: at, group_requests: None };
-            membership.members.insert(MemberId::new(NodeId(id), Incarnation(1)), Member { role: *role, addresses });
-            let (node, not_ready) = (id.into(), (![Voter, PERMANENT].contains(role)).then(|| "no vote".to_owned()));
-            let common = StatusReport { incarnation: 1, leader: 1, epoch: 5, behind_us: Some(0), ..Default::default() };
-            statuses.push(StatusReport { node, not_ready, ..common });
-            peers.push(PeerStatus { node, in_step: true, heard_us_ago: Some(0), ..PeerStatus::default() });
+            let addresses = Addresses {
+                peers: at,
+                requests: at,
+                group_requests: None,
+            };
+            membership.members.insert(
+                MemberId::new(NodeId(id), Incarnation(1)),
+                Member {
+                    role: *role,
+                    addresses,
+                },
+            );
+            let node = id.into();
+            let not_ready = (![Voter, PERMANENT].contains(role)).then(|| "no vote".to_owned());
+            let common = StatusReport {
+                incarnation: 1,
+                leader: 1,
+                epoch: 5,
+                behind_us: Some(0),
+                ..Default::default()
+            };
+            statuses.push(StatusReport {
+                node,
+                not_ready,
+                ..common
+            });
+            peers.push(PeerStatus {
+                node,
+                in_step: true,
+                heard_us_ago: Some(0),
+                ..PeerStatus::default()
+            });
         }
         (statuses[0].role, statuses[0].peers) = ("leader".into(), peers);
         let leader = Some(NodeId(1));
-        Overview::new(MembersReport { membership, leader, term: 1, ..MembersReport::default() }, statuses)
+        Overview::new(
+            MembersReport {
+                membership,
+                leader,
+                term: 1,
+                ..MembersReport::default()
+            },
+            statuses,
+        )
     }
 
     fn may_stop(overview: &Overview) -> Vec<u16> {
-        (1..=9).filter(|node| overview.without(NodeId(*node)).reasons.is_empty()).collect()
+        (1..=9)
+            .filter(|node| overview.without(NodeId(*node)).reasons.is_empty())
+            .collect()
     }
 
     #[test]
@@ -306,7 +423,8 @@ mod tests {
             assert_eq!(overview.unready(None), [""; 0]);
             flaw(&mut overview.statuses);
             assert_eq!(may_stop(&overview), [3], "flaw {number}");
-            let reasons = [None, Some(NodeId(2)), Some(NodeId(3))].map(|node| overview.unready(node).len());
+            let reasons =
+                [None, Some(NodeId(2)), Some(NodeId(3))].map(|node| overview.unready(node).len());
             assert_eq!(reasons, [1, 0, 1], "flaw {number}");
         }
     }
@@ -322,10 +440,17 @@ mod tests {
             let mut overview = group(&[Voter; 5]);
             overview.statuses[4].build = 1;
             assert_eq!(overview.unready(None).len(), 5, "no state is compared yet");
-            overview.statuses.iter_mut().for_each(|status| status.is_compared = true);
+            overview
+                .statuses
+                .iter_mut()
+                .for_each(|status| status.is_compared = true);
             assert_eq!(may_stop(&overview), [1, 2, 3, 4, 5]);
             alarm(&mut overview.statuses[4]);
-            assert_eq!((may_stop(&overview), overview.unready(None).len()), (vec![], 1), "alarm {number}");
+            assert_eq!(
+                (may_stop(&overview), overview.unready(None).len()),
+                (vec![], 1),
+                "alarm {number}"
+            );
             assert_eq!(overview.unready(Some(NodeId(2))), [""; 0]);
         }
     }
@@ -342,7 +467,10 @@ mod tests {
         for (number, doubt) in doubts.into_iter().enumerate() {
             let mut overview = group(&[Voter; 5]);
             doubt(&mut overview);
-            assert!(may_stop(&overview).is_empty() && !overview.unready(Some(NodeId(2))).is_empty(), "{number}");
+            assert!(
+                may_stop(&overview).is_empty() && !overview.unready(Some(NodeId(2))).is_empty(),
+                "{number}"
+            );
         }
     }
 
@@ -353,14 +481,24 @@ mod tests {
         assert!(overview.confirmed_leader().is_ok());
         overview.statuses.remove(1);
         assert!(overview.leader().is_ok());
-        assert_eq!(overview.confirmed_leader(), Err("no majority confirms that n1 leads".to_owned()));
+        assert_eq!(
+            overview.confirmed_leader(),
+            Err("no majority confirms that n1 leads".to_owned())
+        );
     }
 
     #[test]
     fn an_awaited_node_is_missed_and_a_removed_one_is_not() {
         let mut overview = group(&[Voter; 2]);
-        overview.members.membership.removed.insert(NodeId(3), Incarnation(1));
-        assert_eq!((overview.unready(None).len(), may_stop(&overview)), (0, vec![3]));
+        overview
+            .members
+            .membership
+            .removed
+            .insert(NodeId(3), Incarnation(1));
+        assert_eq!(
+            (overview.unready(None).len(), may_stop(&overview)),
+            (0, vec![3])
+        );
         overview.members.membership.awaited.insert(NodeId(3));
         assert!(overview.unready(None)[0].starts_with("n3 has lost its state"));
     }

@@ -30,12 +30,17 @@ impl Pace {
     /// Notes a reply of `len` bytes.
     pub(super) fn note(&mut self, now: Instant, len: usize) {
         let cost = PAUSE_PER_BYTE.saturating_mul(u32::try_from(len).unwrap_or(u32::MAX));
-        (self.used, self.at) = ((self.used.saturating_sub(now.since(self.at)) + cost).min(SAVED_MAX + PAUSE_MAX), now);
+        (self.used, self.at) = (
+            (self.used.saturating_sub(now.since(self.at)) + cost).min(SAVED_MAX + PAUSE_MAX),
+            now,
+        );
     }
 
     /// Returns how long an operator's command must pause before it polls the nodes again.
     pub(super) fn pause(&self, now: Instant) -> Duration {
-        self.used.saturating_sub(now.since(self.at) + SAVED_MAX).max(PAUSE)
+        self.used
+            .saturating_sub(now.since(self.at) + SAVED_MAX)
+            .max(PAUSE)
     }
 }
 
@@ -45,14 +50,22 @@ mod tests {
 
     #[test]
     fn polling_is_prompt_at_first_and_then_draws_little() {
-        let (mut pace, mut now, mut pauses) = (Pace::default(), Instant::ZERO, Vec::new());
+        let mut pace = Pace::default();
+        let mut now = Instant::ZERO;
+        let mut pauses = Vec::new();
         for _ in 0..20 {
             pace.note(now, 10_000);
             pauses.push(pace.pause(now).as_millis());
             now += pace.pause(now);
         }
-        assert_eq!((&pauses[..10], &pauses[12..]), (&[10; 10][..], &[200; 8][..]));
+        assert_eq!(
+            (&pauses[..10], &pauses[12..]),
+            (&[10; 10][..], &[200; 8][..])
+        );
         pace.note(now, usize::MAX);
-        assert_eq!([now, now + SAVED_MAX].map(|now| pace.pause(now)), [PAUSE_MAX, PAUSE]);
+        assert_eq!(
+            [now, now + SAVED_MAX].map(|now| pace.pause(now)),
+            [PAUSE_MAX, PAUSE]
+        );
     }
 }

@@ -21,7 +21,11 @@ pub(super) struct Target {
 
 impl Target {
     pub(super) const fn new(group: GroupId) -> Self {
-        Self { group, cluster: ClusterId::UNKNOWN, ignored: None }
+        Self {
+            group,
+            cluster: ClusterId::UNKNOWN,
+            ignored: None,
+        }
     }
 
     pub(super) fn is_chosen(self) -> bool {
@@ -41,23 +45,38 @@ impl Target {
     ///
     /// # Errors
     /// [`OperatorError::TwoClusters`] if several clusters have one.
-    pub(super) fn choose_among(&mut self, reports: &[(Address, MembersReport)]) -> Result<(), OperatorError> {
+    pub(super) fn choose_among(
+        &mut self,
+        reports: &[(Address, MembersReport)],
+    ) -> Result<(), OperatorError> {
         // Each unreplicated node is a cluster of its own, and any of them will do.
-        let has_leader = |report: &MembersReport| report.leader.is_some() && !report.is_unreplicated();
-        let mut candidates = reports.iter().filter(|(_, report)| has_leader(report) && self.includes(report));
+        let has_leader =
+            |report: &MembersReport| report.leader.is_some() && !report.is_unreplicated();
+        let mut candidates = reports
+            .iter()
+            .filter(|(_, report)| has_leader(report) && self.includes(report));
         let Some((first_at, first)) = candidates.next() else {
             return Ok(());
         };
 
-        if let Some((other_at, other)) = candidates.find(|(_, other)| !other.cluster.agrees_with(first.cluster)) {
-            return Err(OperatorError::TwoClusters([leader_of(*first_at, first), leader_of(*other_at, other)]));
+        if let Some((other_at, other)) =
+            candidates.find(|(_, other)| !other.cluster.agrees_with(first.cluster))
+        {
+            return Err(OperatorError::TwoClusters([
+                leader_of(*first_at, first),
+                leader_of(*other_at, other),
+            ]));
         }
         if !self.cluster.is_complete() {
             self.cluster = first.cluster;
         }
 
-        let other = reports.iter().find(|(_, report)| report.group == self.group && !self.includes(report));
-        self.ignored = self.ignored.or(other.map(|(address, report)| (report.cluster, *address)));
+        let other = reports
+            .iter()
+            .find(|(_, report)| report.group == self.group && !self.includes(report));
+        self.ignored = self
+            .ignored
+            .or(other.map(|(address, report)| (report.cluster, *address)));
         Ok(())
     }
 
@@ -67,10 +86,18 @@ impl Target {
     }
 
     /// Checks that `report`, which came from `address`, is of this group and of the chosen cluster.
-    pub(super) fn check(self, address: Address, report: &MembersReport) -> Result<(), OperatorError> {
+    pub(super) fn check(
+        self,
+        address: Address,
+        report: &MembersReport,
+    ) -> Result<(), OperatorError> {
         self.check_group(address, report.group)?;
         if !report.cluster.agrees_with(self.cluster) {
-            return Err(OperatorError::OtherCluster { address, found: report.cluster, chosen: self.cluster });
+            return Err(OperatorError::OtherCluster {
+                address,
+                found: report.cluster,
+                chosen: self.cluster,
+            });
         }
         Ok(())
     }
@@ -78,7 +105,11 @@ impl Target {
     /// Checks the group that the node at `address` has reported.
     pub(super) fn check_group(self, address: Address, found: GroupId) -> Result<(), OperatorError> {
         if found != self.group {
-            return Err(OperatorError::OtherGroup { address, found, configured: self.group });
+            return Err(OperatorError::OtherGroup {
+                address,
+                found,
+                configured: self.group,
+            });
         }
         Ok(())
     }
@@ -86,7 +117,12 @@ impl Target {
 
 /// Returns the cluster and the leader's address in a `report` that came from `address`.
 fn leader_of(address: Address, report: &MembersReport) -> (ClusterId, Address) {
-    (report.cluster, report.leader().map_or(address, |(_, leader)| leader.addresses.requests))
+    (
+        report.cluster,
+        report
+            .leader()
+            .map_or(address, |(_, leader)| leader.addresses.requests),
+    )
 }
 
 #[cfg(test)]
@@ -95,7 +131,12 @@ mod tests {
 
     use super::*;
 
-    fn report(port: u16, group: u32, cluster: u64, leader: Option<u16>) -> (Address, MembersReport) {
+    fn report(
+        port: u16,
+        group: u32,
+        cluster: u64,
+        leader: Option<u16>,
+    ) -> (Address, MembersReport) {
         let report = MembersReport {
             group: GroupId(group),
             cluster: ClusterId(cluster),
@@ -111,24 +152,40 @@ mod tests {
         let mut target = Target::new(GroupId(1));
         let leaderless = report(1, 1, 7, None);
         let foreign = report(2, 2, 9, Some(1));
-        target.choose_among(&[leaderless.clone(), foreign.clone()]).unwrap();
+        target
+            .choose_among(&[leaderless.clone(), foreign.clone()])
+            .unwrap();
         assert!(!target.is_chosen());
-        assert!(matches!(target.check(foreign.0, &foreign.1), Err(OperatorError::OtherGroup { .. })));
+        assert!(matches!(
+            target.check(foreign.0, &foreign.1),
+            Err(OperatorError::OtherGroup { .. })
+        ));
 
         let serving = report(3, 1, 8, Some(3));
         target.choose_among(&[leaderless, serving.clone()]).unwrap();
-        assert_eq!(target.ignored(), Some((ClusterId(7), Address::new([10, 0, 0, 1], 1))));
+        assert_eq!(
+            target.ignored(),
+            Some((ClusterId(7), Address::new([10, 0, 0, 1], 1)))
+        );
         let elected_later = report(1, 1, 7, Some(1));
-        target.choose_among(std::slice::from_ref(&elected_later)).unwrap();
+        target
+            .choose_among(std::slice::from_ref(&elected_later))
+            .unwrap();
         assert!(target.check(serving.0, &serving.1).is_ok());
-        assert!(matches!(target.check(elected_later.0, &elected_later.1), Err(OperatorError::OtherCluster { .. })));
+        assert!(matches!(
+            target.check(elected_later.0, &elected_later.1),
+            Err(OperatorError::OtherCluster { .. })
+        ));
     }
 
     #[test]
     fn two_clusters_with_leaders_are_refused() {
         let mut target = Target::new(GroupId(1));
-        let result =
-            target.choose_among(&[report(1, 1, 7, Some(1)), report(2, 1, 7, Some(1)), report(3, 1, 8, Some(3))]);
+        let result = target.choose_among(&[
+            report(1, 1, 7, Some(1)),
+            report(2, 1, 7, Some(1)),
+            report(3, 1, 8, Some(3)),
+        ]);
         assert!(matches!(result, Err(OperatorError::TwoClusters(_))) && !target.is_chosen());
     }
 }

@@ -34,7 +34,10 @@ impl Network {
         let event = server.handle_datagram(self.now, Via::Unicast, address(9), &mut datagram);
         if let Some(ServerEvent::Request(request)) = event {
             let request = AdminRequest::new(request);
-            assert!(matches!(request.decode(), Ok(AdminMessage::Query(Query::Members))), "only queries are sent");
+            assert!(
+                matches!(request.decode(), Ok(AdminMessage::Query(Query::Members))),
+                "only queries are sent"
+            );
 
             let reply = foreign_report().encode();
             request.respond(1, &reply, BASE_PACKET_MAX, &mut |packet| {
@@ -58,8 +61,13 @@ impl Transport for Network {
             let mut completions = Vec::new();
             loop {
                 match self.endpoint.poll_output(self.now) {
-                    EndpointOutput::Transmit { to: Recipient::Address(to), packet } => self.deliver(to, &packet),
-                    EndpointOutput::Transmit { .. } => panic!("an operator sends nothing to the group"),
+                    EndpointOutput::Transmit {
+                        to: Recipient::Address(to),
+                        packet,
+                    } => self.deliver(to, &packet),
+                    EndpointOutput::Transmit { .. } => {
+                        panic!("an operator sends nothing to the group")
+                    }
                     EndpointOutput::Done(completion) => completions.push(completion),
                     EndpointOutput::Timeout(..) => break,
                 }
@@ -75,7 +83,11 @@ impl Transport for Network {
 /// Returns the report of group 1, whose nodes have the same ids and addresses as those of group 2.
 fn foreign_report() -> MembersReport {
     let voter = |node| {
-        let addresses = Addresses { peers: address(100 + node), requests: address(node), group_requests: None };
+        let addresses = Addresses {
+            peers: address(100 + node),
+            requests: address(node),
+            group_requests: None,
+        };
         (MemberId::new(NodeId(node), Incarnation(1)), addresses)
     };
     MembersReport {
@@ -100,7 +112,14 @@ fn operator_among(foreign: u16) -> Operator<Network> {
     };
     Operator::new(Network {
         now: Instant::ZERO,
-        endpoint: Endpoint::new(ClientConfig { sessions: false, ..ClientConfig::default() }, contacts, 1),
+        endpoint: Endpoint::new(
+            ClientConfig {
+                sessions: false,
+                ..ClientConfig::default()
+            },
+            contacts,
+            1,
+        ),
         foreign: (1..=foreign).map(address).collect(),
     })
 }
@@ -108,7 +127,9 @@ fn operator_among(foreign: u16) -> Operator<Network> {
 #[track_caller]
 fn error_of<T>(command: impl Future<Output = Result<T, OperatorError>>) -> OperatorError {
     let polled = pin!(command).poll(&mut Context::from_waker(Waker::noop()));
-    let Poll::Ready(Err(error)) = polled else { panic!("the command must fail without waiting") };
+    let Poll::Ready(Err(error)) = polled else {
+        panic!("the command must fail without waiting")
+    };
     error
 }
 
@@ -119,7 +140,14 @@ fn no_command_is_sent_to_another_group() {
         error_of(operator_among(4).recover(NodeId(2), address(2), TIMEOUT)),
         error_of(operator_among(4).command_to(address(2), &AdminCommand::Snapshot(0), TIMEOUT)),
     ] {
-        let is_named = matches!(error, OperatorError::OtherGroup { found: GroupId(1), configured: GroupId(2), .. });
+        let is_named = matches!(
+            error,
+            OperatorError::OtherGroup {
+                found: GroupId(1),
+                configured: GroupId(2),
+                ..
+            }
+        );
         assert!(is_named, "{error}");
     }
 }
@@ -128,7 +156,10 @@ fn no_command_is_sent_to_another_group() {
 fn only_a_majority_of_foreign_nodes_explains_why_no_member_answers() {
     for foreign in [1, 2] {
         let error = error_of(operator_among(foreign).members(TIMEOUT));
-        assert!(matches!(error, OperatorError::NoReply { .. }), "{foreign} foreign nodes: {error}");
+        assert!(
+            matches!(error, OperatorError::NoReply { .. }),
+            "{foreign} foreign nodes: {error}"
+        );
     }
     let error = error_of(operator_among(3).members(TIMEOUT));
     assert!(matches!(error, OperatorError::OtherGroup { .. }), "{error}");

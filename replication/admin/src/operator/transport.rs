@@ -29,7 +29,9 @@ impl dyn Transport + '_ {
     pub(super) fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R {
         let mut call = Some(call);
         let mut result = None;
-        self.lend_endpoint(&mut |endpoint, now| result = call.take().map(|call| call(endpoint, now)));
+        self.lend_endpoint(&mut |endpoint, now| {
+            result = call.take().map(|call| call(endpoint, now))
+        });
         result.expect("a transport lends its endpoint exactly once")
     }
 }

@@ -55,27 +55,47 @@ impl StartConfig {
                 member.addresses = *self.configured.get(&id.node()).unwrap_or(&member.addresses);
             }
         }
-        Startup { identity, is_stored, stale_store: None }
+        Startup {
+            identity,
+            is_stored,
+            stale_store: None,
+        }
     }
 
     /// Returns the member identity under which this process may run, given a committed `membership`
     /// of `cluster`. `None` unless the membership lists this node with the boot id (random id) of
     /// this process.
-    pub(super) fn identity_in(&self, cluster: ClusterId, membership: &Membership) -> Option<Identity> {
+    pub(super) fn identity_in(
+        &self,
+        cluster: ClusterId,
+        membership: &Membership,
+    ) -> Option<Identity> {
         let (member, _) = membership.of_node(self.node)?;
-        let is_mine = !guard!("identity-of-other-process", membership.boot_ids.get(&member) != Some(&self.boot_id))
-            || mutated!(AnyIdentityTaken);
+        let is_mine = !guard!(
+            "identity-of-other-process",
+            membership.boot_ids.get(&member) != Some(&self.boot_id)
+        ) || mutated!(AnyIdentityTaken);
         is_mine.then(|| self.identity(member, cluster, membership.clone()))
     }
 
     fn identity(&self, member: MemberId, cluster: ClusterId, membership: Membership) -> Identity {
-        Identity { group: self.group, member, boot_id: self.boot_id, cluster, membership }
+        Identity {
+            group: self.group,
+            member,
+            boot_id: self.boot_id,
+            cluster,
+            membership,
+        }
     }
 
     /// Returns the identity with which this node starts for the first time, as a member of a new
     /// cluster of the configured nodes.
     pub(super) fn first_identity(&self) -> Identity {
-        self.identity(MemberId::new(self.node, Incarnation(1)), ClusterId::UNKNOWN, self.first.clone())
+        self.identity(
+            MemberId::new(self.node, Incarnation(1)),
+            ClusterId::UNKNOWN,
+            self.first.clone(),
+        )
     }
 }
 

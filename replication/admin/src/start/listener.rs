@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::admin::{
-    AdminCommand, AdminMessage, AdminReply, COMMAND_LEN_MAX, Founders, Query, RefusalReason, cluster_of,
+    AdminCommand, AdminMessage, AdminReply, COMMAND_LEN_MAX, Founders, Query, RefusalReason,
+    cluster_of,
 };
 use hovercraft_core::client::Endpoint;
 use hovercraft_core::id::{ClusterId, Incarnation, MemberId, NodeId};
@@ -115,12 +116,14 @@ impl<'a> Listener<'a> {
         let todo = match (is_silent, may_be_new) {
             (false, _) => "",
             (true, true) => {
-                ". If this cluster has never run, begin it with `hovercraft cluster init`. If it has run, start the \
-                 nodes that have its data; if none has, read `hovercraft cluster recover --help`"
+                ". If this cluster has never run, begin it with `hovercraft cluster init`. If it \
+                 has run, start the nodes that have its data; if none has, read `hovercraft \
+                 cluster recover --help`"
             }
             (true, false) => {
-                ". Read the logs of the other nodes, and start those that do not run. If they report no fault, check \
-                 addresses and key file. If no node has data, read `hovercraft cluster recover --help`"
+                ". Read the logs of the other nodes, and start those that do not run. If they \
+                 report no fault, check addresses and key file. If no node has data, read \
+                 `hovercraft cluster recover --help`"
             }
         };
         (self.may_ask, self.hears_data) = (is_silent, !is_silent && self.hears_data);
@@ -136,7 +139,9 @@ impl<'a> Listener<'a> {
     }
 
     fn reason(&self) -> String {
-        self.reason.clone().unwrap_or_else(|| format!("{}, and looks for its cluster", self.state()))
+        self.reason
+            .clone()
+            .unwrap_or_else(|| format!("{}, and looks for its cluster", self.state()))
     }
 
     /// Handles a datagram from the socket for client requests. If it completes an operator's admin
@@ -146,12 +151,18 @@ impl<'a> Listener<'a> {
         self.server.handle_timeout(now);
 
         let mut datagram = Datagram::parse(packet);
-        if let Some(ServerEvent::Request(request)) = self.server.handle_datagram(now, Via::Unicast, from, &mut datagram)
+        if let Some(ServerEvent::Request(request)) =
+            self.server
+                .handle_datagram(now, Via::Unicast, from, &mut datagram)
             && request.extensions.admin
         {
             let request = AdminRequest::new(request);
-            let reply = request.decode().map_or_else(|refusal| refusal.encode(), |message| self.reply(message));
-            request.respond(0, &reply, BASE_PACKET_MAX, &mut |packet| self.host.send(Socket::Requests, from, packet));
+            let reply = request
+                .decode()
+                .map_or_else(|refusal| refusal.encode(), |message| self.reply(message));
+            request.respond(0, &reply, BASE_PACKET_MAX, &mut |packet| {
+                self.host.send(Socket::Requests, from, packet)
+            });
         }
         while self.server.poll_transmit().is_some() {}
     }
@@ -160,7 +171,11 @@ impl<'a> Listener<'a> {
         match message {
             AdminMessage::Query(Query::Status) => self.status().encode_to_vec().into(),
             AdminMessage::Command(AdminCommand::Init(founders), _) => match self.init(&founders) {
-                Ok(()) => AdminReply::Accepted { epoch: 1, member: None }.encode(),
+                Ok(()) => AdminReply::Accepted {
+                    epoch: 1,
+                    member: None,
+                }
+                .encode(),
                 Err(why) => AdminReply::refused(RefusalReason::Conflict, why).encode(),
             },
             _ => {
@@ -171,7 +186,12 @@ impl<'a> Listener<'a> {
     }
 
     fn status(&self) -> StatusReport {
-        let StartConfig { node, group, boot_id, .. } = *self.config;
+        let StartConfig {
+            node,
+            group,
+            boot_id,
+            ..
+        } = *self.config;
         let own = self.config.versions.own();
         StatusReport {
             node: node.0.into(),
@@ -196,28 +216,39 @@ impl<'a> Listener<'a> {
     /// The reason why this process refuses the command.
     fn init(&mut self, founders: &Founders) -> Result<(), String> {
         let boot_ids = &founders.boot_ids().map_err(|error| error.to_string())?;
-        let StartConfig { node, ref first, .. } = *self.config;
+        let StartConfig {
+            node, ref first, ..
+        } = *self.config;
         if let Some(state) = &self.unusable_data {
             guard!("init-over-unusable-data");
             return Err(format!("no cluster begins with {node}, because {state}"));
         }
         if self.hears_data {
             guard!("init-beside-node-with-data");
-            return Err(format!("no cluster begins with {node}, because it hears a node with data"));
+            return Err(format!(
+                "no cluster begins with {node}, because it hears a node with data"
+            ));
         }
         let Some(membership) = first.of_processes(boot_ids) else {
             let nodes: Vec<String> = first.voters().map(|id| id.node().to_string()).collect();
             return Err(format!(
-                "by the configuration and the options of {node}, a cluster begins with {}; use the same \
-                 configuration for the command, and start these nodes without `join`",
+                "by the configuration and the options of {node}, a cluster begins with {}; use \
+                 the same configuration for the command, and start these nodes without `join`",
                 nodes.join(", ")
             ));
         };
         let identity = self.config.identity_in(cluster_of(boot_ids), &membership);
-        let identity =
-            identity.ok_or_else(|| format!("{node} has restarted during the command; repeat the command"))?;
-        if *self.initial_identity.get_or_insert_with(|| identity.clone()) != identity {
-            return Err(format!("another command has just begun a cluster with {node}"));
+        let identity = identity.ok_or_else(|| {
+            format!("{node} has restarted during the command; repeat the command")
+        })?;
+        if *self
+            .initial_identity
+            .get_or_insert_with(|| identity.clone())
+            != identity
+        {
+            return Err(format!(
+                "another command has just begun a cluster with {node}"
+            ));
         }
         tracing::info!(%node, "an operator begins a cluster with this node");
         Ok(())
@@ -227,18 +258,30 @@ impl<'a> Listener<'a> {
     /// this node at its own address, records the members' addresses. For other kinds of messages,
     /// this node may ask the sender for the membership.
     fn handle_message(&mut self, from: Address, packet: &Bytes) {
-        let Some((sender, message)) = parse(packet).filter(|(sender, _)| sender.group == self.config.group) else {
+        let Some((sender, message)) =
+            parse(packet).filter(|(sender, _)| sender.group == self.config.group)
+        else {
             return;
         };
         if let Message::Members(members) = message {
             let own = self.host.addresses().peers;
-            if members.of_node(self.config.node).is_some_and(|(_, member)| member.addresses.peers == own) {
-                self.members = members.members.values().map(|member| member.addresses.requests).collect();
+            if members
+                .of_node(self.config.node)
+                .is_some_and(|(_, member)| member.addresses.peers == own)
+            {
+                self.members = members
+                    .members
+                    .values()
+                    .map(|member| member.addresses.requests)
+                    .collect();
                 self.note_data();
             } else if self.strangers.len() < MEMBERS_MAX {
                 self.strangers.push(from);
             }
-        } else if self.may_ask && sender.from.node() != NodeId::NONE && !self.strangers.contains(&from) {
+        } else if self.may_ask
+            && sender.from.node() != NodeId::NONE
+            && !self.strangers.contains(&from)
+        {
             self.may_ask = false;
             self.ask_for_members(from);
         }
@@ -247,13 +290,31 @@ impl<'a> Listener<'a> {
     fn ask_for_members(&mut self, to: Address) {
         // No group has this incarnation, so the receiver answers as it does to any stranger.
         let from = MemberId::new(self.config.node, Incarnation(u32::MAX));
-        let (group, cluster) = (self.config.group, ClusterId::UNKNOWN);
-        let envelope = Envelope { group, from, cluster, boot_id: UNCLAIMED, term: 0, stored: 0, process: 0 };
-        let body = Message::MembersQuery(MembersQuery { starts: Default::default() }).emit(&envelope);
+        let group = self.config.group;
+        let cluster = ClusterId::UNKNOWN;
+        let envelope = Envelope {
+            group,
+            from,
+            cluster,
+            boot_id: UNCLAIMED,
+            term: 0,
+            stored: 0,
+            process: 0,
+        };
+        let body = Message::MembersQuery(MembersQuery {
+            starts: Default::default(),
+        })
+        .emit(&envelope);
         let extensions = Extensions::default();
-        let head = MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid: 0, extensions };
-        let written =
-            write_packets(&head, &body, BASE_PACKET_MAX, &mut |packet| self.host.send(Socket::Peers, to, packet));
+        let head = MessageHead {
+            kind: MessageType::RaftMessage,
+            policy: Policy::Fixed,
+            rid: 0,
+            extensions,
+        };
+        let written = write_packets(&head, &body, BASE_PACKET_MAX, &mut |packet| {
+            self.host.send(Socket::Peers, to, packet)
+        });
         verify!(written.is_ok(), "a question for the members is short");
     }
 }
@@ -261,8 +322,12 @@ impl<'a> Listener<'a> {
 /// Parses a message from another node. Returns `None` unless it is well-formed and consists of a
 /// single packet.
 fn parse(bytes: &Bytes) -> Option<(Envelope, Message)> {
-    let packet = Packet::new_checked(bytes).ok().filter(|packet| packet.is_first() && packet.is_last())?;
-    Header::parse(&packet).ok().filter(|header| header.kind == MessageType::RaftMessage)?;
+    let packet = Packet::new_checked(bytes)
+        .ok()
+        .filter(|packet| packet.is_first() && packet.is_last())?;
+    Header::parse(&packet)
+        .ok()
+        .filter(|header| header.kind == MessageType::RaftMessage)?;
     Message::parse(&bytes.slice_ref(packet.payload())).ok()
 }
 
@@ -278,14 +343,22 @@ impl Transport for Listener<'_> {
     fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
         Box::pin(async move {
             let is_over = |of: &Self| of.initial_identity.is_some() || of.host.is_stopping();
-            let completions = if is_over(self) { Vec::new() } else { self.host.completions(timeout).await? };
+            let completions = if is_over(self) {
+                Vec::new()
+            } else {
+                self.host.completions(timeout).await?
+            };
             while let Some((socket, from, packet)) = self.host.receive() {
                 match socket {
                     Socket::Requests => self.handle_request(from, &packet),
                     Socket::Peers => self.handle_message(from, &packet),
                 }
             }
-            if is_over(self) { Err(io::ErrorKind::Interrupted.into()) } else { Ok(completions) }
+            if is_over(self) {
+                Err(io::ErrorKind::Interrupted.into())
+            } else {
+                Ok(completions)
+            }
         })
     }
 }

@@ -121,7 +121,11 @@ impl<'a> Start<'a> {
     /// Creates the startup procedure of a node, which decides under which identity the node runs.
     /// It has sent and written nothing yet.
     pub fn new(config: &'a StartConfig, host: &'a mut dyn Host) -> Self {
-        Self { config, operator: Operator::new(Listener::new(config, host)), is_learner: config.learner }
+        Self {
+            config,
+            operator: Operator::new(Listener::new(config, host)),
+            is_learner: config.learner,
+        }
     }
 
     /// Decides the identity of a node, given what it has `found` in its data directory, and stores
@@ -141,13 +145,20 @@ impl<'a> Start<'a> {
                     self.write(Write::RemoveMark).await?;
                     Ok(self.config.startup(identity, true))
                 }
-                (Data::Store(copy), Some((old, Some(proof)))) => self.replace_stale_store(copy, old, proof).await,
+                (Data::Store(copy), Some((old, Some(proof)))) => {
+                    self.replace_stale_store(copy, old, proof).await
+                }
                 (Data::Damaged { owner, what }, mark) => {
-                    self.replace_damaged(owner.max(mark.map(|(old, _)| old)), what).await
+                    self.replace_damaged(owner.max(mark.map(|(old, _)| old)), what)
+                        .await
                 }
                 (_, Some((old, _))) => {
                     guard!("start-from-marked-data");
-                    self.replace_damaged(Some(old), "an earlier process has begun to set it aside".to_owned()).await
+                    self.replace_damaged(
+                        Some(old),
+                        "an earlier process has begun to set it aside".to_owned(),
+                    )
+                    .await
                 }
                 (_, None) => {
                     let identity = self.wait(None).await?;
@@ -165,15 +176,26 @@ impl<'a> Start<'a> {
     /// If the group does not add it, the node runs with the outdated copy, but does not vote. It
     /// runs because its data may be the newest that still exists, and a cluster can only be
     /// recovered from a running node.
-    async fn replace_stale_store(&mut self, copy: Identity, old: Incarnation, proof: StaleStore) -> Decision {
+    async fn replace_stale_store(
+        &mut self,
+        copy: Identity,
+        old: Incarnation,
+        proof: StaleStore,
+    ) -> Decision {
         let is_superseded = matches!(proof, StaleStore::Superseded { .. });
-        let what = if is_superseded { "its data is that of an earlier incarnation" } else { "its store is stale" };
+        let what = if is_superseded {
+            "its data is that of an earlier incarnation"
+        } else {
+            "its store is stale"
+        };
         self.listener().set_unusable_data(what.to_owned());
 
         let wait = loop {
             match self.attempt(Some(old)).await {
                 Ok(identity) => return self.replace_marked(old, identity).await,
-                Err(Setback::Incompatible(incompatibility)) => return Err(Refusal::Incompatible(incompatibility)),
+                Err(Setback::Incompatible(incompatibility)) => {
+                    return Err(Refusal::Incompatible(incompatibility));
+                }
                 Err(_) if self.listener().host().is_stopping() => return Err(Refusal::Stopped),
                 // Any member that answers would stop a superseded node again.
                 Err(Setback::Wait(wait)) if is_superseded && !matches!(wait, Wait::NoNode) => {
@@ -184,7 +206,10 @@ impl<'a> Start<'a> {
             _ = self.operator().sleep(PAUSE).await;
         };
         tracing::warn!(node = %self.config.node, "the node runs with its stale store and without a vote: {wait}");
-        Ok(Startup { stale_store: Some(proof), ..self.config.startup(copy, true) })
+        Ok(Startup {
+            stale_store: Some(proof),
+            ..self.config.startup(copy, true)
+        })
     }
 
     /// Handles data that cannot be loaded: waits until the group adds this node again as a new
@@ -195,7 +220,8 @@ impl<'a> Start<'a> {
     /// it. So a damaged node is equivalent to a crashed one, however many nodes are damaged. Its
     /// files stay in place until it is added.
     async fn replace_damaged(&mut self, last: Option<Incarnation>, what: String) -> Decision {
-        self.listener().set_unusable_data(format!("its data is damaged ({what}) and stays in place"));
+        self.listener()
+            .set_unusable_data(format!("its data is damaged ({what}) and stays in place"));
         let identity = self.wait(last).await?;
         tracing::warn!(
             node = %self.config.node, reason = what,
@@ -228,7 +254,9 @@ impl<'a> Start<'a> {
             }
             match attempt {
                 Ok(identity) => return Ok(identity),
-                Err(Setback::Incompatible(incompatibility)) => return Err(Refusal::Incompatible(incompatibility)),
+                Err(Setback::Incompatible(incompatibility)) => {
+                    return Err(Refusal::Incompatible(incompatibility));
+                }
                 Err(_) if self.listener().host().is_stopping() => return Err(Refusal::Stopped),
                 Err(Setback::Wait(wait)) => self.listener().set_wait(&wait),
             }
@@ -241,7 +269,8 @@ impl<'a> Start<'a> {
     /// starting node.
     async fn attempt(&mut self, last: Option<Incarnation>) -> Result<Identity, Setback> {
         let config = self.config;
-        let identity_in = |report: &MembersReport| config.identity_in(report.cluster, &report.membership);
+        let identity_in =
+            |report: &MembersReport| config.identity_in(report.cluster, &report.membership);
         let told = self.listener().take_members();
         self.operator().learn(told);
         // The cluster of the last attempt may have been replaced while this node was waiting.
@@ -259,9 +288,17 @@ impl<'a> Start<'a> {
             return Err(Setback::Wait(Wait::Successor(address)));
         }
         // The membership stays as it is for a program that could not run.
-        config.versions.check(&*self.operator().service(SEARCH_TIMEOUT).await?).map_err(Setback::Incompatible)?;
+        config
+            .versions
+            .check(&*self.operator().service(SEARCH_TIMEOUT).await?)
+            .map_err(Setback::Incompatible)?;
         let command = AdminCommand::Add(self.apply(last, &report.membership).into());
-        let report = self.operator().carry_out(&command, ADD_TIMEOUT, |report| identity_in(report).is_some()).await?;
+        let report = self
+            .operator()
+            .carry_out(&command, ADD_TIMEOUT, |report| {
+                identity_in(report).is_some()
+            })
+            .await?;
         let identity = identity_in(&report).ok_or(OperatorError::NotCommitted)?;
         tracing::info!(node = %config.node, member = ?identity.member, "the group has added the node");
         Ok(identity)
@@ -269,11 +306,18 @@ impl<'a> Start<'a> {
 
     /// Returns the address at which an operator has announced a successor of this node's data, if
     /// that is another machine. The leader would let any process claim such a member.
-    fn successor_elsewhere(&mut self, last: Option<Incarnation>, membership: &Membership) -> Option<Address> {
+    fn successor_elsewhere(
+        &mut self,
+        last: Option<Incarnation>,
+        membership: &Membership,
+    ) -> Option<Address> {
         let (id, member) = membership.of_node(self.config.node)?;
-        let is_successor = id.incarnation() > last? && membership.boot_ids.get(&id) == Some(&UNCLAIMED);
-        let has_name = self.config.name.is_some() && membership.names.get(&id) == self.config.name.as_ref();
-        let is_here = has_name || member.addresses.peers == self.listener().host().addresses().peers;
+        let is_successor =
+            id.incarnation() > last? && membership.boot_ids.get(&id) == Some(&UNCLAIMED);
+        let has_name =
+            self.config.name.is_some() && membership.names.get(&id) == self.config.name.as_ref();
+        let is_here =
+            has_name || member.addresses.peers == self.listener().host().addresses().peers;
         (is_successor && !is_here && !self.config.join).then_some(member.addresses.peers)
     }
 
@@ -281,16 +325,25 @@ impl<'a> Start<'a> {
     /// with this node id that `membership` lists. `last` is the incarnation (generation number of
     /// the node's storage) found in the node's data directory.
     fn apply(&mut self, last: Option<Incarnation>, membership: &Membership) -> Applicant {
-        let StartConfig { node, boot_id, join, .. } = *self.config;
+        let StartConfig {
+            node,
+            boot_id,
+            join,
+            ..
+        } = *self.config;
         let listed = membership.of_node(node);
-        self.is_learner |= listed.is_some_and(|(_, member)| member.role == MemberRole::Learner { promote: false });
+        self.is_learner |=
+            listed.is_some_and(|(_, member)| member.role == MemberRole::Learner { promote: false });
         let listed = listed.map(|(id, _)| id.incarnation());
         Applicant {
             node,
             addresses: self.listener().host().addresses(),
             name: self.config.name.clone(),
             boot_id,
-            after: last.max(listed).max(membership.removed.get(&node).copied()).unwrap_or(NEVER),
+            after: last
+                .max(listed)
+                .max(membership.removed.get(&node).copied())
+                .unwrap_or(NEVER),
             learner: self.is_learner,
             // The data of the listed incarnation shows that the node has moved to this machine.
             join: join || listed.is_some() && listed <= last,
@@ -298,7 +351,11 @@ impl<'a> Start<'a> {
     }
 
     async fn write(&mut self, write: Write) -> Result<(), Refusal> {
-        self.listener().host().write(write).await.map_err(Refusal::Host)
+        self.listener()
+            .host()
+            .write(write)
+            .await
+            .map_err(Refusal::Host)
     }
 
     fn operator(&mut self) -> &mut Operator<dyn Transport + 'a> {

@@ -34,14 +34,15 @@ pub(super) enum Wait {
     NoNode,
     /// Members have answered, but have no leader that could add the node.
     #[error(
-        "its cluster has no leader that could add it. Read the logs of the missing nodes, and bring them back; if a \
-         majority has lost its data, read `hovercraft cluster recover --help`"
+        "its cluster has no leader that could add it. Read the logs of the missing nodes, and \
+         bring them back; if a majority has lost its data, read `hovercraft cluster recover \
+         --help`"
     )]
     NoLeader,
     /// The group expects this node at another address.
     #[error(
-        "the group expects it at {0}, without this data. To let this machine take its place, start it with `join = true` \
-         in its entry of `nodes`"
+        "the group expects it at {0}, without this data. To let this machine take its place, \
+         start it with `join = true` in its entry of `nodes`"
     )]
     Successor(Address),
     /// The leader has not added the node.

@@ -5,7 +5,9 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use hovercraft_core::admin::{AdminMessage, AdminReply, Founders, Precondition, Query, RefusalReason, cluster_of};
+use hovercraft_core::admin::{
+    AdminMessage, AdminReply, Founders, Precondition, Query, RefusalReason, cluster_of,
+};
 use hovercraft_core::client::{Contacts, Endpoint, Receivers};
 use hovercraft_core::config::NodeConfig;
 use hovercraft_core::id::{GroupId, MemberId, NodeId};
@@ -20,12 +22,19 @@ use r2p2::wire::{ClientKey, Extensions, MessageType, Packet, Policy};
 
 use super::*;
 
-const PROOF: StaleStore = StaleStore::RolledBack { by: NodeId(2), stored: 40 };
+const PROOF: StaleStore = StaleStore::RolledBack {
+    by: NodeId(2),
+    stored: 40,
+};
 const BOOT_ID: u64 = 5;
 
 fn addresses(node: u16) -> Addresses {
     let at = Address::v4(Ipv4Addr::LOCALHOST, 7000 + node);
-    Addresses { peers: at, requests: at, group_requests: None }
+    Addresses {
+        peers: at,
+        requests: at,
+        group_requests: None,
+    }
 }
 
 fn member(node: u16, incarnation: u32) -> MemberId {
@@ -40,7 +49,9 @@ fn config() -> StartConfig {
         node: NodeId(1),
         name: None,
         is_replicated: true,
-        configured: (1..=3).map(|node| (NodeId(node), addresses(node))).collect(),
+        configured: (1..=3)
+            .map(|node| (NodeId(node), addresses(node)))
+            .collect(),
         join: false,
         learner: false,
         versions: NodeConfig::new(member(1, 1), first.clone()).service,
@@ -89,7 +100,9 @@ impl Host for Machine {
     }
 
     fn send(&mut self, _: Socket, _: Address, packet: Bytes) {
-        self.replies.push(Bytes::copy_from_slice(Packet::new_checked(&packet).unwrap().payload()));
+        self.replies.push(Bytes::copy_from_slice(
+            Packet::new_checked(&packet).unwrap().payload(),
+        ));
     }
 
     fn is_stopping(&self) -> bool {
@@ -104,7 +117,11 @@ impl Host for Machine {
     }
 }
 
-fn run(config: &StartConfig, found: Found, requests: Vec<Bytes>) -> (Machine, Result<Startup, Refusal>) {
+fn run(
+    config: &StartConfig,
+    found: Found,
+    requests: Vec<Bytes>,
+) -> (Machine, Result<Startup, Refusal>) {
     let contacts = Contacts {
         group_id: GroupId(1),
         epoch: 0,
@@ -120,16 +137,31 @@ fn run(config: &StartConfig, found: Found, requests: Vec<Bytes>) -> (Machine, Re
         replies: Vec::new(),
         writes: Vec::new(),
     };
-    let polled = pin!(Start::new(config, &mut host).run(found)).poll(&mut Context::from_waker(Waker::noop()));
-    let Poll::Ready(decision) = polled else { panic!("this host never waits") };
+    let polled = pin!(Start::new(config, &mut host).run(found))
+        .poll(&mut Context::from_waker(Waker::noop()));
+    let Poll::Ready(decision) = polled else {
+        panic!("this host never waits")
+    };
     (host, decision)
 }
 
 fn request(message: &AdminMessage, key: Option<ClientKey>) -> Bytes {
-    let extensions = Extensions { admin: true, key, ..Extensions::default() };
-    let (head, mut packets) =
-        (MessageHead { kind: MessageType::Request, policy: Policy::Fixed, rid: 1, extensions }, vec![]);
-    write_packets(&head, &message.encode(), 1200, &mut |packet| packets.push(packet)).unwrap();
+    let extensions = Extensions {
+        admin: true,
+        key,
+        ..Extensions::default()
+    };
+    let head = MessageHead {
+        kind: MessageType::Request,
+        policy: Policy::Fixed,
+        rid: 1,
+        extensions,
+    };
+    let mut packets = vec![];
+    write_packets(&head, &message.encode(), 1200, &mut |packet| {
+        packets.push(packet)
+    })
+    .unwrap();
     packets.remove(0)
 }
 
@@ -138,7 +170,10 @@ fn boot_ids(all: &[u64]) -> BTreeMap<NodeId, u64> {
 }
 
 fn init_command(all: &[u64]) -> AdminMessage {
-    AdminMessage::Command(AdminCommand::Init(Founders::new(&boot_ids(all))), Precondition::default())
+    AdminMessage::Command(
+        AdminCommand::Init(Founders::new(&boot_ids(all))),
+        Precondition::default(),
+    )
 }
 
 fn init(all: &[u64]) -> Bytes {
@@ -146,26 +181,50 @@ fn init(all: &[u64]) -> Bytes {
 }
 
 fn refusal(reply: &[u8]) -> Option<RefusalReason> {
-    if let AdminReply::Refused(refusal) = AdminReply::decode(reply)? { Some(refusal.reason) } else { None }
+    if let AdminReply::Refused(refusal) = AdminReply::decode(reply)? {
+        Some(refusal.reason)
+    } else {
+        None
+    }
 }
 
 fn marked(data: Data) -> Found {
-    Found { data, mark: Some((Incarnation(1), Some(PROOF))) }
+    Found {
+        data,
+        mark: Some((Incarnation(1), Some(PROOF))),
+    }
 }
 
 fn store(incarnation: u32) -> Data {
-    Data::Store(Identity { member: member(1, incarnation), ..config().first_identity() })
+    Data::Store(Identity {
+        member: member(1, incarnation),
+        ..config().first_identity()
+    })
 }
 
 #[test]
 fn a_process_without_data_waits_and_advises_init_only_for_a_new_cluster() {
     for join in [false, true] {
-        let requests = [Query::Status, Query::Members].map(|query| request(&AdminMessage::Query(query), None));
-        let (host, decision) = run(&StartConfig { join, ..config() }, Found::default(), requests.into());
-        assert!(host.writes.is_empty() && matches!(decision, Err(Refusal::Stopped)), "{decision:?}");
+        let requests =
+            [Query::Status, Query::Members].map(|query| request(&AdminMessage::Query(query), None));
+        let (host, decision) = run(
+            &StartConfig { join, ..config() },
+            Found::default(),
+            requests.into(),
+        );
+        assert!(
+            host.writes.is_empty() && matches!(decision, Err(Refusal::Stopped)),
+            "{decision:?}"
+        );
         let status = StatusReport::decode(&*host.replies[0]).unwrap();
         assert!(status.is_waiting() && status.boot_id == Some(BOOT_ID));
-        assert_eq!(status.unready().unwrap().contains("never run, begin it with `hovercraft cluster init`"), !join);
+        assert_eq!(
+            status
+                .unready()
+                .unwrap()
+                .contains("never run, begin it with `hovercraft cluster init`"),
+            !join
+        );
         assert_eq!(refusal(&host.replies[1]), Some(RefusalReason::Waiting));
     }
 }
@@ -173,13 +232,22 @@ fn a_process_without_data_waits_and_advises_init_only_for_a_new_cluster() {
 #[test]
 fn init_counts_only_from_an_operator_for_this_process_and_the_configured_nodes() {
     let all = [BOOT_ID, 6, 7];
-    let writer = Some(ClientKey { number: 1, rights: ClientKey::WRITE });
+    let writer = Some(ClientKey {
+        number: 1,
+        rights: ClientKey::WRITE,
+    });
     let forbidden = request(&init_command(&all), writer);
-    let (host, decision) =
-        run(&config(), Found::default(), vec![forbidden, init(&[4, 6, 7]), init(&[BOOT_ID]), init(&all)]);
+    let (host, decision) = run(
+        &config(),
+        Found::default(),
+        vec![forbidden, init(&[4, 6, 7]), init(&[BOOT_ID]), init(&all)],
+    );
     let refusals: Vec<_> = host.replies.iter().map(|reply| refusal(reply)).collect();
     let conflict = Some(RefusalReason::Conflict);
-    assert_eq!(refusals, [Some(RefusalReason::Forbidden), conflict, conflict, None]);
+    assert_eq!(
+        refusals,
+        [Some(RefusalReason::Forbidden), conflict, conflict, None]
+    );
     let identity = decision.unwrap().identity;
     assert_eq!(
         (identity.member, identity.boot_id, identity.cluster),
@@ -191,31 +259,65 @@ fn init_counts_only_from_an_operator_for_this_process_and_the_configured_nodes()
 #[test]
 fn without_a_leader_only_a_complete_stale_store_runs() {
     let (host, decision) = run(&config(), marked(store(1)), Vec::new());
-    assert_eq!((host.writes, decision.unwrap().stale_store), (Vec::new(), Some(PROOF)));
+    assert_eq!(
+        (host.writes, decision.unwrap().stale_store),
+        (Vec::new(), Some(PROOF))
+    );
 }
 
 #[test]
 fn data_that_cannot_be_used_stays_unchanged_and_begins_no_cluster() {
-    let damaged = |owner| Data::Damaged { owner, what: "segment 3 is missing".to_owned() };
+    let damaged = |owner| Data::Damaged {
+        owner,
+        what: "segment 3 is missing".to_owned(),
+    };
     let begun = Some((Incarnation(1), None));
-    let found = [(damaged(None), None), (damaged(Some(Incarnation(1))), None), (store(1), begun), (Data::None, begun)];
-    for found in
-        found.map(|(data, mark)| Found { data, mark }).into_iter().chain([Data::Unreadable, Data::None].map(marked))
+    let found = [
+        (damaged(None), None),
+        (damaged(Some(Incarnation(1))), None),
+        (store(1), begun),
+        (Data::None, begun),
+    ];
+    for found in found
+        .map(|(data, mark)| Found { data, mark })
+        .into_iter()
+        .chain([Data::Unreadable, Data::None].map(marked))
     {
-        let (host, decision) =
-            run(&config(), found, vec![request(&AdminMessage::Query(Query::Status), None), init(&[BOOT_ID, 6, 7])]);
+        let (host, decision) = run(
+            &config(),
+            found,
+            vec![
+                request(&AdminMessage::Query(Query::Status), None),
+                init(&[BOOT_ID, 6, 7]),
+            ],
+        );
         assert!(host.writes.is_empty() && matches!(decision, Err(Refusal::Stopped)));
         let status = StatusReport::decode(&*host.replies[0]).unwrap();
         assert!(status.boot_id.is_none() && !status.unready().unwrap().contains("cluster init"));
     }
-    let alone = StartConfig { configured: [(NodeId(1), addresses(1))].into(), ..config() };
-    assert!(matches!(resume(&alone, &Found { data: damaged(None), mark: None }), Err(Refusal::Alone { .. })));
+    let alone = StartConfig {
+        configured: [(NodeId(1), addresses(1))].into(),
+        ..config()
+    };
+    assert!(matches!(
+        resume(
+            &alone,
+            &Found {
+                data: damaged(None),
+                mark: None
+            }
+        ),
+        Err(Refusal::Alone { .. })
+    ));
 }
 
 #[test]
 fn the_mark_of_a_replaced_copy_is_removed() {
     let (host, decision) = run(&config(), marked(store(2)), Vec::new());
-    assert_eq!((host.writes, decision.unwrap().stale_store), (vec![Write::RemoveMark], None));
+    assert_eq!(
+        (host.writes, decision.unwrap().stale_store),
+        (vec![Write::RemoveMark], None)
+    );
 }
 
 #[test]
@@ -223,8 +325,29 @@ fn only_the_first_membership_takes_the_addresses_of_the_configuration() {
     let mut moved = config();
     moved.configured.insert(NodeId(2), addresses(20));
     for (epoch, expected) in [(1, addresses(20)), (2, addresses(2))] {
-        let identity = Identity { membership: Membership { epoch, ..config().first }, ..config().first_identity() };
-        let startup = resume(&moved, &Found { data: Data::Store(identity), mark: None }).unwrap().unwrap();
-        assert_eq!(startup.identity.membership.get(member(2, 1)).map(|member| member.addresses), Some(expected));
+        let identity = Identity {
+            membership: Membership {
+                epoch,
+                ..config().first
+            },
+            ..config().first_identity()
+        };
+        let startup = resume(
+            &moved,
+            &Found {
+                data: Data::Store(identity),
+                mark: None,
+            },
+        )
+        .unwrap()
+        .unwrap();
+        assert_eq!(
+            startup
+                .identity
+                .membership
+                .get(member(2, 1))
+                .map(|member| member.addresses),
+            Some(expected)
+        );
     }
 }

@@ -73,8 +73,8 @@ pub enum ArchiverError {
     Archive(#[from] ArchiveError),
     /// The leader has not executed entries that the archive has.
     #[error(
-        "the archive ends with entry {archived}, but the leader has executed only {executed}. If the nodes were \
-         returned to an earlier state, archive into a new directory"
+        "the archive ends with entry {archived}, but the leader has executed only {executed}. If \
+         the nodes were returned to an earlier state, archive into a new directory"
     )]
     LeaderBehind {
         /// The last entry in the archive.
@@ -83,7 +83,9 @@ pub enum ArchiverError {
         executed: LogIndex,
     },
     /// The cluster has another entry at the end of the archive.
-    #[error("the cluster's log differs from the archive at entry {0}; archive into a new directory")]
+    #[error(
+        "the cluster's log differs from the archive at entry {0}; archive into a new directory"
+    )]
     OtherHistory(LogIndex),
 }
 
@@ -91,8 +93,12 @@ impl ArchiverError {
     /// Whether an election, a restart or a key rotation can cause this error.
     fn is_transient(&self) -> bool {
         match self {
-            Self::Operator(OperatorError::Refused(refusal)) => refusal.reason != RefusalReason::Unsupported,
-            Self::Operator(OperatorError::Socket(_)) | Self::Archive(_) | Self::OtherHistory(_) => false,
+            Self::Operator(OperatorError::Refused(refusal)) => {
+                refusal.reason != RefusalReason::Unsupported
+            }
+            Self::Operator(OperatorError::Socket(_)) | Self::Archive(_) | Self::OtherHistory(_) => {
+                false
+            }
             Self::Operator(_) | Self::LeaderBehind { .. } => true,
         }
     }
@@ -167,8 +173,12 @@ struct Following {
 impl Following {
     fn is_flush_due(&self, now: Instant, config: &ArchiverConfig) -> bool {
         // After a start, the backlog is old already, so it does not wait for the interval.
-        let has_just_caught_up = !self.is_announced && self.fetched_at.is_some() && self.schedule.has_base();
-        has_just_caught_up || self.unwritten_since.is_none_or(|since| now.since(since) >= config.segment_interval)
+        let has_just_caught_up =
+            !self.is_announced && self.fetched_at.is_some() && self.schedule.has_base();
+        has_just_caught_up
+            || self
+                .unwritten_since
+                .is_none_or(|since| now.since(since) >= config.segment_interval)
     }
 }
 
@@ -181,12 +191,21 @@ struct Moment {
 
 impl Archiver {
     /// Creates an archiver for `directory`. `now` is the time on the clock of its operator.
-    pub fn new(now: Instant, files: &Files, directory: &Path, signer: Box<dyn Signer>, config: ArchiverConfig) -> Self {
+    pub fn new(
+        now: Instant,
+        files: &Files,
+        directory: &Path,
+        signer: Box<dyn Signer>,
+        config: ArchiverConfig,
+    ) -> Self {
         Self {
             files: Arc::clone(files),
             directory: directory.to_owned(),
             signer,
-            config: ArchiverConfig { segment_bytes: config.segment_bytes.min(RECORDS_LEN_MAX), ..config },
+            config: ArchiverConfig {
+                segment_bytes: config.segment_bytes.min(RECORDS_LEN_MAX),
+                ..config
+            },
             members: None,
             following: None,
             is_taking_base: false,
@@ -227,12 +246,16 @@ impl Archiver {
                 }
                 Err(error) => {
                     // A key that has never worked is not in the middle of a rotation.
-                    let is_forbidden = matches!(error, ArchiverError::Operator(OperatorError::Forbidden(_)));
-                    let is_transient = error.is_transient() && !(is_forbidden && self.following.is_none());
+                    let is_forbidden =
+                        matches!(error, ArchiverError::Operator(OperatorError::Forbidden(_)));
+                    let is_transient =
+                        error.is_transient() && !(is_forbidden && self.following.is_none());
                     if self.failing_since.is_none() && is_transient {
                         tracing::warn!(%error, "cannot fetch entries; retrying");
                     }
-                    let failing_for = operator.now().since(*self.failing_since.get_or_insert(started));
+                    let failing_for = operator
+                        .now()
+                        .since(*self.failing_since.get_or_insert(started));
                     if !is_transient || failing_for >= self.config.outage_max {
                         self.flush()?;
                         return Err(error);
@@ -242,7 +265,11 @@ impl Archiver {
             };
 
             let now = operator.now();
-            if self.following.as_ref().is_some_and(|following| following.is_flush_due(now, &self.config)) {
+            if self
+                .following
+                .as_ref()
+                .is_some_and(|following| following.is_flush_due(now, &self.config))
+            {
                 self.flush()?;
             }
             Ok(operator.sleep(pause).await?)
@@ -274,8 +301,12 @@ impl Archiver {
         if self.is_taking_base || self.failing_since.is_some() {
             return false;
         }
-        let Some(Following { schedule, tail, .. }) = &self.following else { return false };
-        let Some(reason) = schedule.reason(now, tail, &self.config) else { return false };
+        let Some(Following { schedule, tail, .. }) = &self.following else {
+            return false;
+        };
+        let Some(reason) = schedule.reason(now, tail, &self.config) else {
+            return false;
+        };
 
         tracing::info!(reason, "taking a base backup");
         self.is_taking_base = true;
@@ -285,7 +316,10 @@ impl Archiver {
     /// Returns the cluster whose newest entries this archiver takes for recoverable, if any. It
     /// does not read its files again, so the driver should check them now and then.
     pub fn recoverable(&self) -> Option<ClusterId> {
-        let following = self.following.as_ref().filter(|following| following.schedule.has_base())?;
+        let following = self
+            .following
+            .as_ref()
+            .filter(|following| following.schedule.has_base())?;
         Some(following.tail.cluster())
     }
 
@@ -308,7 +342,9 @@ impl Archiver {
             None => self.status.base_failures += 1,
         }
 
-        let Some(Following { schedule, tail, .. }) = &mut self.following else { return };
+        let Some(Following { schedule, tail, .. }) = &mut self.following else {
+            return;
+        };
         match base.filter(|base| base.cluster == tail.cluster()) {
             Some(base) => schedule.succeeded(base, tail),
             None => schedule.failed(now, self.config.base_backoff),
@@ -316,11 +352,18 @@ impl Archiver {
     }
 
     /// Returns whether it has fetched, in time, all entries that were executed before the call.
-    async fn catch_up(&mut self, operator: &mut Operator<dyn Transport>) -> Result<bool, ArchiverError> {
+    async fn catch_up(
+        &mut self,
+        operator: &mut Operator<dyn Transport>,
+    ) -> Result<bool, ArchiverError> {
         let started = operator.now();
         while operator.now().since(started) < FINISH_TIME {
             let pause = self.poll(operator).await?;
-            if self.following.as_ref().is_some_and(|following| following.fetched_at >= Some(started)) {
+            if self
+                .following
+                .as_ref()
+                .is_some_and(|following| following.fetched_at >= Some(started))
+            {
                 return Ok(true);
             }
             operator.sleep(pause).await?;
@@ -329,7 +372,10 @@ impl Archiver {
     }
 
     /// Fetches one batch, and returns how long to pause afterwards.
-    async fn poll(&mut self, operator: &mut Operator<dyn Transport>) -> Result<Duration, ArchiverError> {
+    async fn poll(
+        &mut self,
+        operator: &mut Operator<dyn Transport>,
+    ) -> Result<Duration, ArchiverError> {
         // After an error, the next call looks for the leader again.
         let mut members = match self.members.take() {
             Some(members) => members,
@@ -350,12 +396,16 @@ impl Archiver {
             return Ok(Duration::ZERO);
         }
         if batch.status.executed < fetched {
-            return Err(ArchiverError::LeaderBehind { archived: fetched, executed: batch.status.executed });
+            return Err(ArchiverError::LeaderBehind {
+                archived: fetched,
+                executed: batch.status.executed,
+            });
         }
 
         let leader_status = batch.status.clone();
         if batch.status.oldest > fetched + 1 {
-            let Some(other) = ask_others(operator, &mut members.others, cluster, fetched + 1).await else {
+            let Some(other) = ask_others(operator, &mut members.others, cluster, fetched + 1).await
+            else {
                 self.flush()?;
                 self.start(operator, members.leader, Some(cluster)).await?;
                 return Ok(Duration::ZERO);
@@ -368,7 +418,13 @@ impl Archiver {
         following.tail.observe(&leader_status);
         following.schedule.raise_base_min(leader_status.base_min);
         self.append(asked_at, &batch)?;
-        Ok(self.track(Moment { at: asked_at, executed: leader_status.executed }, &batch))
+        Ok(self.track(
+            Moment {
+                at: asked_at,
+                executed: leader_status.executed,
+            },
+            &batch,
+        ))
     }
 
     /// Chooses the entry after which to fetch. `compacted` names the cluster whose nodes no longer
@@ -379,26 +435,48 @@ impl Archiver {
         leader: Address,
         compacted: Option<ClusterId>,
     ) -> Result<(), ArchiverError> {
-        let Batch { cluster, status, .. } = ask_leader(operator, leader, LogIndex::MAX).await?;
-        let term = status.previous_term.ok_or(OperatorError::Unreadable { address: leader })?;
+        let Batch {
+            cluster, status, ..
+        } = ask_leader(operator, leader, LogIndex::MAX).await?;
+        let term = status
+            .previous_term
+            .ok_or(OperatorError::Unreadable { address: leader })?;
         let has_gap = compacted == Some(cluster);
 
         let archive = Archive::list(&self.files, &self.directory).map_err(ArchiveError::from)?;
         for error in archive.unreadable() {
-            tracing::warn!(error = error.detail(), "ignoring a base backup that cannot be read");
+            tracing::warn!(
+                error = error.detail(),
+                "ignoring a base backup that cannot be read"
+            );
         }
-        for other in archive.histories().iter().filter(|history| history.cluster() != cluster && !has_gap) {
+        for other in archive
+            .histories()
+            .iter()
+            .filter(|history| history.cluster() != cluster && !has_gap)
+        {
             tracing::warn!(other = %other.cluster(), "the directory also has files of another cluster");
         }
         let bases = archive.history(cluster).map_or(&[][..], History::bases);
-        let history = History::list(&self.files, &self.directory, cluster, bases).map_err(ArchiveError::from)?;
+        let history = History::list(&self.files, &self.directory, cluster, bases)
+            .map_err(ArchiveError::from)?;
         history.sync_names().map_err(ArchiveError::from)?;
 
         // The oldest base that the leader's log continues gives the longest range. Failing that,
         // another member may still have the entries after the newest one.
-        let continued = bases.iter().find(|base| base.info.index + 1 >= status.oldest);
-        let base = if has_gap { continued } else { continued.or(bases.last()) };
-        let resumed = if has_gap { None } else { Tail::after_segments(&history)? };
+        let continued = bases
+            .iter()
+            .find(|base| base.info.index + 1 >= status.oldest);
+        let base = if has_gap {
+            continued
+        } else {
+            continued.or(bases.last())
+        };
+        let resumed = if has_gap {
+            None
+        } else {
+            Tail::after_segments(&history)?
+        };
         let tail = match (resumed, base) {
             (Some(tail), _) => tail,
             (None, Some(base)) => Tail::after_base(&history, base, &status),
@@ -408,7 +486,11 @@ impl Archiver {
         match self.following.as_ref().filter(|_| has_gap) {
             Some(before) => {
                 let first = before.tail.fetched() + 1;
-                tracing::warn!(first, last = tail.fetched(), "gap in the archive: no node has these entries any more");
+                tracing::warn!(
+                    first,
+                    last = tail.fetched(),
+                    "gap in the archive: no node has these entries any more"
+                );
                 self.status.gaps += 1;
             }
             None => tracing::info!(%cluster, first = tail.fetched() + 1, "archiving"),
@@ -427,7 +509,11 @@ impl Archiver {
 
     fn append(&mut self, now: Instant, batch: &Batch) -> Result<(), ArchiverError> {
         let tail = &self.following().tail;
-        if batch.status.previous_term.is_some_and(|term| term != tail.term()) {
+        if batch
+            .status
+            .previous_term
+            .is_some_and(|term| term != tail.term())
+        {
             return Err(ArchiverError::OtherHistory(tail.fetched()));
         }
 
@@ -459,12 +545,18 @@ impl Archiver {
         }
 
         following.goal.get_or_insert(latest);
-        if batch.records.is_empty() { LOADING_PAUSE } else { Duration::ZERO }
+        if batch.records.is_empty() {
+            LOADING_PAUSE
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Writes the entries that are only in memory.
     fn flush(&mut self) -> Result<(), ArchiveError> {
-        let Some(following) = &mut self.following else { return Ok(()) };
+        let Some(following) = &mut self.following else {
+            return Ok(());
+        };
         let len = following.tail.unwritten_len();
         following.tail.write(&self.files, &*self.signer)?;
         following.unwritten_since = None;
@@ -472,7 +564,10 @@ impl Archiver {
         self.status.bytes += len as u64;
         self.status.archived = following.tail.written();
 
-        if let Some(fetched_at) = following.fetched_at.filter(|_| following.schedule.has_base()) {
+        if let Some(fetched_at) = following
+            .fetched_at
+            .filter(|_| following.schedule.has_base())
+        {
             self.recoverable_at = fetched_at;
             self.status.has_caught_up = true;
             if !mem::replace(&mut following.is_announced, true) {
@@ -483,7 +578,9 @@ impl Archiver {
     }
 
     fn following(&mut self) -> &mut Following {
-        self.following.as_mut().expect("entries are fetched only after a start")
+        self.following
+            .as_mut()
+            .expect("entries are fetched only after a start")
     }
 }
 
@@ -500,11 +597,20 @@ async fn find_members(operator: &mut Operator<dyn Transport>) -> Result<Members,
     // A restored cluster may have taken over the addresses.
     operator.forget_cluster();
     let report = operator.members(SEARCH_TIME).await?;
-    let (_, leader) = report.leader().ok_or(OperatorError::NoLeader { epoch: report.membership.epoch })?;
+    let (_, leader) = report.leader().ok_or(OperatorError::NoLeader {
+        epoch: report.membership.epoch,
+    })?;
 
     let leader = leader.addresses.requests;
-    let all = report.membership.members.values().map(|member| member.addresses.requests);
-    Ok(Members { leader, others: all.filter(|address| *address != leader).collect() })
+    let all = report
+        .membership
+        .members
+        .values()
+        .map(|member| member.addresses.requests);
+    Ok(Members {
+        leader,
+        others: all.filter(|address| *address != leader).collect(),
+    })
 }
 
 /// Only the leader knows whether the archive is up to date.
@@ -514,7 +620,11 @@ async fn ask_leader(
     first: LogIndex,
 ) -> Result<Batch, OperatorError> {
     let batch = operator.entries(leader, first).await?;
-    if batch.status.is_leader { Ok(batch) } else { Err(OperatorError::NotLeader { address: leader }) }
+    if batch.status.is_leader {
+        Ok(batch)
+    } else {
+        Err(OperatorError::NotLeader { address: leader })
+    }
 }
 
 /// Looks for a member that still has the entry `first`, and moves it to the front of `others`.

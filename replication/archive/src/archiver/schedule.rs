@@ -37,14 +37,24 @@ struct Base {
 impl Schedule {
     /// Creates the schedule for a tail that continues `history` after the entry `start`.
     pub(super) fn new(history: &History, start: LogIndex) -> Self {
-        let newest = history.bases().last().filter(|base| history.reach(base.info.index) >= start);
+        let newest = history
+            .bases()
+            .last()
+            .filter(|base| history.reach(base.info.index) >= start);
         let base = newest.map(|base| Base {
             index: base.info.index,
             len: base.info.len,
             time: written_at(base).unwrap_or(UnixTime::EPOCH),
         });
         let bytes_since_base = base.map_or(0, |base| history.bytes_after(base.index));
-        Self { base, start, bytes_since_base, base_min: 0, failures: 0, retry_at: Instant::ZERO }
+        Self {
+            base,
+            start,
+            bytes_since_base,
+            base_min: 0,
+            failures: 0,
+            retry_at: Instant::ZERO,
+        }
     }
 
     /// Whether a replay from some base reaches the tail.
@@ -67,17 +77,26 @@ impl Schedule {
     }
 
     /// Returns why a base is due at `now`, if it is.
-    pub(super) fn reason(&self, now: Instant, tail: &Tail, config: &ArchiverConfig) -> Option<&'static str> {
+    pub(super) fn reason(
+        &self,
+        now: Instant,
+        tail: &Tail,
+        config: &ArchiverConfig,
+    ) -> Option<&'static str> {
         if now < self.retry_at {
             return None;
         }
-        let Some(base) = self.base else { return Some("the newest entries have no base") };
+        let Some(base) = self.base else {
+            return Some("the newest entries have no base");
+        };
 
         if base.index < self.base_min {
             Some("the version has changed, or the replicas have differed")
         } else if self.bytes_since_base > base.len.max(config.base_bytes_min) {
             Some("the entries since the last base are larger than it")
-        } else if tail.fetched() > base.index && tail.time().since(base.time) >= config.base_interval {
+        } else if tail.fetched() > base.index
+            && tail.time().since(base.time) >= config.base_interval
+        {
             Some("the last base is old")
         } else {
             None
@@ -89,15 +108,22 @@ impl Schedule {
         self.failures = 0;
         if backup.info.index >= self.start {
             // The clock of this machine may be behind the cluster's.
-            let time = written_at(backup).unwrap_or(UnixTime::EPOCH).max(tail.time());
-            self.base = Some(Base { index: backup.info.index, len: backup.info.len, time });
+            let time = written_at(backup)
+                .unwrap_or(UnixTime::EPOCH)
+                .max(tail.time());
+            self.base = Some(Base {
+                index: backup.info.index,
+                len: backup.info.len,
+                time,
+            });
             self.bytes_since_base = 0;
         }
     }
 
     /// Backs off, because each attempt costs the leader a snapshot.
     pub(super) fn failed(&mut self, now: Instant, first_backoff: Duration) {
-        self.retry_at = now + first_backoff * 2u32.saturating_pow(self.failures).min(BACKOFF_FACTOR_MAX);
+        self.retry_at =
+            now + first_backoff * 2u32.saturating_pow(self.failures).min(BACKOFF_FACTOR_MAX);
         self.failures = self.failures.saturating_add(1);
     }
 }

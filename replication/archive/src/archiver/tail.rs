@@ -37,10 +37,17 @@ pub(super) struct Tail {
 impl Tail {
     /// Continues after the last segment of `history`. Returns `None` if there is none.
     pub(super) fn after_segments(history: &History) -> Result<Option<Self>, ArchiveError> {
-        let Some(file) = history.last_segment() else { return Ok(None) };
+        let Some(file) = history.last_segment() else {
+            return Ok(None);
+        };
         // An archiver with an operator's key could not verify the signature.
         let segment = history.read(file, &Unsigned)?;
-        let mut tail = Self::new(history, file.last, segment.term_at(file.last), segment.header().clock);
+        let mut tail = Self::new(
+            history,
+            file.last,
+            segment.term_at(file.last),
+            segment.header().clock,
+        );
         tail.header.exact_from = segment.header().exact_from;
         Ok(Some(tail))
     }
@@ -53,7 +60,13 @@ impl Tail {
 
         // The present floor of the clock would hide the times of older entries.
         let floor = history.newest_time_of_entries().unwrap_or(UnixTime::EPOCH);
-        let clock = LogClock::new(AgreedClock { floor, ..status.clock.agreed() }, Instant::ZERO);
+        let clock = LogClock::new(
+            AgreedClock {
+                floor,
+                ..status.clock.agreed()
+            },
+            Instant::ZERO,
+        );
         let mut tail = Self::new(history, base.info.index, base.info.term, clock);
         tail.header.exact_from = status.executed + 1;
         tail.exact_clock = Some(status.clock);
@@ -63,7 +76,14 @@ impl Tail {
     /// Continues after the entry with this index and term.
     pub(super) fn new(history: &History, index: LogIndex, term: Term, clock: LogClock) -> Self {
         let cluster = history.cluster().0;
-        let header = Header { cluster, first: index + 1, last: index, previous_term: term, clock, ..Header::default() };
+        let header = Header {
+            cluster,
+            first: index + 1,
+            last: index,
+            previous_term: term,
+            clock,
+            ..Header::default()
+        };
         Self {
             directory: history.directory().to_owned(),
             header,
@@ -106,9 +126,13 @@ impl Tail {
     pub(super) fn observe(&mut self, status: &LogStatus) {
         self.header.revoked.clone_from(&status.revoked);
 
-        let newest = self.hashes.back().map_or(self.written(), ConfirmedHash::index);
+        let newest = self
+            .hashes
+            .back()
+            .map_or(self.written(), ConfirmedHash::index);
         if self.hashes.len() < HASHES_MAX {
-            self.hashes.extend(status.hash.filter(|hash| hash.index() > newest));
+            self.hashes
+                .extend(status.hash.filter(|hash| hash.index() > newest));
         }
     }
 
@@ -138,7 +162,9 @@ impl Tail {
         if self.records.is_empty() {
             return Ok(());
         }
-        let covered = self.hashes.partition_point(|hash| hash.index() <= self.header.last);
+        let covered = self
+            .hashes
+            .partition_point(|hash| hash.index() <= self.header.last);
         self.header.hashes = self.hashes.range(..covered).copied().collect();
         SegmentFile::write(files, &self.directory, &self.header, &self.records, signer)?;
 
@@ -153,13 +179,16 @@ impl Tail {
     fn clock_after(&self, record: &StoredRecord) -> LogClock {
         // An entry of a later release is archived all the same.
         let clock = self.header.clock;
-        let computed = Entry::parse(&record.entry).map_or(clock, |entry| clock.after(&entry, &record.body));
+        let computed =
+            Entry::parse(&record.entry).map_or(clock, |entry| clock.after(&entry, &record.body));
 
         // An estimate is too early if the clock stands still because of a correction before the
         // base.
         let index = self.fetched() + 1;
         match self.exact_clock {
-            Some(exact) if index + 1 == self.header.exact_from && exact.now() >= computed.now() => exact,
+            Some(exact) if index + 1 == self.header.exact_from && exact.now() >= computed.now() => {
+                exact
+            }
             _ => computed,
         }
     }

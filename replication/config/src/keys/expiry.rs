@@ -27,8 +27,10 @@ impl Expiry {
     /// The time until or since the expiry, such as `3 days`.
     pub(super) fn distance(self) -> String {
         let minutes = self.now.abs_diff(self.at);
-        let (length, unit) =
-            [(DAY, "day"), (60, "hour")].into_iter().find(|(length, _)| minutes >= 2 * length).unwrap_or((1, "minute"));
+        let (length, unit) = [(DAY, "day"), (60, "hour")]
+            .into_iter()
+            .find(|(length, _)| minutes >= 2 * length)
+            .unwrap_or((1, "minute"));
         let count = (minutes + length / 2) / length;
         format!("{count} {unit}{}", if count == 1 { "" } else { "s" })
     }
@@ -40,7 +42,11 @@ impl Expiry {
         static WARNED: Mutex<BTreeMap<(u32, u64), i64>> = Mutex::new(BTreeMap::new());
         // Days count from the expiry, so that the expiry itself is reported at once.
         let day = (self.now as i64 - self.at as i64).div_euclid(DAY as i64);
-        WARNED.lock().unwrap_or_else(PoisonError::into_inner).insert((number, self.at), day) != Some(day)
+        WARNED
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert((number, self.at), day)
+            != Some(day)
     }
 }
 
@@ -50,10 +56,16 @@ mod tests {
 
     #[test]
     fn a_key_warns_once_a_day_from_two_weeks_before_its_expiry() {
-        let before = |minutes| Expiry { at: 100 * DAY, now: 100 * DAY - minutes };
+        let before = |minutes| Expiry {
+            at: 100 * DAY,
+            now: 100 * DAY - minutes,
+        };
         assert!(!before(14 * DAY + 1).is_near() && before(14 * DAY).is_near());
         assert!(!before(1).has_passed() && before(0).has_passed());
-        assert_eq!([3 * DAY - 1, DAY, 1].map(|left| before(left).distance()), ["3 days", "24 hours", "1 minute"]);
+        assert_eq!(
+            [3 * DAY - 1, DAY, 1].map(|left| before(left).distance()),
+            ["3 days", "24 hours", "1 minute"]
+        );
         assert_eq!(
             [DAY + 2, DAY + 1, DAY, 1, 0].map(|left| before(left).take_turn(7)),
             [true, false, true, false, true]

@@ -15,8 +15,8 @@ use crate::trusted::{self, Untrusted};
 pub enum KeyError {
     /// The file cannot be read.
     #[error(
-        "cannot read the key file {}: {source}; copy the file from a machine of the cluster, or create it with \
-         `hovercraft key new`",
+        "cannot read the key file {}: {source}; copy the file from a machine of the cluster, or \
+         create it with `hovercraft key new`",
         path.display()
     )]
     Unreadable {
@@ -35,8 +35,8 @@ pub enum KeyError {
     },
     /// Other users can read or replace the file.
     #[error(
-        "other users can access the key file {} (mode {mode:03o}, owner {owner}); run `chmod 600` on it as its owner, and \
-         replace the key if they may have read it",
+        "other users can access the key file {} (mode {mode:03o}, owner {owner}); run `chmod 600` \
+         on it as its owner, and replace the key if they may have read it",
         path.display()
     )]
     Exposed {
@@ -52,8 +52,8 @@ pub enum KeyError {
     Untrusted(Untrusted),
     /// The key is past its date of expiry.
     #[error(
-        "the key in {} has expired {since} ago, by the clock of this machine; replace the file with a new one from \
-         `hovercraft key client`",
+        "the key in {} has expired {since} ago, by the clock of this machine; replace the file \
+         with a new one from `hovercraft key client`",
         path.display()
     )]
     Expired {
@@ -79,7 +79,11 @@ pub enum KeyError {
         next: &'static str,
     },
     /// The key file was made for another kind of process.
-    #[error("the key file is for {}, but this process is {}; use {remedy}", with_article(has), with_article(is))]
+    #[error(
+        "the key file is for {}, but this process is {}; use {remedy}",
+        with_article(has),
+        with_article(is)
+    )]
     WrongKind {
         /// The kind of process for which the file was made.
         has: &'static str,
@@ -93,16 +97,35 @@ pub enum KeyError {
 
 impl KeyError {
     fn unreadable(path: &Path, source: io::Error) -> Self {
-        source.downcast().map_or_else(|source| Self::Unreadable { path: path.to_owned(), source }, Self::Untrusted)
+        source.downcast().map_or_else(
+            |source| Self::Unreadable {
+                path: path.to_owned(),
+                source,
+            },
+            Self::Untrusted,
+        )
     }
 
     pub(super) fn unwritable(path: &Path, source: io::Error) -> Self {
-        source.downcast().map_or_else(|source| Self::Unwritable { path: path.to_owned(), source }, Self::Untrusted)
+        source.downcast().map_or_else(
+            |source| Self::Unwritable {
+                path: path.to_owned(),
+                source,
+            },
+            Self::Untrusted,
+        )
     }
 }
 
 fn with_article(noun: &str) -> String {
-    format!("{} {noun}", if noun.starts_with(['a', 'o']) { "an" } else { "a" })
+    format!(
+        "{} {noun}",
+        if noun.starts_with(['a', 'o']) {
+            "an"
+        } else {
+            "a"
+        }
+    )
 }
 
 /// The kind of process for which a key file is made.
@@ -200,14 +223,22 @@ impl KeyFile {
         let unreadable = |source| KeyError::unreadable(path, source);
         let file = trusted::open_secret(path).map_err(unreadable)?;
         let metadata = file.metadata().map_err(unreadable)?;
-        let (mode, owner) = (metadata.mode() & 0o777, metadata.uid());
+        let mode = metadata.mode() & 0o777;
+        let owner = metadata.uid();
         if !trusted::is_secret(&metadata) {
-            return Err(KeyError::Exposed { path: path.to_owned(), mode, owner });
+            return Err(KeyError::Exposed {
+                path: path.to_owned(),
+                mode,
+                owner,
+            });
         }
         let text = io::read_to_string(file).map_err(unreadable)?;
         toml::from_str(&text).map_err(|error| {
             // The complete message quotes the line, which may have a secret.
-            KeyError::Invalid { path: path.to_owned(), why: error.message().to_owned() }
+            KeyError::Invalid {
+                path: path.to_owned(),
+                why: error.message().to_owned(),
+            }
         })
     }
 
@@ -218,7 +249,11 @@ impl KeyFile {
         let new = path.with_extension(format!("new-{:016x}", hovercraft_platform::entropy::draw()));
         let write = || {
             trusted::check(&new)?;
-            let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
+            let mut file = OpenOptions::new()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(&new)?;
             file.write_all(self.to_text().as_bytes())?;
             file.sync_all()?;
             fs::hard_link(&new, path)
@@ -233,15 +268,25 @@ impl KeyFile {
         let new = path.with_extension("replacement");
         _ = fs::remove_file(&new);
         self.write(&new)?;
-        fs::rename(&new, path).map_err(|source| KeyError::Unwritable { path: path.to_owned(), source })
+        fs::rename(&new, path).map_err(|source| KeyError::Unwritable {
+            path: path.to_owned(),
+            source,
+        })
     }
 
     fn to_text(&self) -> String {
         let warning = match self.owner {
-            Owner::Cluster => "A process that can read this file controls the cluster and can read all of its data.",
+            Owner::Cluster => {
+                "A process that can read this file controls the cluster and can read all of its \
+                 data."
+            }
             Owner::Client => "A process that can read this file can act as this client.",
-            Owner::Gateway => "For gateways and routers. This key opens no requests and no replies.",
-            Owner::Aggregator => "For aggregators. This key opens no requests, and commits nothing.",
+            Owner::Gateway => {
+                "For gateways and routers. This key opens no requests and no replies."
+            }
+            Owner::Aggregator => {
+                "For aggregators. This key opens no requests, and commits nothing."
+            }
         };
         let body = toml::to_string(self).expect("a key file consists of text and small numbers");
         format!("# Key file of hovercraft. {warning}\n{body}")
@@ -272,7 +317,8 @@ pub(super) fn to_hex(bytes: &[u8]) -> String {
 impl<'de, const N: usize> Deserialize<'de> for Hex<N> {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let wrong = || serde::de::Error::custom(format!("a secret must have {} hexadecimal digits", 2 * N));
+        let wrong =
+            || serde::de::Error::custom(format!("a secret must have {} hexadecimal digits", 2 * N));
         if text.len() != 2 * N || !text.is_ascii() {
             return Err(wrong());
         }

@@ -30,7 +30,10 @@ pub fn rotate(path: &Path, step: Rotation) -> Result<(), KeyError> {
             Rotation::Use => "use",
             Rotation::Drop => "drop",
         };
-        KeyError::OutOfOrder { path: path.to_owned(), next }
+        KeyError::OutOfOrder {
+            path: path.to_owned(),
+            next,
+        }
     })?;
     cluster_file(&secrets).replace(path)
 }
@@ -51,14 +54,25 @@ pub fn create_client(
     let (keys, secrets) = read_cluster(cluster)?;
     // The number depends on the name, so that a new key of a client continues to own its sessions.
     let number = keys.numbers_of(name)[0];
-    let expiry = lifetime
-        .map_or(0, |lifetime| u32::try_from(wall_time() / 60_000_000 + lifetime.as_secs() / 60).unwrap_or(u32::MAX));
-    let ClientKeys { request, answer, refusal } = secrets.client(number, rights, expiry);
+    let expiry = lifetime.map_or(0, |lifetime| {
+        u32::try_from(wall_time() / 60_000_000 + lifetime.as_secs() / 60).unwrap_or(u32::MAX)
+    });
+    let ClientKeys {
+        request,
+        answer,
+        refusal,
+    } = secrets.client(number, rights, expiry);
     let hex = |key: Key| Some(Hex(key.emit()));
     let name = Some(name.to_owned());
-    KeyFile { name, request: hex(request), answer: hex(answer), refusal: hex(refusal), ..KeyFile::new(Owner::Client) }
-        .write(path)
-        .map(|()| number)
+    KeyFile {
+        name,
+        request: hex(request),
+        answer: hex(answer),
+        refusal: hex(refusal),
+        ..KeyFile::new(Owner::Client)
+    }
+    .write(path)
+    .map(|()| number)
 }
 
 /// Creates a key file for gateways and routers from that of the cluster.
@@ -67,7 +81,10 @@ pub fn create_client(
 /// If one of the files cannot be used.
 pub fn create_gateway(cluster: &Path, path: &Path) -> Result<(), KeyError> {
     let keys = read_cluster(cluster)?.1.gateway();
-    let gates = keys.gates.iter().map(|&(epoch, gates)| NumberedGates { epoch, secret: Hex(*gates.bytes()) });
+    let gates = keys.gates.iter().map(|&(epoch, gates)| NumberedGates {
+        epoch,
+        secret: Hex(*gates.bytes()),
+    });
     KeyFile {
         roles: numbered(&keys.roles),
         feedback: numbered(&keys.feedback),
@@ -113,5 +130,11 @@ fn new_secret() -> Secret {
 }
 
 fn numbered(secrets: &[(u8, Secret)]) -> Vec<Numbered> {
-    secrets.iter().map(|(epoch, secret)| Numbered { epoch: *epoch, secret: Hex(*secret.bytes()) }).collect()
+    secrets
+        .iter()
+        .map(|(epoch, secret)| Numbered {
+            epoch: *epoch,
+            secret: Hex(*secret.bytes()),
+        })
+        .collect()
 }

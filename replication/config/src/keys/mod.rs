@@ -28,8 +28,8 @@ use hovercraft_multicast::message::{is_for_aggregator, may_come_from_aggregator}
 use r2p2::wire::ClientKey;
 use r2p2::{Address, DigestKey};
 use r2p2_seal::{
-    AggregatedMessages, AggregatorKeys, ClientKeys, ClusterSecrets, Epochs, Gates, GatewayKeys, Key, ProtectorConfig,
-    Secret, SocketRole, status_protector,
+    AggregatedMessages, AggregatorKeys, ClientKeys, ClusterSecrets, Epochs, Gates, GatewayKeys,
+    Key, ProtectorConfig, Secret, SocketRole, status_protector,
 };
 use r2p2_udp::wall_time;
 
@@ -44,8 +44,10 @@ pub use r2p2_seal::Rotation;
 pub use source::KeySource;
 pub use watch::KeyWatch;
 
-const AGGREGATED: AggregatedMessages =
-    AggregatedMessages { reads: is_for_aggregator, writes: may_come_from_aggregator };
+const AGGREGATED: AggregatedMessages = AggregatedMessages {
+    reads: is_for_aggregator,
+    writes: may_come_from_aggregator,
+};
 
 /// The keys that a process has.
 #[derive(Clone, Debug)]
@@ -61,9 +63,14 @@ pub struct Keys {
 impl Keys {
     fn read(path: &Path) -> Result<Self, KeyError> {
         let file = KeyFile::read(path)?;
-        let invalid = |why: &str| KeyError::Invalid { path: path.to_owned(), why: why.to_owned() };
+        let invalid = |why: &str| KeyError::Invalid {
+            path: path.to_owned(),
+            why: why.to_owned(),
+        };
         let numbered = |list: Vec<Numbered>| -> Epochs {
-            list.into_iter().map(|one| (one.epoch, Secret::new(one.secret.0))).collect()
+            list.into_iter()
+                .map(|one| (one.epoch, Secret::new(one.secret.0)))
+                .collect()
         };
         let mut keys = Self {
             path: path.to_owned(),
@@ -76,9 +83,16 @@ impl Keys {
         match file.owner {
             Owner::Cluster => {
                 let secrets = |archive: Hex<{ Secret::LEN }>| {
-                    ClusterSecrets::new(numbered(file.members), numbered(file.clients), Secret::new(archive.0))
+                    ClusterSecrets::new(
+                        numbered(file.members),
+                        numbered(file.clients),
+                        Secret::new(archive.0),
+                    )
                 };
-                let cluster = file.archive.and_then(secrets).ok_or_else(|| invalid("a secret is missing"))?;
+                let cluster = file
+                    .archive
+                    .and_then(secrets)
+                    .ok_or_else(|| invalid("a secret is missing"))?;
                 (keys.client, keys.gateway) = (Some(cluster.owner()), Some(cluster.gateway()));
                 (keys.aggregator, keys.cluster) = (Some(cluster.aggregator()), Some(cluster));
             }
@@ -88,35 +102,53 @@ impl Keys {
                 let (Some(request), Some(answer), Some(refusal)) = all else {
                     return Err(invalid("a key is missing"));
                 };
-                keys.client = Some(ClientKeys { request, answer, refusal });
+                keys.client = Some(ClientKeys {
+                    request,
+                    answer,
+                    refusal,
+                });
             }
-            Owner::Gateway if file.roles.is_empty() || file.gates.is_empty() || file.refusals.is_empty() => {
+            Owner::Gateway
+                if file.roles.is_empty() || file.gates.is_empty() || file.refusals.is_empty() =>
+            {
                 return Err(invalid("a secret is missing"));
             }
             Owner::Gateway if file.feedback.is_empty() => {
-                return Err(invalid("it lacks the secret `feedback`, which `hovercraft key gateway` writes"));
+                return Err(invalid(
+                    "it lacks the secret `feedback`, which `hovercraft key gateway` writes",
+                ));
             }
             Owner::Gateway => {
                 keys.gateway = Some(GatewayKeys {
                     roles: numbered(file.roles),
                     feedback: numbered(file.feedback),
                     refusals: numbered(file.refusals),
-                    gates: file.gates.into_iter().map(|one| (one.epoch, Gates::new(one.secret.0))).collect(),
+                    gates: file
+                        .gates
+                        .into_iter()
+                        .map(|one| (one.epoch, Gates::new(one.secret.0)))
+                        .collect(),
                 });
             }
             Owner::Aggregator if file.roles.is_empty() || file.aggregation.is_empty() => {
                 return Err(invalid("a secret is missing"));
             }
             Owner::Aggregator => {
-                keys.aggregator =
-                    Some(AggregatorKeys { roles: numbered(file.roles), aggregation: numbered(file.aggregation) });
+                keys.aggregator = Some(AggregatorKeys {
+                    roles: numbered(file.roles),
+                    aggregation: numbered(file.aggregation),
+                });
             }
         }
         Ok(keys)
     }
 
     fn wrong(&self, is: &'static str, remedy: &'static str) -> KeyError {
-        KeyError::WrongKind { has: self.owner.name(), is, remedy }
+        KeyError::WrongKind {
+            has: self.owner.name(),
+            is,
+            remedy,
+        }
     }
 
     /// Returns the configuration with which one thread of a node encrypts and authenticates its
@@ -125,9 +157,23 @@ impl Keys {
     ///
     /// # Errors
     /// If these keys were not loaded from the cluster's key file.
-    pub fn node(&self, sockets: Vec<SocketRole>, permits_plain: bool) -> Result<ProtectorConfig, KeyError> {
-        let cluster = self.cluster.as_ref().ok_or_else(|| self.wrong("node", "the key file of the cluster"))?;
-        Ok(cluster.protector(ProtectorConfig { permits_plain, ..new_protector() }, sockets, AGGREGATED))
+    pub fn node(
+        &self,
+        sockets: Vec<SocketRole>,
+        permits_plain: bool,
+    ) -> Result<ProtectorConfig, KeyError> {
+        let cluster = self
+            .cluster
+            .as_ref()
+            .ok_or_else(|| self.wrong("node", "the key file of the cluster"))?;
+        Ok(cluster.protector(
+            ProtectorConfig {
+                permits_plain,
+                ..new_protector()
+            },
+            sockets,
+            AGGREGATED,
+        ))
     }
 
     /// Returns the configuration with which a client encrypts and authenticates packets. `frontend`
@@ -138,19 +184,28 @@ impl Keys {
     pub fn client(&self, frontend: Option<Address>) -> Result<ProtectorConfig, KeyError> {
         self.check_expiry()?;
         let missing = || self.wrong("client", "a key file from `hovercraft key client`");
-        Ok(self.client.as_ref().ok_or_else(missing)?.protector(new_protector(), frontend))
+        Ok(self
+            .client
+            .as_ref()
+            .ok_or_else(missing)?
+            .protector(new_protector(), frontend))
     }
 
     /// Numeric id of the key with which a client encrypts and authenticates its requests. A session
     /// belongs to the key id that has opened it. `None` for the key file of a gateway, router or
     /// aggregator.
     pub fn client_number(&self) -> Option<u32> {
-        self.client.as_ref().map(|client| client.request.name.number())
+        self.client
+            .as_ref()
+            .map(|client| client.request.name.number())
     }
 
     fn expiry(&self) -> Option<Expiry> {
         let at = self.client.as_ref()?.request.name.expiry;
-        (at != 0).then(|| Expiry { at: at.into(), now: wall_time() / 60_000_000 })
+        (at != 0).then(|| Expiry {
+            at: at.into(),
+            now: wall_time() / 60_000_000,
+        })
     }
 
     /// Checks that the client key has not expired. Nodes ignore an expired key without a reply, so
@@ -160,7 +215,12 @@ impl Keys {
     /// [`KeyError::Expired`].
     pub fn check_expiry(&self) -> Result<(), KeyError> {
         let passed = self.expiry().filter(|expiry| expiry.has_passed());
-        passed.map_or(Ok(()), |expiry| Err(KeyError::Expired { path: self.path.clone(), since: expiry.distance() }))
+        passed.map_or(Ok(()), |expiry| {
+            Err(KeyError::Expired {
+                path: self.path.clone(),
+                since: expiry.distance(),
+            })
+        })
     }
 
     /// Returns a warning if the key expires within two weeks, or has expired.
@@ -168,9 +228,11 @@ impl Keys {
         let expiry = self.expiry().filter(|expiry| expiry.is_near())?;
         Some(self.check_expiry().err().map_or_else(
             || {
-                let (path, left) = (self.path.display(), expiry.distance());
+                let path = self.path.display();
+                let left = expiry.distance();
                 format!(
-                    "the key in {path} expires in {left}; replace the file with a new one from `hovercraft key client`"
+                    "the key in {path} expires in {left}; replace the file with a new one from \
+                     `hovercraft key client`"
                 )
             },
             |error| error.to_string(),
@@ -181,7 +243,8 @@ impl Keys {
     /// process.
     pub fn take_warning(&self) -> Option<String> {
         let number = self.client_number()?;
-        self.expiry().filter(|expiry| expiry.is_near() && expiry.take_turn(number))?;
+        self.expiry()
+            .filter(|expiry| expiry.is_near() && expiry.take_turn(number))?;
         self.warning()
     }
 
@@ -191,8 +254,16 @@ impl Keys {
     /// # Errors
     /// If these keys come from a client's key file.
     pub fn role_status(&self) -> Result<ProtectorConfig, KeyError> {
-        let missing = || self.wrong("operator", "the key file of the cluster, or one from `hovercraft key gateway`");
-        Ok(status_protector(new_protector(), self.roles().ok_or_else(missing)?))
+        let missing = || {
+            self.wrong(
+                "operator",
+                "the key file of the cluster, or one from `hovercraft key gateway`",
+            )
+        };
+        Ok(status_protector(
+            new_protector(),
+            self.roles().ok_or_else(missing)?,
+        ))
     }
 
     /// Returns the configuration with which a gateway or router at `address` encrypts and
@@ -200,13 +271,24 @@ impl Keys {
     ///
     /// # Errors
     /// If the key file is that of a client or an aggregator.
-    pub fn gateway(&self, address: Address, permits_plain: bool) -> Result<ProtectorConfig, KeyError> {
-        let missing = || self.wrong("gateway or router", "a key file from `hovercraft key gateway`");
-        Ok(self
-            .gateway
-            .as_ref()
-            .ok_or_else(missing)?
-            .protector(ProtectorConfig { permits_plain, ..new_protector() }, address))
+    pub fn gateway(
+        &self,
+        address: Address,
+        permits_plain: bool,
+    ) -> Result<ProtectorConfig, KeyError> {
+        let missing = || {
+            self.wrong(
+                "gateway or router",
+                "a key file from `hovercraft key gateway`",
+            )
+        };
+        Ok(self.gateway.as_ref().ok_or_else(missing)?.protector(
+            ProtectorConfig {
+                permits_plain,
+                ..new_protector()
+            },
+            address,
+        ))
     }
 
     /// Returns the configuration with which an aggregator (the process that merges the followers'
@@ -217,13 +299,20 @@ impl Keys {
     /// If the key file is that of a client or a gateway.
     pub fn aggregator(&self, sockets: Vec<SocketRole>) -> Result<ProtectorConfig, KeyError> {
         let missing = || self.wrong("aggregator", "a key file from `hovercraft key aggregator`");
-        Ok(self.aggregator.as_ref().ok_or_else(missing)?.protector(new_protector(), sockets, AGGREGATED))
+        Ok(self.aggregator.as_ref().ok_or_else(missing)?.protector(
+            new_protector(),
+            sockets,
+            AGGREGATED,
+        ))
     }
 
     /// The secrets that protect status requests to gateways, routers and aggregators. `None` for
     /// the key file of a client.
     fn roles(&self) -> Option<&Epochs> {
-        self.gateway.as_ref().map(|keys| &keys.roles).or(self.aggregator.as_ref().map(|keys| &keys.roles))
+        self.gateway
+            .as_ref()
+            .map(|keys| &keys.roles)
+            .or(self.aggregator.as_ref().map(|keys| &keys.roles))
     }
 
     /// The secrets that protect the traffic between nodes, each with its key epoch. Empty unless
@@ -235,13 +324,19 @@ impl Keys {
     /// Key of the digests that identify requests. No client has it, so no client can construct two
     /// requests with one identity.
     pub fn digest_key(&self) -> DigestKey {
-        self.cluster.as_ref().map(ClusterSecrets::digest_key).unwrap_or_default()
+        self.cluster
+            .as_ref()
+            .map(ClusterSecrets::digest_key)
+            .unwrap_or_default()
     }
 
     /// Derives the secrets that authenticate the TCP connections between members, one for each
     /// generation of the cluster's key that is still accepted. The first is the one in use.
     pub fn connections(&self) -> Vec<Secret> {
-        self.members().iter().map(|(_, secret)| secret.derive("connections")).collect()
+        self.members()
+            .iter()
+            .map(|(_, secret)| secret.derive("connections"))
+            .collect()
     }
 
     /// Returns whether these keys come from the cluster's own key file, the only one that can sign
@@ -255,8 +350,14 @@ impl Keys {
     ///
     /// # Errors
     /// If a file cannot be read or written, or if another user could have replaced it.
-    pub fn sign_backup(&self, directory: &Path, snapshot: &SnapshotInfo) -> Result<(), BackupSignatureError> {
-        self.backups().next().map_or(Ok(()), |secret| backup::sign(&secret, directory, snapshot))
+    pub fn sign_backup(
+        &self,
+        directory: &Path,
+        snapshot: &SnapshotInfo,
+    ) -> Result<(), BackupSignatureError> {
+        self.backups()
+            .next()
+            .map_or(Ok(()), |secret| backup::sign(&secret, directory, snapshot))
     }
 
     /// Checks the signatures of the backups at `path`, before anything in them is interpreted.
@@ -281,12 +382,15 @@ impl Keys {
 
     /// Whether `signature` is one of the [signatures](Self::segment_signatures) of `contents`.
     pub fn verify_segment(&self, contents: &[u8], signature: &[u8]) -> bool {
-        self.segment_signatures(contents).any(|expected| r2p2_seal::is_equal(&expected, signature))
+        self.segment_signatures(contents)
+            .any(|expected| r2p2_seal::is_equal(&expected, signature))
     }
 
     /// Secrets that authenticate backups, one for each accepted key epoch. The first is in use.
     fn backups(&self) -> impl Iterator<Item = Secret> {
-        self.members().iter().map(|(_, secret)| secret.derive("backups"))
+        self.members()
+            .iter()
+            .map(|(_, secret)| secret.derive("backups"))
     }
 
     /// Returns the numeric ids of the keys of the client `name`, one for each accepted generation
@@ -297,7 +401,11 @@ impl Keys {
             // The bit keeps the serial apart from that of the owner.
             ClientKey::number(*epoch, u32::from_be_bytes([a, b, c, d]) | 2)
         };
-        self.cluster.iter().flat_map(ClusterSecrets::clients).map(number).collect()
+        self.cluster
+            .iter()
+            .flat_map(ClusterSecrets::clients)
+            .map(number)
+            .collect()
     }
 
     /// Bearer token that other users and other machines need to read metrics. `None` for the key

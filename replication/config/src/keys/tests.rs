@@ -19,10 +19,17 @@ fn the_first_process_creates_the_key_and_all_others_read_it() {
     let all: Vec<_> = std::thread::scope(|scope| {
         let load = || source.load().unwrap().unwrap().cluster;
         let threads: Vec<_> = (0..8).map(|_| scope.spawn(load)).collect();
-        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap())
+            .collect()
     });
     assert!(all.windows(2).all(|two| two[0] == two[1]));
-    assert_eq!(fs::read_dir(directory.join("own")).unwrap().count(), 1, "no temporary file is left");
+    assert_eq!(
+        fs::read_dir(directory.join("own")).unwrap().count(),
+        1,
+        "no temporary file is left"
+    );
     fs::remove_dir_all(&directory).unwrap();
 }
 
@@ -31,20 +38,37 @@ fn a_file_that_others_can_read_is_refused() {
     let directory = directory();
     let path = directory.join("key");
     create_cluster(&path).unwrap();
-    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-    assert!(matches!(create_cluster(&path), Err(KeyError::Unwritable { .. })), "a key is never replaced");
+    assert_eq!(
+        fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+        0o600
+    );
+    assert!(
+        matches!(create_cluster(&path), Err(KeyError::Unwritable { .. })),
+        "a key is never replaced"
+    );
     fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
     let error = KeySource::File(path).load().unwrap_err().to_string();
-    assert!(error.contains("mode 640") && error.contains("chmod 600"), "{error}");
+    assert!(
+        error.contains("mode 640") && error.contains("chmod 600"),
+        "{error}"
+    );
     fs::remove_dir_all(&directory).unwrap();
 }
 
 #[test]
 fn each_file_serves_only_its_purpose() {
     let directory = directory();
-    let [cluster, client, gateway] = ["cluster", "client", "gateway"].map(|name| directory.join(name));
+    let [cluster, client, gateway] =
+        ["cluster", "client", "gateway"].map(|name| directory.join(name));
     create_cluster(&cluster).unwrap();
-    create_client(&cluster, &client, "alice", 0, Some(Duration::from_secs(86_400))).unwrap();
+    create_client(
+        &cluster,
+        &client,
+        "alice",
+        0,
+        Some(Duration::from_secs(86_400)),
+    )
+    .unwrap();
     create_gateway(&cluster, &gateway).unwrap();
     let [cluster, client, gateway] =
         [cluster, client, gateway].map(|path| KeySource::File(path).load().unwrap().unwrap());
@@ -65,7 +89,10 @@ fn each_file_serves_only_its_purpose() {
     assert_eq!(aggregator.digest_key(), DigestKey::default());
     assert_eq!(works(&client), [false, false, false, false, true]);
     let error = client.node(Vec::new(), false).unwrap_err().to_string();
-    assert_eq!(error, "the key file is for a client, but this process is a node; use the key file of the cluster");
+    assert_eq!(
+        error,
+        "the key file is for a client, but this process is a node; use the key file of the cluster"
+    );
     fs::remove_dir_all(&directory).unwrap();
 }
 
@@ -79,10 +106,17 @@ fn the_nodes_compute_identities_with_a_key_of_their_own() {
     create_client(&path, &client, "alice", 0, None).unwrap();
     let own = Keys::read(&path).unwrap().digest_key();
     assert_ne!(own, DigestKey::default());
-    assert_eq!(Keys::read(&client).unwrap().digest_key(), DigestKey::default());
+    assert_eq!(
+        Keys::read(&client).unwrap().digest_key(),
+        DigestKey::default()
+    );
     rotate(&path, Rotation::Add).unwrap();
     rotate(&path, Rotation::Use).unwrap();
-    assert_eq!(Keys::read(&path).unwrap().digest_key(), own, "the log refers to this key");
+    assert_eq!(
+        Keys::read(&path).unwrap().digest_key(),
+        own,
+        "the log refers to this key"
+    );
     fs::remove_dir_all(&directory).unwrap();
 }
 
@@ -94,9 +128,17 @@ fn keys_are_replaced_in_three_steps() {
     let mut seen = Vec::new();
     for step in [Rotation::Add, Rotation::Use, Rotation::Drop] {
         rotate(&path, step).unwrap();
-        assert!(matches!(rotate(&path, step), Err(KeyError::OutOfOrder { .. })), "{step:?} twice");
+        assert!(
+            matches!(rotate(&path, step), Err(KeyError::OutOfOrder { .. })),
+            "{step:?} twice"
+        );
         let keys = Keys::read(&path).unwrap();
-        seen.push(keys.members().iter().map(|(epoch, _)| *epoch).collect::<Vec<_>>());
+        seen.push(
+            keys.members()
+                .iter()
+                .map(|(epoch, _)| *epoch)
+                .collect::<Vec<_>>(),
+        );
     }
     assert_eq!(seen, [vec![1, 2], vec![2, 1], vec![2]]);
     fs::remove_dir_all(&directory).unwrap();
@@ -110,12 +152,18 @@ fn only_neighbouring_steps_of_a_replacement_understand_each_other() {
     let path = directory.join("key");
     create_cluster(&path).unwrap();
     let (at, now): (Address, _) = ("127.0.0.1:1".parse().unwrap(), wall_time());
-    let protector = |keys: &Keys| ProtectorConfig { started: 0, ..keys.node(Vec::new(), false).unwrap() };
+    let protector = |keys: &Keys| ProtectorConfig {
+        started: 0,
+        ..keys.node(Vec::new(), false).unwrap()
+    };
     let reaches = |from: &Keys, to: &Keys| {
         let message = bytes::Bytes::from_static(&[0xcc, 8, 0x71, 0xc0, 0, 0, 0, 1]);
-        let sealed =
-            PacketProtector::new(protector(from)).seal(Batch { now, random: 0 }, 0, at, &message, true).unwrap();
-        PacketProtector::new(protector(to)).open(now, 0, at, &mut sealed.to_vec()).is_some()
+        let sealed = PacketProtector::new(protector(from))
+            .seal(Batch { now, random: 0 }, 0, at, &message, true)
+            .unwrap();
+        PacketProtector::new(protector(to))
+            .open(now, 0, at, &mut sealed.to_vec())
+            .is_some()
     };
     for _ in 0..16 {
         let removed = Keys::read(&path).unwrap();
@@ -123,8 +171,15 @@ fn only_neighbouring_steps_of_a_replacement_understand_each_other() {
             let before = Keys::read(&path).unwrap();
             rotate(&path, step).unwrap();
             let after = Keys::read(&path).unwrap();
-            assert!(reaches(&before, &after) && reaches(&after, &before), "{step:?}");
-            assert_eq!(protector(&before).addresses, protector(&after).addresses, "tokens stay valid");
+            assert!(
+                reaches(&before, &after) && reaches(&after, &before),
+                "{step:?}"
+            );
+            assert_eq!(
+                protector(&before).addresses,
+                protector(&after).addresses,
+                "tokens stay valid"
+            );
             assert_eq!(reaches(&removed, &after), step != Rotation::Drop);
         }
     }
@@ -134,25 +189,40 @@ fn only_neighbouring_steps_of_a_replacement_understand_each_other() {
 #[test]
 fn an_aggregator_cannot_send_feedback() {
     let directory = directory();
-    let [cluster, gateway, aggregator] = ["cluster", "gateway", "aggregator"].map(|name| directory.join(name));
+    let [cluster, gateway, aggregator] =
+        ["cluster", "gateway", "aggregator"].map(|name| directory.join(name));
     create_cluster(&cluster).unwrap();
     create_gateway(&cluster, &gateway).unwrap();
     create_aggregator(&cluster, &aggregator).unwrap();
-    let [cluster, gateway, aggregator] = [cluster, gateway, aggregator].map(|path| Keys::read(&path).unwrap());
+    let [cluster, gateway, aggregator] =
+        [cluster, gateway, aggregator].map(|path| Keys::read(&path).unwrap());
     let (at, now): (Address, _) = ("127.0.0.1:1".parse().unwrap(), wall_time());
     let reaches = |from: ProtectorConfig| {
         let members = r2p2::wire::write_nodes(1, u64::MAX, 0, std::iter::empty());
-        let sealed = PacketProtector::new(from).seal(Batch { now, random: 0 }, 0, at, &members, false).unwrap();
-        let mut to = PacketProtector::new(ProtectorConfig { started: 0, ..gateway.gateway(at, false).unwrap() });
+        let sealed = PacketProtector::new(from)
+            .seal(Batch { now, random: 0 }, 0, at, &members, false)
+            .unwrap();
+        let mut to = PacketProtector::new(ProtectorConfig {
+            started: 0,
+            ..gateway.gateway(at, false).unwrap()
+        });
         to.open(now, 0, at, &mut sealed.to_vec()).is_some()
     };
     assert!(reaches(cluster.node(Vec::new(), false).unwrap()));
     assert!(aggregator.cluster.is_none() && aggregator.gateway.is_none());
     let AggregatorKeys { roles, aggregation } = aggregator.aggregator.unwrap();
     for (epoch, secret) in roles.iter().chain(&aggregation) {
-        for purpose in [Purpose::Roles, Purpose::Aggregation, Purpose::Feedback, Purpose::Announcement] {
+        for purpose in [
+            Purpose::Roles,
+            Purpose::Aggregation,
+            Purpose::Feedback,
+            Purpose::Announcement,
+        ] {
             let key = Source::new(secret).key(KeyName::shared(purpose, *epoch));
-            assert!(!reaches(ProtectorConfig { announcements: Some(key), ..new_protector() }));
+            assert!(!reaches(ProtectorConfig {
+                announcements: Some(key),
+                ..new_protector()
+            }));
         }
     }
     fs::remove_dir_all(&directory).unwrap();
@@ -163,12 +233,27 @@ fn a_removed_node_cannot_sign_backups() {
     let directory = directory();
     let path = directory.join("key");
     create_cluster(&path).unwrap();
-    let snapshot = SnapshotInfo { id: 1, index: 1, term: 1, len: 5 };
-    fs::write(directory.join(hovercraft_storage::snapshot_store::file_name(&snapshot)), "state").unwrap();
-    Keys::read(&path).unwrap().sign_backup(&directory, &snapshot).unwrap();
+    let snapshot = SnapshotInfo {
+        id: 1,
+        index: 1,
+        term: 1,
+        len: 5,
+    };
+    fs::write(
+        directory.join(hovercraft_storage::snapshot_store::file_name(&snapshot)),
+        "state",
+    )
+    .unwrap();
+    Keys::read(&path)
+        .unwrap()
+        .sign_backup(&directory, &snapshot)
+        .unwrap();
     for step in [Rotation::Add, Rotation::Use, Rotation::Drop] {
         rotate(&path, step).unwrap();
-        assert_eq!(Keys::read(&path).unwrap().verify_backup(&directory).is_ok(), step != Rotation::Drop);
+        assert_eq!(
+            Keys::read(&path).unwrap().verify_backup(&directory).is_ok(),
+            step != Rotation::Drop
+        );
     }
     fs::remove_dir_all(&directory).unwrap();
 }

@@ -19,10 +19,21 @@ impl KeyWatch {
     /// Why the key file cannot be used.
     pub fn load(source: &KeySource) -> Result<Option<(Self, Keys)>, KeyError> {
         // The watch comes first, so that no change is missed. But loading may create the file.
-        let before = source.path().map(FileWatch::new).filter(FileWatch::is_regular);
-        let Some(keys) = source.load()? else { return Ok(None) };
+        let before = source
+            .path()
+            .map(FileWatch::new)
+            .filter(FileWatch::is_regular);
+        let Some(keys) = source.load()? else {
+            return Ok(None);
+        };
         let file = before.unwrap_or_else(|| FileWatch::new(&keys.path));
-        Ok(Some((Self { file, is_outdated: false }, keys)))
+        Ok(Some((
+            Self {
+                file,
+                is_outdated: false,
+            },
+            keys,
+        )))
     }
 
     /// Reads the key file again if it has changed since the last call, or if the last attempt has
@@ -30,7 +41,10 @@ impl KeyWatch {
     /// call.
     ///
     /// A file that cannot be read or adopted is logged once, and the caller keeps its old keys.
-    pub fn replaced<T>(&mut self, adopt: impl FnOnce(&Keys) -> Result<T, KeyError>) -> Option<(Keys, T)> {
+    pub fn replaced<T>(
+        &mut self,
+        adopt: impl FnOnce(&Keys) -> Result<T, KeyError>,
+    ) -> Option<(Keys, T)> {
         let has_changed = self.file.has_changed();
         if !self.file.is_regular() || !(has_changed || self.is_outdated) {
             return None;
@@ -39,9 +53,13 @@ impl KeyWatch {
         let adopted = Keys::read(path).and_then(|keys| adopt(&keys).map(|adopted| (keys, adopted)));
         self.is_outdated = adopted.is_err();
         match &adopted {
-            Ok(_) => tracing::info!(path = %path.display(), "the key file has changed, and was read again"),
+            Ok(_) => {
+                tracing::info!(path = %path.display(), "the key file has changed, and was read again")
+            }
             Err(_) if !has_changed => {}
-            Err(error) => tracing::warn!("the key file has changed, but this process keeps its old key: {error}"),
+            Err(error) => tracing::warn!(
+                "the key file has changed, but this process keeps its old key: {error}"
+            ),
         }
         adopted.ok()
     }

@@ -33,18 +33,34 @@ pub fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
         return Ok(vec![address]);
     }
     let (host, port) = split(text)?;
-    let found = resolver::addresses(host).map_err(|why| format!("cannot look up the host name in `{text}`: {why}"))?;
+    let found = resolver::addresses(host)
+        .map_err(|why| format!("cannot look up the host name in `{text}`: {why}"))?;
     let mut all: Vec<Address> = found.into_iter().map(|ip| Address::new(ip, port)).collect();
-    all.sort_by_cached_key(|at| (at.ip().is_loopback(), at.ip().is_ipv6(), !is_local(at.ip()), *at));
+    all.sort_by_cached_key(|at| {
+        (
+            at.ip().is_loopback(),
+            at.ip().is_ipv6(),
+            !is_local(at.ip()),
+            *at,
+        )
+    });
     all.dedup();
     all.truncate(ADDRESSES_MAX);
-    if all.is_empty() { Err(format!("`{text}` has no address")) } else { Ok(all) }
+    if all.is_empty() {
+        Err(format!("`{text}` has no address"))
+    } else {
+        Ok(all)
+    }
 }
 
 /// Looks up the SRV records of `name`. Returns their targets as `host:port`, sorted, and at least
 /// one.
 pub(crate) fn look_up_service(name: &str) -> Result<Vec<String>, String> {
-    let failed = |why| format!("cannot look up SRV records of `{name}`: {why}; check the name with `dig SRV {name}`");
+    let failed = |why| {
+        format!(
+            "cannot look up SRV records of `{name}`: {why}; check the name with `dig SRV {name}`"
+        )
+    };
     let targets = resolver::look_up(name).map_err(failed)?;
     prepare(targets.iter());
     Ok(targets)
@@ -52,7 +68,11 @@ pub(crate) fn look_up_service(name: &str) -> Result<Vec<String>, String> {
 
 /// Starts concurrent DNS look-ups for the host names in `addresses`; see [`resolver::prepare`].
 pub(super) fn prepare<'a>(addresses: impl Iterator<Item = &'a String>) {
-    resolver::prepare(addresses.filter(|text| is_name(text)).filter_map(|text| Some(split(text).ok()?.0)));
+    resolver::prepare(
+        addresses
+            .filter(|text| is_name(text))
+            .filter_map(|text| Some(split(text).ok()?.0)),
+    );
 }
 
 /// Whether `ip` is an address of this machine.
@@ -69,9 +89,14 @@ pub(crate) fn split(text: &str) -> Result<(&str, u16), String> {
     if text.parse::<Ipv6Addr>().is_ok() {
         return Err(format!("`{text}` has no port: write it as `[{text}]:7400`"));
     }
-    let (host, port) =
-        text.rsplit_once(':').ok_or_else(|| format!("`{text}` has no port: write it as `{text}:7400`"))?;
-    Ok((host, port.parse().map_err(|_| format!("the port of `{text}` is not a number from 1 to 65535"))?))
+    let (host, port) = text
+        .rsplit_once(':')
+        .ok_or_else(|| format!("`{text}` has no port: write it as `{text}:7400`"))?;
+    Ok((
+        host,
+        port.parse()
+            .map_err(|_| format!("the port of `{text}` is not a number from 1 to 65535"))?,
+    ))
 }
 
 /// Returns a placeholder for a host name that does not resolve: an address that depends only on
@@ -118,7 +143,10 @@ pub(crate) fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Addres
 /// Deserializes a list of addresses and host names. Each name must have an address.
 pub(crate) fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Address>, D::Error> {
     let all = Vec::<String>::deserialize(from)?;
-    all.iter().map(|text| look_up(text)).collect::<Result<_, _>>().map_err(de::Error::custom)
+    all.iter()
+        .map(|text| look_up(text))
+        .collect::<Result<_, _>>()
+        .map_err(de::Error::custom)
 }
 
 #[cfg(test)]
@@ -132,7 +160,11 @@ mod tests {
         assert_eq!(look_up("localhost:7400"), Ok(local));
         assert!(present("localhost").unwrap_err().contains("no port"));
         assert!(present("fd00::1").unwrap_err().contains("[fd00::1]:7400"));
-        assert!(look_up("does-not-exist.invalid:7400").unwrap_err().contains("look up"));
+        assert!(
+            look_up("does-not-exist.invalid:7400")
+                .unwrap_err()
+                .contains("look up")
+        );
         let [one, other] = ["a:1", "b:1"].map(|name| placeholder(name).unwrap());
         assert!(is_placeholder(one) && one != other && !is_placeholder(local));
     }

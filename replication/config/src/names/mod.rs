@@ -52,9 +52,17 @@ pub struct Found {
 
 impl Names {
     pub(crate) fn of_file(file: &Table) -> Self {
-        let nodes = file.get("nodes").and_then(Value::as_array).into_iter().flatten();
+        let nodes = file
+            .get("nodes")
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten();
         let role = |section: &str| {
-            file.get(section)?.get("address")?.as_str().filter(|text| host::is_name(text)).map(str::to_owned)
+            file.get(section)?
+                .get("address")?
+                .as_str()
+                .filter(|text| host::is_name(text))
+                .map(str::to_owned)
         };
         Self {
             nodes: nodes.filter_map(NodeNames::of_entry).collect(),
@@ -86,12 +94,30 @@ impl Names {
     /// for members without a configured name. It adds none for `me`.
     #[inline] // The network thread calls this, and needs an optimized copy.
     pub fn with_members(&self, membership: &Membership, me: NodeId) -> Self {
-        let missing = membership.names.iter().filter(|(id, _)| id.node() != me && self.of_node(id.node()).is_none());
+        let missing = membership
+            .names
+            .iter()
+            .filter(|(id, _)| id.node() != me && self.of_node(id.node()).is_none());
         let learnt = missing.filter_map(|(id, name)| {
-            let Addresses { peers, requests, group_requests } = membership.get(*id)?.addresses;
-            let text = |at: Address| if at.ip() == peers.ip() { name.with_port(at.port()) } else { at.to_string() };
+            let Addresses {
+                peers,
+                requests,
+                group_requests,
+            } = membership.get(*id)?.addresses;
+            let text = |at: Address| {
+                if at.ip() == peers.ip() {
+                    name.with_port(at.port())
+                } else {
+                    at.to_string()
+                }
+            };
             let group_requests = group_requests.map(text);
-            Some(NodeNames { node: id.node(), requests: text(requests), group_requests, peers: text(peers) })
+            Some(NodeNames {
+                node: id.node(),
+                requests: text(requests),
+                group_requests,
+                peers: text(peers),
+            })
         });
         let mut all = self.clone();
         all.nodes.extend(learnt);
@@ -101,19 +127,32 @@ impl Names {
     /// Filters `names`, dropping each name that a configured node uses as its address for client
     /// requests (`requests`).
     pub fn others(&self, names: &[String]) -> Vec<String> {
-        names.iter().filter(|name| self.nodes.iter().all(|known| known.requests != **name)).cloned().collect()
+        names
+            .iter()
+            .filter(|name| self.nodes.iter().all(|known| known.requests != **name))
+            .cloned()
+            .collect()
     }
 
     /// Returns the unresolved host name for which the address `placeholder` stands, if any.
     pub(crate) fn behind(&self, placeholder: Address) -> Option<&str> {
-        self.all().find(|name| host::placeholder(name) == Ok(placeholder)).map(String::as_str)
+        self.all()
+            .find(|name| host::placeholder(name) == Ok(placeholder))
+            .map(String::as_str)
     }
 
     /// The addresses of nodes, aggregator, gateway and router as the configuration file spells
     /// them, before any look-up. Processes that have only IP addresses are left out.
     fn all(&self) -> impl Iterator<Item = &String> {
-        let nodes = self.nodes.iter().flat_map(|of| [&of.requests, &of.peers].into_iter().chain(&of.group_requests));
-        nodes.chain(&self.aggregator).chain(&self.gateway).chain(&self.router)
+        let nodes = self.nodes.iter().flat_map(|of| {
+            [&of.requests, &of.peers]
+                .into_iter()
+                .chain(&of.group_requests)
+        });
+        nodes
+            .chain(&self.aggregator)
+            .chain(&self.gateway)
+            .chain(&self.router)
     }
 
     /// Begins to look up all names at the same time, so that a slow name does not use up the time
@@ -126,7 +165,11 @@ impl Names {
     pub fn look_up(&self) -> Found {
         let role = |name: &Option<String>| host::look_up(name.as_ref()?).ok();
         Found {
-            nodes: self.nodes.iter().filter_map(|names| Some((names.node, names.look_up().ok()?))).collect(),
+            nodes: self
+                .nodes
+                .iter()
+                .filter_map(|names| Some((names.node, names.look_up().ok()?)))
+                .collect(),
             aggregator: role(&self.aggregator),
             gateway: role(&self.gateway),
             router: role(&self.router),
@@ -138,9 +181,10 @@ impl Names {
     pub fn discover(&self) -> Result<Vec<Address>, String> {
         match &self.discovery {
             None => Ok(Vec::new()),
-            Some(name) if srv::is_service(name) => {
-                Ok(host::look_up_service(name)?.iter().filter_map(|at| host::look_up(at).ok()).collect())
-            }
+            Some(name) if srv::is_service(name) => Ok(host::look_up_service(name)?
+                .iter()
+                .filter_map(|at| host::look_up(at).ok())
+                .collect()),
             Some(name) => host::look_up_all(name),
         }
     }
@@ -163,11 +207,21 @@ impl NodeNames {
     fn of_entry(entry: &Value) -> Option<Self> {
         let text = |key| entry.get(key).and_then(Value::as_str).map(str::to_owned);
         let node = NodeId(u16::try_from(entry.get("id")?.as_integer()?).ok()?);
-        let requests = text("requests").or_else(|| text("advertise")).or_else(|| text("listen"))?;
+        let requests = text("requests")
+            .or_else(|| text("advertise"))
+            .or_else(|| text("listen"))?;
         let peers = text("peers").or_else(|| Some(Self::advertised(node, &requests)?.peers))?;
         let group_requests = text("group_requests");
-        let has_name = [&requests, &peers].into_iter().chain(&group_requests).any(|text| host::is_name(text));
-        has_name.then_some(Self { node, requests, group_requests, peers })
+        let has_name = [&requests, &peers]
+            .into_iter()
+            .chain(&group_requests)
+            .any(|text| host::is_name(text));
+        has_name.then_some(Self {
+            node,
+            requests,
+            group_requests,
+            peers,
+        })
     }
 
     /// Resolves the node's host names. The name in `peers`, at which other nodes reach this one,
@@ -186,7 +240,10 @@ impl NodeNames {
                 group_requests: self.group_requests.as_deref().map(other).transpose()?,
             })
         };
-        host::look_up_all(&self.peers)?.into_iter().map(complete).collect()
+        host::look_up_all(&self.peers)?
+            .into_iter()
+            .map(complete)
+            .collect()
     }
 }
 
@@ -197,8 +254,12 @@ mod tests {
     #[test]
     fn only_nodes_with_names_are_looked_up_again() {
         let node = |id, host| format!("[[nodes]]\nid = {id}\nadvertise = \"{host}:1\"\n");
-        let found = Names::of_file(&(node(1, "[::1]") + &node(2, "localhost")).parse().unwrap()).look_up();
+        let found =
+            Names::of_file(&(node(1, "[::1]") + &node(2, "localhost")).parse().unwrap()).look_up();
         assert_eq!(found.nodes.keys().collect::<Vec<_>>(), [&NodeId(2)]);
-        assert_eq!(found.nodes[&NodeId(2)][0].peers, "127.0.0.1:2".parse().unwrap());
+        assert_eq!(
+            found.nodes[&NodeId(2)][0].peers,
+            "127.0.0.1:2".parse().unwrap()
+        );
     }
 }

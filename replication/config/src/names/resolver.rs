@@ -41,7 +41,10 @@ pub fn within<T>(timeout: Duration, work: impl FnOnce() -> T) -> T {
 
 /// Returns the IP addresses of a host.
 pub(super) fn addresses(host: &str) -> Result<Vec<IpAddr>, String> {
-    Ok(look_up(host)?.iter().filter_map(|ip| ip.parse().ok()).collect())
+    Ok(look_up(host)?
+        .iter()
+        .filter_map(|ip| ip.parse().ok())
+        .collect())
 }
 
 /// Starts concurrent DNS look-ups for `hosts`. Does nothing unless this thread's look-ups run under
@@ -56,7 +59,11 @@ pub(super) fn prepare<'a>(hosts: impl Iterator<Item = &'a str>) {
 
 /// Returns the addresses of a host, or the targets of SRV records.
 pub(super) fn look_up(name: &str) -> Answer {
-    LIMITED.with_borrow_mut(|limited| limited.as_mut().map_or_else(|| ask(name), |look_ups| look_ups.finish(name)))
+    LIMITED.with_borrow_mut(|limited| {
+        limited
+            .as_mut()
+            .map_or_else(|| ask(name), |look_ups| look_ups.finish(name))
+    })
 }
 
 /// Resolves a host name or SRV name with the system's resolver, without a time limit.
@@ -64,7 +71,11 @@ fn ask(name: &str) -> Answer {
     if srv::is_service(name) {
         return srv::ask(name);
     }
-    Ok((name, 0).to_socket_addrs().map_err(|error| error.to_string())?.map(|at| at.ip().to_string()).collect())
+    Ok((name, 0)
+        .to_socket_addrs()
+        .map_err(|error| error.to_string())?
+        .map(|at| at.ip().to_string())
+        .collect())
 }
 
 /// Look-ups that share a time limit.
@@ -81,18 +92,33 @@ struct LookUps {
 impl LookUps {
     fn new(timeout: Duration, ask: fn(&str) -> Answer) -> Self {
         let (sender, receiver) = mpsc::channel();
-        Self { clock: Clock::new(), timeout, ask, answers: BTreeMap::new(), sender, receiver }
+        Self {
+            clock: Clock::new(),
+            timeout,
+            ask,
+            answers: BTreeMap::new(),
+            sender,
+            receiver,
+        }
     }
 
     fn begin(&mut self, name: &str) {
         if !self.answers.contains_key(name) {
-            let (owned, ask, sender) = (name.to_owned(), self.ask, self.sender.clone());
+            let owned = name.to_owned();
+            let ask = self.ask;
+            let sender = self.sender.clone();
             let work = move || {
                 hovercraft_platform::capabilities::drop_in_helper_thread();
                 _ = sender.send((owned.clone(), ask(&owned)));
             };
-            let failure = thread::Builder::new().name("names".to_owned()).spawn(work).err();
-            self.answers.insert(name.to_owned(), failure.map(|error| Err(format!("cannot start a thread: {error}"))));
+            let failure = thread::Builder::new()
+                .name("names".to_owned())
+                .spawn(work)
+                .err();
+            self.answers.insert(
+                name.to_owned(),
+                failure.map(|error| Err(format!("cannot start a thread: {error}"))),
+            );
         }
     }
 
@@ -104,10 +130,18 @@ impl LookUps {
             }
             // One node is enough for a client, which then needs the rest of the time for its
             // request.
-            let has_host =
-                self.answers.iter().any(|(name, reply)| !srv::is_service(name) && matches!(reply, Some(Ok(_))));
-            let timeout = if has_host { self.timeout / 2 } else { self.timeout };
-            let Ok((name, reply)) = self.receiver.recv_timeout((Instant::ZERO + timeout).since(self.clock.now()))
+            let has_host = self
+                .answers
+                .iter()
+                .any(|(name, reply)| !srv::is_service(name) && matches!(reply, Some(Ok(_))));
+            let timeout = if has_host {
+                self.timeout / 2
+            } else {
+                self.timeout
+            };
+            let Ok((name, reply)) = self
+                .receiver
+                .recv_timeout((Instant::ZERO + timeout).since(self.clock.now()))
             else {
                 return Err(format!("no name server has answered within {timeout:.1?}"));
             };
@@ -134,6 +168,9 @@ mod tests {
         look_ups.begin("silent");
         assert_eq!(look_ups.finish("known").unwrap(), ["127.0.0.1"]);
         look_ups.timeout = Duration::from_millis(2);
-        assert_eq!(look_ups.finish("silent").unwrap_err(), "no name server has answered within 1.0ms");
+        assert_eq!(
+            look_ups.finish("silent").unwrap_err(),
+            "no name server has answered within 1.0ms"
+        );
     }
 }

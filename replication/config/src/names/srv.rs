@@ -15,7 +15,13 @@ const STEPS_MAX: usize = 128;
 
 #[cfg_attr(target_env = "gnu", link(name = "resolv"))]
 unsafe extern "C" {
-    fn res_search(name: *const c_char, class: c_int, kind: c_int, reply: *mut u8, len: c_int) -> c_int;
+    fn res_search(
+        name: *const c_char,
+        class: c_int,
+        kind: c_int,
+        reply: *mut u8,
+        len: c_int,
+    ) -> c_int;
 }
 
 /// Whether a name is that of SRV records, such as `_hovercraft._udp.example.com`.
@@ -30,14 +36,24 @@ pub(super) fn ask(name: &str) -> Result<Vec<String>, String> {
     let mut reply = vec![0; u16::MAX.into()];
     // SAFETY: the name ends with a zero byte, and the call writes at most the stated length to
     // `reply`.
-    let len =
-        unsafe { res_search(text.as_ptr(), CLASS_INTERNET, TYPE_SRV.into(), reply.as_mut_ptr(), u16::MAX.into()) };
+    let len = unsafe {
+        res_search(
+            text.as_ptr(),
+            CLASS_INTERNET,
+            TYPE_SRV.into(),
+            reply.as_mut_ptr(),
+            u16::MAX.into(),
+        )
+    };
     reply.truncate(usize::try_from(len).unwrap_or(0));
-    targets(&reply).filter(|targets| !targets.is_empty()).ok_or_else(failed)
+    targets(&reply)
+        .filter(|targets| !targets.is_empty())
+        .ok_or_else(failed)
 }
 
 fn targets(message: &[u8]) -> Option<Vec<String>> {
-    let (mut counts, mut rest) = (message.get(4..8)?, message.get(12..)?);
+    let mut counts = message.get(4..8)?;
+    let mut rest = message.get(12..)?;
     for _question in 0..counts.get_u16() {
         rest = name(message, rest)?.1.get(4..)?;
     }
@@ -47,7 +63,8 @@ fn targets(message: &[u8]) -> Option<Vec<String>> {
         let (data, after) = after.split_at_checked((&head[8..]).get_u16().into())?;
         rest = after;
         if head[..2] == TYPE_SRV.to_be_bytes() {
-            let (port, (host, _)) = (data.get(4..6)?.get_u16(), name(message, data.get(6..)?)?);
+            let port = data.get(4..6)?.get_u16();
+            let (host, _) = name(message, data.get(6..)?)?;
             all.extend((!host.is_empty()).then(|| format!("{host}:{port}")));
         }
     }
@@ -59,7 +76,8 @@ fn targets(message: &[u8]) -> Option<Vec<String>> {
 /// Parses the DNS name at the start of `at`, following compression pointers into `message`. Returns
 /// the name and the bytes after it.
 fn name<'a>(message: &'a [u8], mut at: &'a [u8]) -> Option<(String, &'a [u8])> {
-    let (mut labels, mut after) = (Vec::new(), None);
+    let mut labels = Vec::new();
+    let mut after = None;
     for _ in 0..STEPS_MAX {
         match at.try_get_u8().ok()? {
             0 => return Some((labels.join("."), after.unwrap_or(at))),

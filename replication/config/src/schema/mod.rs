@@ -119,18 +119,39 @@ pub(super) struct Field {
 
 impl Field {
     pub(super) fn new(name: &'static str, help: &'static [&'static str]) -> Self {
-        Self { name, help, link: None, is_common: false, range: None, violation: None }
+        Self {
+            name,
+            help,
+            link: None,
+            is_common: false,
+            range: None,
+            violation: None,
+        }
     }
 
     /// Adds the permitted range, and compares `value` with it. An unset value is always permitted.
-    pub(super) fn within<T: PartialOrd + Display>(self, value: impl Into<Option<T>>, range: RangeInclusive<T>) -> Self {
-        let violation = value.into().filter(|value| !range.contains(value)).map(|value| value.to_string());
-        Self { range: Some(format!("{} to {}", range.start(), range.end())), violation, ..self }
+    pub(super) fn within<T: PartialOrd + Display>(
+        self,
+        value: impl Into<Option<T>>,
+        range: RangeInclusive<T>,
+    ) -> Self {
+        let violation = value
+            .into()
+            .filter(|value| !range.contains(value))
+            .map(|value| value.to_string());
+        Self {
+            range: Some(format!("{} to {}", range.start(), range.end())),
+            violation,
+            ..self
+        }
     }
 
     /// Adds the page that explains the field.
     pub(super) fn see(self, link: &'static str) -> Self {
-        Self { link: Some(link), ..self }
+        Self {
+            link: Some(link),
+            ..self
+        }
     }
 
     /// Sets whether this configuration field is a common one. Common fields appear on the first
@@ -157,12 +178,20 @@ pub(super) struct Section {
 impl Section {
     /// Describes the table `[name]`, or with an empty name the top of the file.
     pub(super) fn new(name: &'static str, fields: Vec<Field>) -> Self {
-        Self { name, index: None, fields }
+        Self {
+            name,
+            index: None,
+            fields,
+        }
     }
 
     /// Creates the description of element `index` in the TOML array of tables `[[name]]`.
     pub(super) fn element(name: &'static str, index: usize, fields: Vec<Field>) -> Self {
-        Self { name, index: Some(index), fields }
+        Self {
+            name,
+            index: Some(index),
+            fields,
+        }
     }
 
     /// Name of the table. It is empty for the top of the file.
@@ -184,7 +213,12 @@ impl Section {
                     (name, None) => format!("{name}.{}", field.name),
                     (name, Some(index)) => format!("{name}[{index}].{}", field.name),
                 };
-                return Err(Problem::OutOfRange { field: path, value, range, help: field.help() });
+                return Err(Problem::OutOfRange {
+                    field: path,
+                    value,
+                    range,
+                    help: field.help(),
+                });
             }
         }
         Ok(())
@@ -192,8 +226,14 @@ impl Section {
 
     /// Returns the value of a field in `file`, a whole configuration.
     fn value<'a>(&self, field: &Field, file: &'a Value) -> Option<&'a Value> {
-        let table = if self.name.is_empty() { file } else { file.get(self.name)? };
-        self.index.map_or(Some(table), |index| table.get(index))?.get(field.name)
+        let table = if self.name.is_empty() {
+            file
+        } else {
+            file.get(self.name)?
+        };
+        self.index
+            .map_or(Some(table), |index| table.get(index))?
+            .get(field.name)
     }
 
     /// Returns this table of the configuration `file` as TOML, or nothing if it would be empty.
@@ -204,10 +244,13 @@ impl Section {
     pub(super) fn write(&self, file: &Value, defaults: &Value) -> String {
         let mut lines = String::new();
         for field in &self.fields {
-            let (name, value) = (field.name, self.value(field, file));
-            let is_on_by_default = self.value(field, defaults).and_then(Value::as_bool) == Some(true);
+            let name = field.name;
+            let value = self.value(field, file);
+            let is_on_by_default =
+                self.value(field, defaults).and_then(Value::as_bool) == Some(true);
             let is_set = |value: &&Value| {
-                (value.as_bool() != Some(false) || is_on_by_default) && !value.as_array().is_some_and(Vec::is_empty)
+                (value.as_bool() != Some(false) || is_on_by_default)
+                    && !value.as_array().is_some_and(Vec::is_empty)
             };
             let is_explained = field.is_common && self.index.is_none_or(|index| index == 0);
             if is_explained {
@@ -215,8 +258,13 @@ impl Section {
                 lines.extend(field.link.map(|link| format!("# See {link}.\n")));
             }
             lines += &match value.filter(is_set) {
-                Some(set) if field.is_common || value != self.value(field, defaults) => format!("{name} = {set}\n"),
-                None if is_explained => format!("# {name} = {}\n", value.map_or("...".to_owned(), Value::to_string)),
+                Some(set) if field.is_common || value != self.value(field, defaults) => {
+                    format!("{name} = {set}\n")
+                }
+                None if is_explained => format!(
+                    "# {name} = {}\n",
+                    value.map_or("...".to_owned(), Value::to_string)
+                ),
                 _ => continue,
             };
         }

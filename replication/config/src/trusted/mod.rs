@@ -39,8 +39,8 @@ const OTHERS_ENTER: u32 = 0o011;
 pub enum Untrusted {
     /// Another user owns a file or directory.
     #[error(
-        "{} belongs to another user (uid {owner}), who can write to it; run the command as that user, use a path of \
-         your own, or check the contents and take them over with `chown`",
+        "{} belongs to another user (uid {owner}), who can write to it; run the command as that \
+         user, use a path of your own, or check the contents and take them over with `chown`",
         path.display()
     )]
     Owner {
@@ -59,8 +59,8 @@ pub enum Untrusted {
     },
     /// The permissions let other users write.
     #[error(
-        "{0} has mode {mode:03o} and group {group}, so another user can write to it; check the contents and run `chmod \
-         go-w {0}`, or use another path",
+        "{0} has mode {mode:03o} and group {group}, so another user can write to it; check the \
+         contents and run `chmod go-w {0}`, or use another path",
         path.display()
     )]
     Writable {
@@ -96,10 +96,13 @@ pub fn check(path: &Path) -> io::Result<bool> {
     // A relative path does not depend on the directories above the current one.
     let mut reached = PathBuf::from(if path.is_absolute() { "/" } else { "." });
     inspect(&reached, &fs::metadata(&reached)?)?;
-    let (mut rest, mut links) = (path.to_owned(), 0);
+    let mut rest = path.to_owned();
+    let mut links = 0;
     loop {
         let mut components = rest.components();
-        let Some(component) = components.next() else { return Ok(true) };
+        let Some(component) = components.next() else {
+            return Ok(true);
+        };
         let next = reached.join(component);
         rest = components.as_path().to_owned();
         let found = match fs::symlink_metadata(&next) {
@@ -114,7 +117,11 @@ pub fn check(path: &Path) -> io::Result<bool> {
         // In a user namespace, root and all other users may appear as one. Any of them can add an
         // entry to a sticky directory.
         if ![0, own_uid()].contains(&found.uid()) && fs::metadata(&reached)?.mode() & STICKY != 0 {
-            return Err(Untrusted::Owner { path: shown(&next), owner: found.uid() }.into());
+            return Err(Untrusted::Owner {
+                path: shown(&next),
+                owner: found.uid(),
+            }
+            .into());
         }
         if !found.is_symlink() {
             reached = next;
@@ -140,26 +147,45 @@ fn inspect(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
     check_owner(path, found)?;
     let is_sticky = found.is_dir() && found.mode() & STICKY != 0;
     // Writes to a device such as `/dev/null` do not change what this process reads.
-    if found.is_symlink() || is_sticky || found.file_type().is_char_device() { Ok(()) } else { check_mode(path, found) }
+    if found.is_symlink() || is_sticky || found.file_type().is_char_device() {
+        Ok(())
+    } else {
+        check_mode(path, found)
+    }
 }
 
 fn check_owner(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
     match found.uid() {
         owner if is_trusted_user(owner) => Ok(()),
-        owner if found.is_symlink() => Err(Untrusted::Link { path: shown(path), owner }),
-        owner => Err(Untrusted::Owner { path: shown(path), owner }),
+        owner if found.is_symlink() => Err(Untrusted::Link {
+            path: shown(path),
+            owner,
+        }),
+        owner => Err(Untrusted::Owner {
+            path: shown(path),
+            owner,
+        }),
     }
 }
 
 fn check_mode(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
     if is_open_to_others(path, found) {
-        return Err(Untrusted::Writable { path: shown(path), mode: found.mode() & 0o7777, group: found.gid() });
+        return Err(Untrusted::Writable {
+            path: shown(path),
+            mode: found.mode() & 0o7777,
+            group: found.gid(),
+        });
     }
     check_hidden(path, Access::Write)
 }
 
 fn check_hidden(path: &Path, access: Access) -> Result<(), Untrusted> {
-    hidden_access(path, access).map_or(Ok(()), |why| Err(Untrusted::Hidden { path: shown(path), why }))
+    hidden_access(path, access).map_or(Ok(()), |why| {
+        Err(Untrusted::Hidden {
+            path: shown(path),
+            why,
+        })
+    })
 }
 
 /// Returns `path` as an absolute path for error messages, in which `.` would say too little.
@@ -174,7 +200,11 @@ fn shown(path: &Path) -> PathBuf {
 /// # Errors
 /// As for [`check`].
 pub fn check_tree(directory: &Path) -> io::Result<()> {
-    if check(directory)? { check_contents(directory, true) } else { Ok(()) }
+    if check(directory)? {
+        check_contents(directory, true)
+    } else {
+        Ok(())
+    }
 }
 
 /// Checks that no other user can change the file at `path`, or the directory and its contents.
@@ -196,10 +226,19 @@ fn check_contents(path: &Path, is_reachable: bool) -> io::Result<()> {
         }
         let checked = match entry.file_type()?.is_symlink() {
             true => check_tree(&entry.path()),
-            false => check_contents(&entry.path(), is_reachable && found.mode() & OTHERS_ENTER != 0),
+            false => check_contents(
+                &entry.path(),
+                is_reachable && found.mode() & OTHERS_ENTER != 0,
+            ),
         };
         // A running node removes files.
-        checked.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
+        checked.or_else(|error| {
+            if error.kind() == ErrorKind::NotFound {
+                Ok(())
+            } else {
+                Err(error)
+            }
+        })?;
     }
     Ok(())
 }
@@ -209,7 +248,11 @@ fn check_contents(path: &Path, is_reachable: bool) -> io::Result<()> {
 /// # Errors
 /// As for [`check`], or the reason why the file cannot be opened.
 pub fn open(path: &Path) -> io::Result<File> {
-    if check(path)? { File::open(path) } else { Err(io::Error::from_raw_os_error(libc::ENOENT)) }
+    if check(path)? {
+        File::open(path)
+    } else {
+        Err(io::Error::from_raw_os_error(libc::ENOENT))
+    }
 }
 
 /// Opens a trusted file that has secrets. The caller still checks its permissions with
@@ -247,11 +290,17 @@ pub fn read_to_string(path: &Path) -> io::Result<String> {
 /// A message that names the file.
 pub fn read_credentials(path: &Path, has_secrets: bool) -> Result<String, String> {
     let unreadable = |error: io::Error| format!("cannot read {}: {error}", path.display());
-    let file = if has_secrets { open_secret(path) } else { open(path) }.map_err(unreadable)?;
+    let file = if has_secrets {
+        open_secret(path)
+    } else {
+        open(path)
+    }
+    .map_err(unreadable)?;
     let metadata = file.metadata().map_err(unreadable)?;
     if has_secrets && !is_secret(&metadata) {
         return Err(format!(
-            "other users can access {} (mode {:03o}); run `chmod 600` on it, and replace its secrets if they may have read it",
+            "other users can access {} (mode {:03o}); run `chmod 600` on it, and replace its \
+             secrets if they may have read it",
             path.display(),
             metadata.mode() & 0o777
         ));
@@ -269,7 +318,13 @@ pub fn write(path: &Path, contents: impl AsRef<[u8]>) -> io::Result<()> {
         return Err(io::Error::from_raw_os_error(libc::ENOENT));
     }
     // Whatever the umask, this process must be able to trust the file later.
-    File::options().mode(0o644).write(true).truncate(true).create_new(!exists).open(path)?.write_all(contents.as_ref())
+    File::options()
+        .mode(0o644)
+        .write(true)
+        .truncate(true)
+        .create_new(!exists)
+        .open(path)?
+        .write_all(contents.as_ref())
 }
 
 /// Makes sure that `path` is a trusted directory. Creates the missing directories with access for
@@ -286,7 +341,11 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
             created => created?,
         }
     }
-    if path.as_os_str().is_empty() || path.is_dir() { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ENOTDIR)) }
+    if path.as_os_str().is_empty() || path.is_dir() {
+        Ok(())
+    } else {
+        Err(io::Error::from_raw_os_error(libc::ENOTDIR))
+    }
 }
 
 /// Checks that [`create_directory`] would succeed, and that this user could then create a file in
@@ -299,7 +358,10 @@ pub(crate) fn rehearse_directory(path: &Path) -> io::Result<()> {
 /// Checks that this user may write to the directory `path` or, if it does not exist, to its nearest
 /// existing ancestor.
 pub fn check_creatable(path: &Path) -> io::Result<()> {
-    let nearest = path.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new("."));
+    let nearest = path
+        .ancestors()
+        .find(|path| path.symlink_metadata().is_ok())
+        .unwrap_or(Path::new("."));
     // Only a directory contains the entry `.`.
     check_writable(&nearest.join("."))
 }
@@ -309,5 +371,9 @@ pub fn check_writable(path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: the string ends with a zero, and lives during the call.
     let is_permitted = unsafe { libc::access(path.as_ptr(), libc::R_OK | libc::W_OK) } == 0;
-    if is_permitted { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if is_permitted {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }

@@ -10,9 +10,10 @@ struct Shared(PathBuf);
 
 impl Shared {
     fn new() -> Self {
-        let shared = Self(
-            std::env::temp_dir().join(format!("hovercraft-trusted-{:016x}", hovercraft_platform::entropy::draw())),
-        );
+        let shared = Self(std::env::temp_dir().join(format!(
+            "hovercraft-trusted-{:016x}",
+            hovercraft_platform::entropy::draw()
+        )));
         create_directory(&shared.0.join("own/inner")).unwrap();
         write(&shared.0.join("own/inner/file"), "text").unwrap();
         shared.chmod("", 0o1777);
@@ -46,15 +47,30 @@ fn each_component_counts_also_behind_a_link() {
     symlink(shared.0.join("own/inner"), shared.0.join("absolute")).unwrap();
     for path in ["own/inner/file", "relative/file", "absolute/file"] {
         assert_eq!(read_to_string(&shared.0.join(path)).unwrap(), "text");
-        for (name, mode) in [("own", 0o700), ("own/inner", 0o700), ("own/inner/file", 0o600)] {
+        for (name, mode) in [
+            ("own", 0o700),
+            ("own/inner", 0o700),
+            ("own/inner/file", 0o600),
+        ] {
             shared.chmod(name, mode | 0o002);
-            assert!(shared.culprit(open, path).is_some_and(|culprit| culprit.ends_with(name)), "{name} in {path}");
+            assert!(
+                shared
+                    .culprit(open, path)
+                    .is_some_and(|culprit| culprit.ends_with(name)),
+                "{name} in {path}"
+            );
             shared.chmod(name, mode);
         }
     }
     symlink("loop", shared.0.join("loop")).unwrap();
-    assert_eq!(check(&shared.0.join("loop")).unwrap_err().raw_os_error(), Some(libc::ELOOP));
-    assert_eq!(open(&shared.0.join("missing/file")).unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!(
+        check(&shared.0.join("loop")).unwrap_err().raw_os_error(),
+        Some(libc::ELOOP)
+    );
+    assert_eq!(
+        open(&shared.0.join("missing/file")).unwrap_err().kind(),
+        ErrorKind::NotFound
+    );
 }
 
 #[test]
@@ -62,9 +78,18 @@ fn nothing_of_another_user_is_read_or_written() {
     let shared = Shared::new();
     symlink("own", shared.0.join("link")).unwrap();
     let is_root = own_uid() == 0 && lchown(shared.0.join("link"), Some(STRANGER), None).is_ok();
-    prerequisites::require!("root", prerequisites::holds(is_root, "only root can give a file to another user"));
-    assert_eq!(shared.culprit(create_directory, "link/new/newer").unwrap(), "link");
-    assert_eq!(shared.culprit(|path| write(path, ""), "link/new").unwrap(), "link");
+    prerequisites::require!(
+        "root",
+        prerequisites::holds(is_root, "only root can give a file to another user")
+    );
+    assert_eq!(
+        shared.culprit(create_directory, "link/new/newer").unwrap(),
+        "link"
+    );
+    assert_eq!(
+        shared.culprit(|path| write(path, ""), "link/new").unwrap(),
+        "link"
+    );
     assert!(!shared.0.join("own/new").exists());
     lchown(shared.0.join("own/inner"), None, Some(STRANGER)).unwrap();
     assert_eq!(shared.culprit(open, "own/inner/file"), None);
@@ -77,7 +102,11 @@ fn nothing_of_another_user_is_read_or_written() {
 #[test]
 fn the_contents_of_a_tree_count_if_other_users_can_reach_them() {
     let shared = Shared::new();
-    assert_eq!(shared.culprit(check_tree, "").unwrap(), "", "other users can add files to a sticky directory");
+    assert_eq!(
+        shared.culprit(check_tree, "").unwrap(),
+        "",
+        "other users can add files to a sticky directory"
+    );
     shared.chmod("own/inner/file", 0o666);
     shared.chmod("own", 0o755);
     assert_eq!(shared.culprit(check_tree, "own"), None);
@@ -98,7 +127,11 @@ fn only_the_private_group_of_a_trusted_user_may_write() {
     let is_private = |gid, groups| writers::is_private(gid, users, groups, |uid| uid == 1000);
     assert_eq!(is_private(1000, "ann:x:1000:\n"), Some(true));
     assert_eq!(is_private(1000, "ann:x:1000:ann,bob\n"), Some(false));
-    assert_eq!(is_private(100, "ann:x:100:\n"), Some(false), "it is the login group of bob");
+    assert_eq!(
+        is_private(100, "ann:x:100:\n"),
+        Some(false),
+        "it is the login group of bob"
+    );
     assert_eq!(is_private(1000, "staff:x:1000:\n"), Some(false));
     assert_eq!(is_private(2000, "ann:x:1000:\n"), None);
 }

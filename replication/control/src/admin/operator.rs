@@ -41,7 +41,9 @@ impl Operator {
     /// # Errors
     /// Why no socket can be opened, and what to do about it.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        Ok(Self { core: operator::Operator::new(Connection::open(&options.for_reports())?) })
+        Ok(Self {
+            core: operator::Operator::new(Connection::open(&options.for_reports())?),
+        })
     }
 
     /// Lets the next command choose its cluster again; see [`operator::Operator::forget_cluster`].
@@ -70,16 +72,27 @@ impl Operator {
             // Such nodes have no group, and serve as soon as they run.
             return Ok(self.members(timeout)?);
         }
-        let node =
-            |entry: &NodeEntry| ConfiguredNode { node: entry.node(), address: entry.requests, joins: entry.join };
-        finish(self.core.init(&config.nodes.iter().map(node).collect::<Vec<_>>(), without, timeout))
+        let node = |entry: &NodeEntry| ConfiguredNode {
+            node: entry.node(),
+            address: entry.requests,
+            joins: entry.join,
+        };
+        finish(self.core.init(
+            &config.nodes.iter().map(node).collect::<Vec<_>>(),
+            without,
+            timeout,
+        ))
     }
 
     /// Returns the status of the node whose `requests` address is `address`.
     ///
     /// # Errors
     /// See [`operator::Operator::status`].
-    pub fn status(&mut self, address: Address, timeout: Duration) -> Result<StatusReport, OperatorError> {
+    pub fn status(
+        &mut self,
+        address: Address,
+        timeout: Duration,
+    ) -> Result<StatusReport, OperatorError> {
         finish(self.core.status(address, timeout))
     }
 
@@ -87,7 +100,11 @@ impl Operator {
     ///
     /// # Errors
     /// See [`operator::Operator::statuses`].
-    pub fn statuses(&mut self, addresses: &[Address], timeout: Duration) -> Result<Vec<StatusReport>, OperatorError> {
+    pub fn statuses(
+        &mut self,
+        addresses: &[Address],
+        timeout: Duration,
+    ) -> Result<Vec<StatusReport>, OperatorError> {
         finish(self.core.statuses(addresses, timeout))
     }
 
@@ -103,7 +120,11 @@ impl Operator {
     ///
     /// # Errors
     /// See [`operator::Operator::members_of`].
-    pub fn members_of(&mut self, address: Address, timeout: Duration) -> Result<MembersReport, OperatorError> {
+    pub fn members_of(
+        &mut self,
+        address: Address,
+        timeout: Duration,
+    ) -> Result<MembersReport, OperatorError> {
         finish(self.core.members_of(address, timeout))
     }
 
@@ -141,7 +162,11 @@ impl Operator {
     ///
     /// # Errors
     /// See [`operator::Operator::command`].
-    pub fn command(&mut self, command: &AdminCommand, timeout: Duration) -> Result<Accepted, OperatorError> {
+    pub fn command(
+        &mut self,
+        command: &AdminCommand,
+        timeout: Duration,
+    ) -> Result<Accepted, OperatorError> {
         finish(self.core.command(command, timeout))
     }
 
@@ -202,7 +227,11 @@ impl Operator {
     ///
     /// # Errors
     /// See [`operator::Operator::remove`].
-    pub fn remove(&mut self, node: NodeId, timeout: Duration) -> Result<MembersReport, OperatorError> {
+    pub fn remove(
+        &mut self,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Result<MembersReport, OperatorError> {
         finish(self.core.remove(node, timeout))
     }
 
@@ -240,7 +269,11 @@ impl Operator {
     ///
     /// # Errors
     /// See [`operator::Operator::release_upgrade`].
-    pub fn release_upgrade(&mut self, without: &[NodeId], timeout: Duration) -> Result<(), OperatorError> {
+    pub fn release_upgrade(
+        &mut self,
+        without: &[NodeId],
+        timeout: Duration,
+    ) -> Result<(), OperatorError> {
         finish(self.core.release_upgrade(without, timeout))
     }
 
@@ -292,7 +325,11 @@ impl Operator {
     ///
     /// # Errors
     /// See [`operator::Operator::wait_ready`].
-    pub fn wait_ready(&mut self, node: Option<NodeId>, timeout: Duration) -> Result<MembersReport, OperatorError> {
+    pub fn wait_ready(
+        &mut self,
+        node: Option<NodeId>,
+        timeout: Duration,
+    ) -> Result<MembersReport, OperatorError> {
         finish(self.core.wait_ready(node, timeout))
     }
 
@@ -300,7 +337,11 @@ impl Operator {
     ///
     /// # Errors
     /// See [`operator::Operator::can_stop`].
-    pub fn can_stop(&mut self, node: NodeId, timeout: Duration) -> Result<StopVerdict, OperatorError> {
+    pub fn can_stop(
+        &mut self,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Result<StopVerdict, OperatorError> {
         finish(self.core.can_stop(node, timeout))
     }
 
@@ -327,7 +368,10 @@ impl Operator {
         timeout: Duration,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
-        finish(self.core.backup(from, snapshot_store, timeout, &mut progress))
+        finish(
+            self.core
+                .backup(from, snapshot_store, timeout, &mut progress),
+        )
     }
 
     /// Returns the time on this operator's clock.

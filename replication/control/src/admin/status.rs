@@ -22,12 +22,17 @@ use hovercraft_runtime::client::Connection;
 /// Why no status was received, and what to do about it.
 pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, StatusError> {
     let Some((_, address)) = options.nodes.iter().copied().find(|(id, _)| *id == node) else {
-        return Err(StatusError::NoSuchNode { node, known: options.nodes.iter().map(|(id, _)| *id).collect() });
+        return Err(StatusError::NoSuchNode {
+            node,
+            known: options.nodes.iter().map(|(id, _)| *id).collect(),
+        });
     };
     match ask(Connection::open(&options.for_reports())?, options, address)? {
         Outcome::Ok(report) => match AdminReply::forbidden(&report) {
             Some(refusal) => Err(StatusError::Forbidden(refusal.text)),
-            None => StatusReport::decode(report).map_err(|_| StatusError::Unreadable { node, address }),
+            None => {
+                StatusReport::decode(report).map_err(|_| StatusError::Unreadable { node, address })
+            }
         },
         Outcome::Unknown => Err(StatusError::NoReply { node, address }),
         _ => Err(StatusError::Unreadable { node, address }),
@@ -41,21 +46,34 @@ pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, Sta
 /// Why no status was received, and what to do about it.
 pub fn role_status(options: &ClientOptions, address: Address) -> Result<RoleStatus, StatusError> {
     let keys = options.keys.load().map_err(ConnectError::from)?;
-    let protector = keys.map(|keys| keys.role_status()).transpose().map_err(ConnectError::from)?;
-    let client = Connection::with_protector(&options.for_reports(), protector.map(PacketProtector::new))?;
+    let protector = keys
+        .map(|keys| keys.role_status())
+        .transpose()
+        .map_err(ConnectError::from)?;
+    let client =
+        Connection::with_protector(&options.for_reports(), protector.map(PacketProtector::new))?;
     match ask(client, options, address)? {
-        Outcome::Ok(report) => RoleStatus::decode(report).map_err(|_| StatusError::UnreadableRole { address }),
+        Outcome::Ok(report) => {
+            RoleStatus::decode(report).map_err(|_| StatusError::UnreadableRole { address })
+        }
         Outcome::Unknown => Err(StatusError::Silent { address }),
         _ => Err(StatusError::UnreadableRole { address }),
     }
 }
 
-fn ask(mut client: Connection, options: &ClientOptions, address: Address) -> Result<Outcome, StatusError> {
+fn ask(
+    mut client: Connection,
+    options: &ClientOptions,
+    address: Address,
+) -> Result<Outcome, StatusError> {
     let ticket = client.submit_admin(address, Bytes::from_static(b"status"))?;
     loop {
         // The core ends every operation by itself, so the timeout of a single wait does not matter.
         let completed = client.wait(options.timeout).map_err(StatusError::Socket)?;
-        if let Some(completion) = completed.into_iter().find(|completion| completion.ticket == ticket) {
+        if let Some(completion) = completed
+            .into_iter()
+            .find(|completion| completion.ticket == ticket)
+        {
             return Ok(completion.outcome);
         }
     }
@@ -82,8 +100,8 @@ pub enum StatusError {
     Forbidden(String),
     /// The node did not answer.
     #[error(
-        "node {node} does not answer at {address}; check that it is running, that this is its `requests` address, and \
-         that this program has the key of the cluster"
+        "node {node} does not answer at {address}; check that it is running, that this is its \
+         `requests` address, and that this program has the key of the cluster"
     )]
     NoReply {
         /// The node that did not reply.
@@ -93,8 +111,9 @@ pub enum StatusError {
     },
     /// The reply cannot be decoded.
     #[error(
-        "the reply from {address} is not a status report of this version; check that {address} is the `requests` \
-         address of node {node}, and that the node runs the same version of this program"
+        "the reply from {address} is not a status report of this version; check that {address} is \
+         the `requests` address of node {node}, and that the node runs the same version of this \
+         program"
     )]
     Unreadable {
         /// The node whose status was requested.
@@ -104,8 +123,8 @@ pub enum StatusError {
     },
     /// The gateway, router or aggregator did not answer.
     #[error(
-        "no process answers at {address}; check that it is running, that this is its `address`, and that this program \
-         has the key of the cluster"
+        "no process answers at {address}; check that it is running, that this is its `address`, \
+         and that this program has the key of the cluster"
     )]
     Silent {
         /// The address to which the status request was sent.
@@ -113,8 +132,8 @@ pub enum StatusError {
     },
     /// The reply cannot be decoded.
     #[error(
-        "the reply from {address} is not a status report of this version; check `address`, and that the process \
-         there runs the same version of this program"
+        "the reply from {address} is not a status report of this version; check `address`, and \
+         that the process there runs the same version of this program"
     )]
     UnreadableRole {
         /// The address to which the status request was sent.

@@ -33,22 +33,33 @@ impl ArchiverMetrics {
     pub fn start(address: Address, config: &ClusterConfig) -> Result<Self, MetricsError> {
         let clock = Clock::new();
         let started = clock.now();
-        let latest = Arc::new(Mutex::new(Update { at: started, progress: Status::default() }));
+        let latest = Arc::new(Mutex::new(Update {
+            at: started,
+            progress: Status::default(),
+        }));
 
         let group = config.group;
         let shared = Arc::clone(&latest);
-        let server = MetricsListener::bind(address)?.spawn(&config.key_source(), move |request| {
-            let update = *shared.lock().unwrap_or_else(PoisonError::into_inner);
-            let now = clock.now();
-            answer(request, group, update.progress_at(now), now.since(started))
-        })?;
-        Ok(Self { clock, latest, _server: server })
+        let server =
+            MetricsListener::bind(address)?.spawn(&config.key_source(), move |request| {
+                let update = *shared.lock().unwrap_or_else(PoisonError::into_inner);
+                let now = clock.now();
+                answer(request, group, update.progress_at(now), now.since(started))
+            })?;
+        Ok(Self {
+            clock,
+            latest,
+            _server: server,
+        })
     }
 
     /// Publishes the archiver's progress. The age grows by itself until the next call, so an
     /// archiver that hangs shows as behind.
     pub fn update(&self, progress: Status) {
-        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = Update { at: self.clock.now(), progress };
+        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = Update {
+            at: self.clock.now(),
+            progress,
+        };
     }
 }
 
@@ -60,17 +71,23 @@ struct Update {
 
 impl Update {
     fn progress_at(self, now: Instant) -> Status {
-        Status { age: self.progress.age + now.since(self.at), ..self.progress }
+        Status {
+            age: self.progress.age + now.since(self.at),
+            ..self.progress
+        }
     }
 }
 
 fn answer(request: Request, group: u32, progress: Status, uptime: Duration) -> Response {
     match request {
         Request::Metrics => Response::new("200 OK", render(group, progress, uptime)),
-        Request::Ready if !progress.has_caught_up => Response::not_ready("the archive has not caught up yet"),
-        Request::Ready if progress.age >= READY_AGE_MAX => {
-            Response::not_ready(format_args!("the archive is {} s behind", progress.age.as_secs()))
+        Request::Ready if !progress.has_caught_up => {
+            Response::not_ready("the archive has not caught up yet")
         }
+        Request::Ready if progress.age >= READY_AGE_MAX => Response::not_ready(format_args!(
+            "the archive is {} s behind",
+            progress.age.as_secs()
+        )),
         _ => Response::new("200 OK", "ok\n"),
     }
 }
@@ -88,7 +105,10 @@ fn render(group: u32, progress: Status, uptime: Duration) -> String {
         written_bytes: progress.bytes,
     };
 
-    let mut families = Families::new([("group", group.to_string()), ("role", "archiver".to_owned())]);
+    let mut families = Families::new([
+        ("group", group.to_string()),
+        ("role", "archiver".to_owned()),
+    ]);
     for (name, value) in gauges.iter().chain(counters.iter()) {
         families.add(&format!("archive.{name}"), value);
     }
@@ -108,28 +128,52 @@ mod tests {
 
     #[test]
     fn the_age_grows_without_updates_until_the_archiver_is_not_ready() {
-        let progress = Status { age: Duration::from_secs(5), has_caught_up: true, ..Status::default() };
-        let update = Update { at: Instant::ZERO, progress };
+        let progress = Status {
+            age: Duration::from_secs(5),
+            has_caught_up: true,
+            ..Status::default()
+        };
+        let update = Update {
+            at: Instant::ZERO,
+            progress,
+        };
         let after = |seconds| update.progress_at(Instant::ZERO + Duration::from_secs(seconds));
 
         assert_eq!(ask(Request::Ready, after(54)).status, "200 OK");
-        assert_eq!(ask(Request::Ready, after(55)).body, "not ready: the archive is 60 s behind\n");
+        assert_eq!(
+            ask(Request::Ready, after(55)).body,
+            "not ready: the archive is 60 s behind\n"
+        );
         assert_eq!(ask(Request::Live, after(55)).status, "200 OK");
         let text = ask(Request::Metrics, after(55)).body;
-        assert!(text.contains("\nhovercraft_archive_age_seconds{group=\"7\",role=\"archiver\"} 60\n"), "{text}");
+        assert!(
+            text.contains("\nhovercraft_archive_age_seconds{group=\"7\",role=\"archiver\"} 60\n"),
+            "{text}"
+        );
     }
 
     #[test]
     fn an_archiver_that_has_never_caught_up_is_not_ready() {
-        let progress = Update { at: Instant::ZERO, progress: Status::default() }.progress_at(Instant::ZERO + UPTIME);
-        assert_eq!(ask(Request::Ready, progress).body, "not ready: the archive has not caught up yet\n");
+        let progress = Update {
+            at: Instant::ZERO,
+            progress: Status::default(),
+        }
+        .progress_at(Instant::ZERO + UPTIME);
+        assert_eq!(
+            ask(Request::Ready, progress).body,
+            "not ready: the archive has not caught up yet\n"
+        );
 
         let text = ask(Request::Metrics, progress).body;
-        for (name, value) in
-            [("archive_age_seconds", 500), ("archive_has_caught_up", 0), ("process_uptime_seconds", 500)]
-        {
+        for (name, value) in [
+            ("archive_age_seconds", 500),
+            ("archive_has_caught_up", 0),
+            ("process_uptime_seconds", 500),
+        ] {
             assert!(
-                text.contains(&format!("\nhovercraft_{name}{{group=\"7\",role=\"archiver\"}} {value}\n")),
+                text.contains(&format!(
+                    "\nhovercraft_{name}{{group=\"7\",role=\"archiver\"}} {value}\n"
+                )),
                 "{text}"
             );
         }

@@ -60,13 +60,20 @@ struct Connection {
 impl Connections {
     /// Creates a server on `listener`. With `keys`, clients need the token derived from them to get
     /// the metrics. On a loopback address, this user and root are exempt.
-    pub(super) fn new(poll: Poll, mut listener: TcpListener, keys: Option<(KeyWatch, Keys)>) -> io::Result<Self> {
-        poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
+    pub(super) fn new(
+        poll: Poll,
+        mut listener: TcpListener,
+        keys: Option<(KeyWatch, Keys)>,
+    ) -> io::Result<Self> {
+        poll.registry()
+            .register(&mut listener, LISTENER, Interest::READABLE)?;
         Ok(Self {
             is_on_loopback: listener.local_addr()?.ip().is_loopback(),
             poll,
             listener,
-            bearer: keys.as_ref().map(|(_, keys)| keys.metrics_token().unwrap_or_else(unknown_token)),
+            bearer: keys
+                .as_ref()
+                .map(|(_, keys)| keys.metrics_token().unwrap_or_else(unknown_token)),
             watch: keys.map(|(watch, _)| watch),
             clock: Clock::new(),
             open: BTreeMap::new(),
@@ -79,7 +86,12 @@ impl Connections {
     pub(super) fn serve(mut self, mut reply: impl FnMut(Request) -> Response) {
         let mut events = Events::with_capacity(CONNECTIONS_MAX);
         loop {
-            let due = self.open.values().map(|connection| connection.closes_at).chain(self.accept_at).min();
+            let due = self
+                .open
+                .values()
+                .map(|connection| connection.closes_at)
+                .chain(self.accept_at)
+                .min();
             let timeout = due.map(|at| at.since(self.clock.now()) + Duration::from_millis(1));
             match self.poll.poll(&mut events, timeout) {
                 Err(error) if error.kind() != ErrorKind::Interrupted => {
@@ -107,8 +119,10 @@ impl Connections {
     fn accept(&mut self, reply: &mut impl FnMut(Request) -> Response) {
         self.accept_at = None;
         // A file without a token must not open the metrics to all.
-        if let Some((_, Some(token))) =
-            self.watch.as_mut().and_then(|watch| watch.replaced(|keys| Ok(keys.metrics_token())))
+        if let Some((_, Some(token))) = self
+            .watch
+            .as_mut()
+            .and_then(|watch| watch.replaced(|keys| Ok(keys.metrics_token())))
         {
             self.bearer = Some(token);
         }
@@ -117,7 +131,11 @@ impl Connections {
                 Ok((stream, _)) => self.add(stream, reply),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 // The client has closed the connection before it was accepted.
-                Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::ConnectionAborted) => {}
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::Interrupted | ErrorKind::ConnectionAborted
+                    ) => {}
                 Err(error) => {
                     tracing::debug!(%error, "cannot accept a connection for metrics");
                     self.close_oldest();
@@ -134,11 +152,26 @@ impl Connections {
         }
         self.last_token.0 += 1;
         let interest = Interest::READABLE | Interest::WRITABLE;
-        if self.poll.registry().register(&mut stream, self.last_token, interest).is_ok() {
+        if self
+            .poll
+            .registry()
+            .register(&mut stream, self.last_token, interest)
+            .is_ok()
+        {
             let closes_at = self.clock.now() + LIFETIME;
-            let ends = stream.local_addr().ok().zip(stream.peer_addr().ok()).filter(|_| self.is_on_loopback);
+            let ends = stream
+                .local_addr()
+                .ok()
+                .zip(stream.peer_addr().ok())
+                .filter(|_| self.is_on_loopback);
             let is_exempt = ends.is_some_and(|(local, peer)| is_own_connection(local, peer));
-            let connection = Connection { stream, is_exempt, received: Vec::new(), answer: None, closes_at };
+            let connection = Connection {
+                stream,
+                is_exempt,
+                received: Vec::new(),
+                answer: None,
+                closes_at,
+            };
             self.open.insert(self.last_token, connection);
             self.advance(self.last_token, answer);
         }
@@ -146,8 +179,13 @@ impl Connections {
 
     /// Closes the oldest connection, if possible one without a complete request.
     fn close_oldest(&mut self) {
-        let idle = self.open.iter().find(|(_, connection)| connection.answer.is_none());
-        let oldest = idle.or_else(|| self.open.first_key_value()).map(|(token, _)| *token);
+        let idle = self
+            .open
+            .iter()
+            .find(|(_, connection)| connection.answer.is_none());
+        let oldest = idle
+            .or_else(|| self.open.first_key_value())
+            .map(|(token, _)| *token);
         if let Some(token) = oldest {
             self.open.remove(&token);
         }
@@ -155,9 +193,14 @@ impl Connections {
 
     /// Reads the request of a connection and writes the reply, as far as possible without waiting.
     fn advance(&mut self, token: Token, answer: &mut impl FnMut(Request) -> Response) {
-        let Some(connection) = self.open.get_mut(&token) else { return };
+        let Some(connection) = self.open.get_mut(&token) else {
+            return;
+        };
         // An error means that the client has closed the connection.
-        if connection.advance(self.bearer.as_deref(), answer).unwrap_or(true) {
+        if connection
+            .advance(self.bearer.as_deref(), answer)
+            .unwrap_or(true)
+        {
             self.open.remove(&token);
         }
     }
@@ -172,7 +215,11 @@ fn unknown_token() -> String {
 impl Connection {
     /// Reads and writes as far as possible without waiting. Returns whether the whole reply was
     /// sent.
-    fn advance(&mut self, bearer: Option<&str>, answer: impl FnOnce(Request) -> Response) -> io::Result<bool> {
+    fn advance(
+        &mut self,
+        bearer: Option<&str>,
+        answer: impl FnOnce(Request) -> Response,
+    ) -> io::Result<bool> {
         let mut rest = match self.answer.take() {
             Some(rest) => rest,
             None => match self.receive(bearer)? {

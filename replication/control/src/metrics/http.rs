@@ -37,12 +37,20 @@ impl Request {
         let mut request = httparse::Request::new(&mut fields);
         match request.parse(received) {
             Ok(httparse::Status::Complete(_)) => {
-                let path = request.path.map(|path| path.split('?').next().unwrap_or(path));
-                let mut fields =
-                    request.headers.iter().filter(|field| field.name.eq_ignore_ascii_case("authorization"));
-                let stated = fields.next().and_then(|field| field.value.strip_prefix(b"Bearer "));
+                let path = request
+                    .path
+                    .map(|path| path.split('?').next().unwrap_or(path));
+                let mut fields = request
+                    .headers
+                    .iter()
+                    .filter(|field| field.name.eq_ignore_ascii_case("authorization"));
+                let stated = fields
+                    .next()
+                    .and_then(|field| field.value.strip_prefix(b"Bearer "));
                 let may_read = is_exempt && !request.headers.iter().any(is_of_web_page)
-                    || token.is_none_or(|token| stated.is_some_and(|stated| is_equal(stated, token.as_bytes())));
+                    || token.is_none_or(|token| {
+                        stated.is_some_and(|stated| is_equal(stated, token.as_bytes()))
+                    });
                 Some(match (request.method, path) {
                     (Some("GET"), Some("/metrics")) if !may_read => Self::Unauthorized,
                     (Some("GET"), Some("/metrics")) => Self::Metrics,
@@ -52,7 +60,9 @@ impl Request {
                     _ => Self::OtherMethod,
                 })
             }
-            Ok(httparse::Status::Partial) => (received.len() >= REQUEST_MAX).then_some(Self::TooLong),
+            Ok(httparse::Status::Partial) => {
+                (received.len() >= REQUEST_MAX).then_some(Self::TooLong)
+            }
             Err(httparse::Error::TooManyHeaders) => Some(Self::TooLong),
             Err(_) => Some(Self::Invalid),
         }
@@ -62,12 +72,18 @@ impl Request {
     pub(super) fn refusal(self) -> Option<Response> {
         Some(match self {
             Self::Metrics | Self::Live | Self::Ready => return None,
-            Self::OtherPath => Response::new("404 Not Found", "not found; try /metrics, /livez or /readyz\n"),
+            Self::OtherPath => Response::new(
+                "404 Not Found",
+                "not found; try /metrics, /livez or /readyz\n",
+            ),
             Self::Unauthorized => {
-                let why = "unauthorized; `hovercraft key metrics` prints the bearer token of this cluster\n";
+                let why = "unauthorized; `hovercraft key metrics` prints the bearer token of this \
+                           cluster\n";
                 Response::new("401 Unauthorized", why)
             }
-            Self::OtherMethod => Response::new("405 Method Not Allowed", "method not allowed; use GET\n"),
+            Self::OtherMethod => {
+                Response::new("405 Method Not Allowed", "method not allowed; use GET\n")
+            }
             Self::TooLong => Response::new("431 Request Header Fields Too Large", ""),
             Self::Invalid => Response::new("400 Bad Request", ""),
         })
@@ -78,9 +94,14 @@ impl Request {
 /// if the name of its own host resolves to this machine (DNS rebinding).
 fn is_of_web_page(field: &httparse::Header<'_>) -> bool {
     let value = str::from_utf8(field.value).unwrap_or_default();
-    let host = value.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(value, |(host, _)| host);
-    let is_local = host.eq_ignore_ascii_case("localhost") || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    field.name.eq_ignore_ascii_case("origin") || field.name.eq_ignore_ascii_case("host") && !is_local
+    let host = value
+        .rsplit_once(':')
+        .filter(|(_, port)| !port.ends_with(']'))
+        .map_or(value, |(host, _)| host);
+    let is_local = host.eq_ignore_ascii_case("localhost")
+        || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    field.name.eq_ignore_ascii_case("origin")
+        || field.name.eq_ignore_ascii_case("host") && !is_local
 }
 
 /// A reply to a request.
@@ -92,7 +113,10 @@ pub(super) struct Response {
 
 impl Response {
     pub(super) fn new(status: &'static str, body: impl Into<String>) -> Self {
-        Self { status, body: body.into() }
+        Self {
+            status,
+            body: body.into(),
+        }
     }
 
     pub(super) fn not_ready(reason: impl Display) -> Self {
@@ -103,8 +127,8 @@ impl Response {
     pub(super) fn emit(&self) -> Vec<u8> {
         let Self { status, body } = self;
         format!(
-            "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {}\r\n\
-             Connection: close\r\n\r\n{body}",
+            "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; \
+             charset=utf-8\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
             body.len()
         )
         .into_bytes()
@@ -117,8 +141,13 @@ mod tests {
 
     #[test]
     fn a_web_page_in_the_browser_of_this_user_needs_the_token() {
-        let parse =
-            |field| Request::parse(format!("GET /metrics HTTP/1.1\r\n{field}\r\n\r\n").as_bytes(), Some("t"), true);
+        let parse = |field| {
+            Request::parse(
+                format!("GET /metrics HTTP/1.1\r\n{field}\r\n\r\n").as_bytes(),
+                Some("t"),
+                true,
+            )
+        };
         for own in [
             "Host: localhost:7409",
             "Host: 127.0.0.1",
@@ -128,7 +157,11 @@ mod tests {
         ] {
             assert_eq!(parse(own), Some(Request::Metrics), "{own}");
         }
-        for foreign in ["Host: example.com:7409", "Host: localhost.example.com", "Origin: http://example.com"] {
+        for foreign in [
+            "Host: example.com:7409",
+            "Host: localhost.example.com",
+            "Origin: http://example.com",
+        ] {
             assert_eq!(parse(foreign), Some(Request::Unauthorized), "{foreign}");
         }
     }

@@ -106,7 +106,10 @@ impl MetricsListener {
         let listener = TcpListener::bind(address).map_err(refused)?;
         let port = listener.local_addr().map_err(refused)?.port();
         listener.set_nonblocking(true).map_err(refused)?;
-        Ok(Self { address: Address::new(address.ip(), port), listener })
+        Ok(Self {
+            address: Address::new(address.ip(), port),
+            listener,
+        })
     }
 
     /// Starts to serve. `local` adds the service's metrics, if `subject` is a node in this process.
@@ -118,8 +121,18 @@ impl MetricsListener {
         outage: Outage,
     ) -> Result<MetricsServer, MetricsError> {
         let keys = options.keys.clone();
-        let options = ClientOptions { timeout: TIMEOUT, ..options };
-        let mut reporter = Reporter { subject, local, options, outage, clock: Clock::new(), last: None };
+        let options = ClientOptions {
+            timeout: TIMEOUT,
+            ..options
+        };
+        let mut reporter = Reporter {
+            subject,
+            local,
+            options,
+            outage,
+            clock: Clock::new(),
+            last: None,
+        };
         self.spawn(&keys, move |request| reporter.answer(request))
     }
 
@@ -135,12 +148,22 @@ impl MetricsListener {
         let poll = Poll::new().map_err(refused)?;
         let stop = Waker::new(poll.registry(), STOP).map_err(refused)?;
         let keys = KeyWatch::load(keys)?;
-        let connections = Connections::new(poll, mio::net::TcpListener::from_std(listener), keys).map_err(refused)?;
+        let connections = Connections::new(poll, mio::net::TcpListener::from_std(listener), keys)
+            .map_err(refused)?;
 
-        let serve = move || connections.serve(|request| request.refusal().unwrap_or_else(|| answer(request)));
-        let thread = thread::Builder::new().name("metrics".to_owned()).spawn(serve).map_err(MetricsError::Thread)?;
+        let serve = move || {
+            connections.serve(|request| request.refusal().unwrap_or_else(|| answer(request)))
+        };
+        let thread = thread::Builder::new()
+            .name("metrics".to_owned())
+            .spawn(serve)
+            .map_err(MetricsError::Thread)?;
         tracing::info!(%address, "serving metrics");
-        Ok(MetricsServer { address, stop, thread: Some(thread) })
+        Ok(MetricsServer {
+            address,
+            stop,
+            thread: Some(thread),
+        })
     }
 }
 
@@ -151,7 +174,11 @@ impl MetricsServer {
     ///
     /// # Errors
     /// Why metrics cannot be served, and what to do about it.
-    pub fn start(address: Address, subject: Subject, options: ClientOptions) -> Result<Self, MetricsError> {
+    pub fn start(
+        address: Address,
+        subject: Subject,
+        options: ClientOptions,
+    ) -> Result<Self, MetricsError> {
         MetricsListener::bind(address)?.serve(subject, None, options, Box::new(|| None))
     }
 
@@ -204,7 +231,8 @@ impl Reporter {
         if request == Request::Metrics {
             let text = match (&report, &self.local) {
                 (Report::Node(report), Some(local)) => {
-                    text::of_node(report) + &text::of_service(report, &local.blocking_service_metrics())
+                    text::of_node(report)
+                        + &text::of_service(report, &local.blocking_service_metrics())
                 }
                 (Report::Node(report), None) => text::of_node(report),
                 (Report::Role(status), _) => text::of_role(status),
@@ -220,11 +248,17 @@ impl Reporter {
 
     fn report(&mut self) -> Result<Report, String> {
         let now = self.clock.now();
-        if let Some((_, report)) = self.last.as_ref().filter(|(at, _)| now.since(*at) < REPORT_AGE_MAX) {
+        if let Some((_, report)) = self
+            .last
+            .as_ref()
+            .filter(|(at, _)| now.since(*at) < REPORT_AGE_MAX)
+        {
             return report.clone();
         }
         let report = match self.subject {
-            Subject::Node(node) => admin::status(&self.options, node).map(|report| Report::Node(Box::new(report))),
+            Subject::Node(node) => {
+                admin::status(&self.options, node).map(|report| Report::Node(Box::new(report)))
+            }
             Subject::Role(address) => admin::role_status(&self.options, address).map(Report::Role),
         };
         let report = report.map_err(|error| error.to_string());
@@ -249,7 +283,9 @@ mod tests {
 
     fn ask(server: &MetricsServer, request: &[u8]) -> String {
         let mut stream = TcpStream::connect(server.address()).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        stream
+            .set_read_timeout(Some(Duration::from_secs(60)))
+            .unwrap();
         // The server may reject the request before it has read all of it.
         _ = stream.write_all(request);
         let mut reply = Vec::new();
@@ -261,9 +297,16 @@ mod tests {
     fn the_metrics_of_a_role_are_served() {
         let socket = UdpSocket::bind(ANY).unwrap();
         let gateway = Gateway::new(GatewayConfig::default(), 1);
-        let options = RoleOptions { group: 7, ..RoleOptions::default() };
+        let options = RoleOptions {
+            group: 7,
+            ..RoleOptions::default()
+        };
         let gateway = shell::start(gateway, Clock::new(), socket, Vec::new(), options).unwrap();
-        let options = ClusterConfig { insecure: true, ..ClusterConfig::default() }.client_options();
+        let options = ClusterConfig {
+            insecure: true,
+            ..ClusterConfig::default()
+        }
+        .client_options();
         let server = MetricsServer::start(ANY, Subject::Role(gateway.address()), options).unwrap();
         let reply = ask(&server, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
         assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
@@ -273,11 +316,17 @@ mod tests {
             "# TYPE hovercraft_gateway_in_flight_requests gauge",
             "hovercraft_gateway_in_flight_requests{group=\"7\",role=\"gateway\"} 0",
         ] {
-            assert!(reply.lines().any(|found| found == line), "{line} in\n{reply}");
+            assert!(
+                reply.lines().any(|found| found == line),
+                "{line} in\n{reply}"
+            );
         }
         for path in ["livez", "readyz"] {
             let healthy = ask(&server, format!("GET /{path} HTTP/1.1\r\n\r\n").as_bytes());
-            assert!(healthy.starts_with("HTTP/1.1 200 OK\r\n") && healthy.ends_with("\r\n\r\nok\n"), "{healthy}");
+            assert!(
+                healthy.starts_with("HTTP/1.1 200 OK\r\n") && healthy.ends_with("\r\n\r\nok\n"),
+                "{healthy}"
+            );
         }
         let not_found = ask(&server, b"GET /else HTTP/1.1\r\n\r\n");
         assert!(not_found.starts_with("HTTP/1.1 404 "), "{not_found}");
@@ -286,7 +335,11 @@ mod tests {
 
     #[test]
     fn invalid_requests_are_refused_and_the_next_is_answered() {
-        let options = ClusterConfig { insecure: true, ..ClusterConfig::default() }.client_options();
+        let options = ClusterConfig {
+            insecure: true,
+            ..ClusterConfig::default()
+        }
+        .client_options();
         let server = MetricsServer::start(ANY, Subject::Node(NodeId(250)), options).unwrap();
         for (request, status) in [
             (&b"\x00\x01 noise\r\n\r\n"[..], "400"),
@@ -296,22 +349,37 @@ mod tests {
             let reply = ask(&server, request);
             assert!(reply.starts_with(&format!("HTTP/1.1 {status} ")), "{reply}");
         }
-        let long = [b"GET /metrics HTTP/1.1\r\nx: ".to_vec(), vec![b'x'; http::REQUEST_MAX]].concat();
+        let long = [
+            b"GET /metrics HTTP/1.1\r\nx: ".to_vec(),
+            vec![b'x'; http::REQUEST_MAX],
+        ]
+        .concat();
         let reply = ask(&server, &long);
-        assert!(reply.is_empty() || reply.starts_with("HTTP/1.1 431 "), "{reply}");
+        assert!(
+            reply.is_empty() || reply.starts_with("HTTP/1.1 431 "),
+            "{reply}"
+        );
         assert!(ask(&server, b"GET /metrics HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 503 "));
     }
 
     #[test]
     fn idle_connections_delay_no_other_client() {
-        let options = ClusterConfig { insecure: true, ..ClusterConfig::default() }.client_options();
+        let options = ClusterConfig {
+            insecure: true,
+            ..ClusterConfig::default()
+        }
+        .client_options();
         let server = MetricsServer::start(ANY, Subject::Node(NodeId(250)), options).unwrap();
         // One connection more than the server keeps open closes the first one.
         let connect = |_| TcpStream::connect(server.address()).unwrap();
         let mut idle: Vec<TcpStream> = (0..=connections::CONNECTIONS_MAX).map(connect).collect();
         idle[1].write_all(b"GET /metrics HTT").unwrap();
         assert!(ask(&server, b"GET /else HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 404 "));
-        assert_eq!(idle[0].read(&mut [0]).unwrap(), 0, "the oldest connection is closed");
+        assert_eq!(
+            idle[0].read(&mut [0]).unwrap(),
+            0,
+            "the oldest connection is closed"
+        );
         idle.push(connect(0));
         assert!(ask(&server, b"GET /metrics HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 503 "));
     }

@@ -16,8 +16,9 @@ use hovercraft_multicast::router::{RouterCounters, RouterGauges, WorkerGauges};
 use hovercraft_multicast::{aggregator, shell};
 use hovercraft_runtime::metrics::telemetry::OperationCounters;
 use hovercraft_runtime::metrics::{
-    AdminCounters, DiskCounters, DiskGauges, LoopCounters, ProcessCounters, ProcessGauges, QueueCounters, QueueGauges,
-    SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
+    AdminCounters, DiskCounters, DiskGauges, LoopCounters, ProcessCounters, ProcessGauges,
+    QueueCounters, QueueGauges, SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges,
+    TableCounters, WatchCounters,
 };
 use r2p2::feedback::InboxCounters;
 use r2p2::server::ServerCounters;
@@ -27,7 +28,9 @@ use r2p2_udp::fault::FaultCounters;
 
 use crate::log_output::LogCounters;
 
-use super::gauges::{ArchiveCounters, ArchiveGauges, NodeGauges, PeerGauges, ServiceGauges, SupervisorCounters};
+use super::gauges::{
+    ArchiveCounters, ArchiveGauges, NodeGauges, PeerGauges, ServiceGauges, SupervisorCounters,
+};
 
 /// Type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -184,8 +187,12 @@ const EXPORTED: &[&str] = &[
 /// The metrics that this version of the program serves.
 pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
     let mut exported = declared();
-    exported.metrics.retain(|name, _| EXPORTED.contains(&name.as_str()));
-    exported.series.retain(|_, series| exported.metrics.contains_key(&series.metric));
+    exported
+        .metrics
+        .retain(|name, _| EXPORTED.contains(&name.as_str()));
+    exported
+        .series
+        .retain(|_, series| exported.metrics.contains_key(&series.metric));
     exported
 });
 
@@ -198,35 +205,115 @@ fn declared() -> Reference {
     all.add("peer", Kind::Gauge, Some("peer"), PeerGauges::describe());
     all.add("service", Kind::Gauge, None, ServiceGauges::describe());
     all.add("server", Kind::Counter, None, ServerCounters::describe());
-    all.add("applier", Kind::Counter, None, ApplierCounters::describe().chain(QueueCounters::describe()));
+    all.add(
+        "applier",
+        Kind::Counter,
+        None,
+        ApplierCounters::describe().chain(QueueCounters::describe()),
+    );
     all.add("applier", Kind::Gauge, None, QueueGauges::describe());
     all.add("disk", Kind::Counter, None, DiskCounters::describe());
-    all.add("disk", Kind::Gauge, None, DiskGauges::describe().chain(SpaceGauges::describe()));
+    all.add(
+        "disk",
+        Kind::Gauge,
+        None,
+        DiskGauges::describe().chain(SpaceGauges::describe()),
+    );
     for (part, name, label, help) in HISTOGRAMS {
         all.add(part, Kind::Histogram, label, [(name, help)].into_iter());
     }
-    all.add("operation", Kind::Counter, None, OperationCounters::describe());
+    all.add(
+        "operation",
+        Kind::Counter,
+        None,
+        OperationCounters::describe(),
+    );
     all.add("process", Kind::Counter, None, ProcessCounters::describe());
     all.add("process", Kind::Gauge, None, ProcessGauges::describe());
-    all.add("snapshot_store", Kind::Counter, None, SnapshotStoreCounters::describe());
-    all.add("snapshot_store", Kind::Gauge, None, SnapshotStoreGauges::describe());
+    all.add(
+        "snapshot_store",
+        Kind::Counter,
+        None,
+        SnapshotStoreCounters::describe(),
+    );
+    all.add(
+        "snapshot_store",
+        Kind::Gauge,
+        None,
+        SnapshotStoreGauges::describe(),
+    );
     all.add("tables", Kind::Counter, None, TableCounters::describe());
     all.add("watch", Kind::Counter, None, WatchCounters::describe());
-    all.add("runtime", Kind::Counter, None, LoopCounters::describe().chain(AdminCounters::describe()));
-    all.add("supervisor", Kind::Counter, None, SupervisorCounters::describe());
+    all.add(
+        "runtime",
+        Kind::Counter,
+        None,
+        LoopCounters::describe().chain(AdminCounters::describe()),
+    );
+    all.add(
+        "supervisor",
+        Kind::Counter,
+        None,
+        SupervisorCounters::describe(),
+    );
     all.add("log", Kind::Counter, None, LogCounters::describe());
-    all.add("runtime", Kind::Counter, None, shell::ShellCounters::describe());
-    all.add("socket", Kind::Counter, Some("socket"), SocketCounters::describe());
-    all.add("protector", Kind::Counter, None, ProtectorCounters::describe());
-    all.add("faults", Kind::Counter, Some("socket"), FaultCounters::describe());
+    all.add(
+        "runtime",
+        Kind::Counter,
+        None,
+        shell::ShellCounters::describe(),
+    );
+    all.add(
+        "socket",
+        Kind::Counter,
+        Some("socket"),
+        SocketCounters::describe(),
+    );
+    all.add(
+        "protector",
+        Kind::Counter,
+        None,
+        ProtectorCounters::describe(),
+    );
+    all.add(
+        "faults",
+        Kind::Counter,
+        Some("socket"),
+        FaultCounters::describe(),
+    );
     all.add("gateway", Kind::Counter, None, GatewayCounters::describe());
-    all.add("gateway", Kind::Counter, None, CreditsCounters::describe().chain(InboxCounters::describe()));
+    all.add(
+        "gateway",
+        Kind::Counter,
+        None,
+        CreditsCounters::describe().chain(InboxCounters::describe()),
+    );
     all.add("gateway", Kind::Gauge, None, GatewayGauges::describe());
-    all.add("router", Kind::Counter, None, RouterCounters::describe().chain(CreditsCounters::describe()));
+    all.add(
+        "router",
+        Kind::Counter,
+        None,
+        RouterCounters::describe().chain(CreditsCounters::describe()),
+    );
     all.add("router", Kind::Gauge, None, RouterGauges::describe());
-    all.add("router", Kind::Gauge, Some("worker"), WorkerGauges::describe());
-    all.add("aggregator", Kind::Counter, None, aggregator::Counters::describe());
-    all.add("aggregator", Kind::Gauge, None, aggregator::Gauges::describe());
+    all.add(
+        "router",
+        Kind::Gauge,
+        Some("worker"),
+        WorkerGauges::describe(),
+    );
+    all.add(
+        "aggregator",
+        Kind::Counter,
+        None,
+        aggregator::Counters::describe(),
+    );
+    all.add(
+        "aggregator",
+        Kind::Gauge,
+        None,
+        aggregator::Gauges::describe(),
+    );
     all.add("archive", Kind::Counter, None, ArchiveCounters::describe());
     all.add("archive", Kind::Gauge, None, ArchiveGauges::describe());
     all
@@ -234,14 +321,24 @@ fn declared() -> Reference {
 
 /// Component, name, additional Prometheus label and help text of each histogram.
 const HISTOGRAMS: [(&str, &str, Option<&str>, &str); 3] = [
-    ("operation", "duration", None, "Time from the arrival of a request to its reply, on the node that answers."),
+    (
+        "operation",
+        "duration",
+        None,
+        "Time from the arrival of a request to its reply, on the node that answers.",
+    ),
     (
         "operation",
         "stage_duration",
         Some("stage"),
         "Time of an operation in the stage order, commit, execute or reply.",
     ),
-    ("disk", "sync_duration", None, "Time that the disk thread takes to write its batches and make them safe."),
+    (
+        "disk",
+        "sync_duration",
+        None,
+        "Time that the disk thread takes to write its batches and make them safe.",
+    ),
 ];
 
 /// Suffix of the names of times in status reports, whose values are whole microseconds. The
@@ -250,13 +347,21 @@ pub(super) const MICROSECONDS: &str = "_us";
 
 /// Verbs at which a counter's name is split for export. The text after the verb becomes the value
 /// of the metric's `reason` label, such as `full` in `requests_refused_full`.
-const VERBS: [&str; 5] = ["_refused_", "_dropped_", "_ignored_", "_suspected_", "_transferred_"];
+const VERBS: [&str; 5] = [
+    "_refused_",
+    "_dropped_",
+    "_ignored_",
+    "_suspected_",
+    "_transferred_",
+];
 
 /// Splits a counter's name into the metric name and the value of its `reason` label. For example,
 /// `requests_refused_full` gives `requests_refused` and `full`. The second string is empty if the
 /// name contains no reason.
 fn split(name: &'static str) -> (&'static str, &'static str) {
-    let verb = VERBS.iter().find_map(|verb| name.find(verb).map(|at| at + verb.len()));
+    let verb = VERBS
+        .iter()
+        .find_map(|verb| name.find(verb).map(|at| at + verb.len()));
     verb.map_or((name, ""), |end| (&name[..end - 1], &name[end..]))
 }
 
@@ -269,15 +374,32 @@ impl Reference {
         described: impl Iterator<Item = (&'static str, &'static str)>,
     ) {
         for (name, documentation) in described {
-            let (family, reason) = if kind == Kind::Counter { split(name) } else { (name, "") };
+            let (family, reason) = if kind == Kind::Counter {
+                split(name)
+            } else {
+                (name, "")
+            };
             let total = if kind == Kind::Counter { "_total" } else { "" };
-            let unit = if kind == Kind::Histogram || family.ends_with(MICROSECONDS) { "_seconds" } else { "" };
+            let unit = if kind == Kind::Histogram || family.ends_with(MICROSECONDS) {
+                "_seconds"
+            } else {
+                ""
+            };
             let family = family.trim_end_matches(MICROSECONDS);
             let metric = format!("hovercraft_{part}_{family}{unit}{total}");
-            let new = || Metric { kind, label, reasons: BTreeMap::new() };
+            let new = || Metric {
+                kind,
+                label,
+                reasons: BTreeMap::new(),
+            };
             let documentation = documentation.trim().replace(['`', '[', ']'], "");
-            self.metrics.entry(metric.clone()).or_insert_with(new).reasons.insert(reason, documentation);
-            self.series.insert(format!("{part}.{name}"), Series { metric, reason });
+            self.metrics
+                .entry(metric.clone())
+                .or_insert_with(new)
+                .reasons
+                .insert(reason, documentation);
+            self.series
+                .insert(format!("{part}.{name}"), Series { metric, reason });
         }
     }
 }
@@ -294,7 +416,9 @@ impl Metric {
         for (reason, documentation) in &self.reasons {
             by_text.entry(documentation).or_default().push(reason);
         }
-        let texts = by_text.iter().map(|(text, reasons)| format!("{}: {text}", reasons.join(", ")));
+        let texts = by_text
+            .iter()
+            .map(|(text, reasons)| format!("{}: {text}", reasons.join(", ")));
         format!("By reason. {}", texts.collect::<Vec<_>>().join(" "))
     }
 }
@@ -314,7 +438,8 @@ mod tests {
 # Metrics
 
 Every metric of nodes, gateways, routers, aggregators and archivers. How to read them:
-[operating](../operations/operating.md#metrics). All have the label `group`, and `node` or `role`. Only those that
+[operating](../operations/operating.md#metrics). All have the label `group`, and `node` or `role`. \
+                        Only those that
 [compatibility.md](compatibility.md#metrics) lists are stable.
 
 `hovercraft status --counters` prints the counters as `part.name`, and many internal ones that are
@@ -333,36 +458,67 @@ This page is generated from the source code. To update it, run
         let mut page = HEAD.to_owned();
         for (name, metric) in &REFERENCE.metrics {
             let has_reasons = !metric.reasons.contains_key("");
-            let labels: Vec<_> = metric.label.into_iter().chain(has_reasons.then_some("reason")).collect();
-            let unit = ["bytes", "seconds"].into_iter().find(|unit| name.contains(unit)).unwrap_or("1");
+            let labels: Vec<_> = metric
+                .label
+                .into_iter()
+                .chain(has_reasons.then_some("reason"))
+                .collect();
+            let unit = ["bytes", "seconds"]
+                .into_iter()
+                .find(|unit| name.contains(unit))
+                .unwrap_or("1");
             let help = metric.help().replace('|', "\\|");
-            _ = writeln!(page, "| `{name}` | {} | {} | {unit} | {help} |", metric.kind.name(), labels.join(", "));
+            _ = writeln!(
+                page,
+                "| `{name}` | {} | {} | {unit} | {help} |",
+                metric.kind.name(),
+                labels.join(", ")
+            );
         }
         page
     }
 
     fn repository() -> &'static Path {
         let mut directories = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
-        directories.find(|directory| directory.join("docs").is_dir()).expect("the repository has docs")
+        directories
+            .find(|directory| directory.join("docs").is_dir())
+            .expect("the repository has docs")
     }
 
     #[test]
     fn every_metric_that_a_page_or_a_deployment_names_is_exported() {
         let declared = declared();
         for name in EXPORTED {
-            assert!(declared.metrics.contains_key(*name), "no counter declares {name}");
+            assert!(
+                declared.metrics.contains_key(*name),
+                "no counter declares {name}"
+            );
         }
-        let mut paths = Vec::from(["README.md", "docs", "deploy"].map(|path| repository().join(path)));
+        let mut paths =
+            Vec::from(["README.md", "docs", "deploy"].map(|path| repository().join(path)));
         while let Some(path) = paths.pop() {
             if path.is_dir() {
-                paths.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+                paths.extend(
+                    fs::read_dir(&path)
+                        .unwrap()
+                        .map(|entry| entry.unwrap().path()),
+                );
             } else if !path.ends_with("metrics.md") {
                 let bytes = fs::read(&path).unwrap();
-                for word in String::from_utf8_lossy(&bytes).split(|c: char| !c.is_ascii_alphanumeric() && c != '_') {
-                    let of_histogram = ["_bucket", "_count", "_sum"].iter().find_map(|end| word.strip_suffix(end));
+                for word in String::from_utf8_lossy(&bytes)
+                    .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+                {
+                    let of_histogram = ["_bucket", "_count", "_sum"]
+                        .iter()
+                        .find_map(|end| word.strip_suffix(end));
                     for name in of_histogram.into_iter().chain([word]) {
-                        let is_missing = declared.metrics.contains_key(name) && !EXPORTED.contains(&name);
-                        assert!(!is_missing, "{} names {name}; add it to EXPORTED", path.display());
+                        let is_missing =
+                            declared.metrics.contains_key(name) && !EXPORTED.contains(&name);
+                        assert!(
+                            !is_missing,
+                            "{} names {name}; add it to EXPORTED",
+                            path.display()
+                        );
                     }
                 }
             }
@@ -378,7 +534,8 @@ This page is generated from the source code. To update it, run
         let found = fs::read_to_string(&file).unwrap_or_default();
         assert!(
             found == page(),
-            "docs/reference/metrics.md is stale; run `{UPDATE}=1 cargo test -p hovercraft-control metrics` and commit the result"
+            "docs/reference/metrics.md is stale; run `{UPDATE}=1 cargo test -p hovercraft-control \
+             metrics` and commit the result"
         );
     }
 
@@ -388,10 +545,20 @@ This page is generated from the source code. To update it, run
             let is_total = name.ends_with("_total");
             assert_eq!(metric.kind == Kind::Counter, is_total, "{name}");
             let has_plain = metric.reasons.contains_key("");
-            assert!(!has_plain || metric.reasons.len() == 1, "{name} has series with and without a reason");
-            assert!(metric.reasons.values().all(|text| text.ends_with('.')), "{name}: {:?}", metric.reasons);
+            assert!(
+                !has_plain || metric.reasons.len() == 1,
+                "{name} has series with and without a reason"
+            );
+            assert!(
+                metric.reasons.values().all(|text| text.ends_with('.')),
+                "{name}: {:?}",
+                metric.reasons
+            );
         }
         let series = &REFERENCE.series["node.requests_refused_full"];
-        assert_eq!((&series.metric[..], series.reason), ("hovercraft_node_requests_refused_total", "full"));
+        assert_eq!(
+            (&series.metric[..], series.reason),
+            ("hovercraft_node_requests_refused_total", "full")
+        );
     }
 }

@@ -33,7 +33,10 @@ pub(super) fn of_node(report: &StatusReport) -> String {
         log_applied_index: report.applied,
         quota_bytes: report.quota.map_or(0, |quota| quota.bytes),
         quota_used_bytes: report.quota.map_or(0, |quota| quota.used),
-        missing_room_bytes: report.missing_room.as_ref().map_or(0, |missing| missing.bytes),
+        missing_room_bytes: report
+            .missing_room
+            .as_ref()
+            .map_or(0, |missing| missing.bytes),
         diverged: report.diverged_at.or(report.disputed_at).is_some().into(),
         clock_refused: report.refuses_clock().into(),
         program_version: report.program_version.into(),
@@ -47,7 +50,10 @@ pub(super) fn of_node(report: &StatusReport) -> String {
         families.add(&format!("node.{name}"), value);
     }
     for peer in &report.peers {
-        let gauges = PeerGauges { matched_index: peer.matched, applied_index: peer.applied };
+        let gauges = PeerGauges {
+            matched_index: peer.matched,
+            applied_index: peer.applied,
+        };
         for (name, value) in gauges.iter() {
             families.add(&format!("peer.{name}.{}", peer.node), value);
         }
@@ -63,9 +69,16 @@ pub(super) fn of_node(report: &StatusReport) -> String {
 
 /// Returns the service's own metrics with the labels of the node that has sent `report`, or a
 /// comment that says why they are missing.
-pub(super) fn of_service(report: &StatusReport, metrics: &Result<Metrics, LocalReadError>) -> String {
+pub(super) fn of_service(
+    report: &StatusReport,
+    metrics: &Result<Metrics, LocalReadError>,
+) -> String {
     let mut families = Families::of_node(report);
-    for (name, value) in (ServiceGauges { metrics_up: metrics.is_ok().into() }).iter() {
+    for (name, value) in (ServiceGauges {
+        metrics_up: metrics.is_ok().into(),
+    })
+    .iter()
+    {
         families.add(&format!("service.{name}"), value);
     }
 
@@ -73,7 +86,11 @@ pub(super) fn of_service(report: &StatusReport, metrics: &Result<Metrics, LocalR
     // Writing to a string cannot fail.
     _ = match metrics {
         Ok(metrics) => metrics.encode(&families.common, &mut text),
-        Err(error) => writeln!(text, "# The service's metrics are missing: {}", error.to_string().replace('\n', " ")),
+        Err(error) => writeln!(
+            text,
+            "# The service's metrics are missing: {}",
+            error.to_string().replace('\n', " ")
+        ),
     };
     text
 }
@@ -81,7 +98,10 @@ pub(super) fn of_service(report: &StatusReport, metrics: &Result<Metrics, LocalR
 /// Returns the status of a gateway, router or aggregator as metrics in the text format of
 /// Prometheus.
 pub(super) fn of_role(status: &RoleStatus) -> String {
-    let mut families = Families::new([("group", status.group.to_string()), ("role", status.role.clone())]);
+    let mut families = Families::new([
+        ("group", status.group.to_string()),
+        ("role", status.role.clone()),
+    ]);
     for value in status.counters.iter().chain(&status.gauges) {
         families.add(&value.name, value.value);
     }
@@ -99,28 +119,50 @@ pub(super) struct Families {
 
 impl Families {
     pub(super) fn new(labels: [(&str, String); 2]) -> Self {
-        let common = labels.map(|(name, value)| format!("{name}=\"{}\"", escape(&value))).join(",");
-        Self { common, samples: BTreeMap::new() }
+        let common = labels
+            .map(|(name, value)| format!("{name}=\"{}\"", escape(&value)))
+            .join(",");
+        Self {
+            common,
+            samples: BTreeMap::new(),
+        }
     }
 
     fn of_node(report: &StatusReport) -> Self {
-        Self::new([("group", report.group.to_string()), ("node", report.node.to_string())])
+        Self::new([
+            ("group", report.group.to_string()),
+            ("node", report.node.to_string()),
+        ])
     }
 
     /// Adds a value whose name in the report is `part.name` or `part.name.label`. Values that this
     /// version does not export are left out.
     pub(super) fn add(&mut self, name: &str, value: u64) {
-        let Some((labels, samples)) = self.series(name) else { return };
-        let value = if name.ends_with(MICROSECONDS) { (value as f64 / 1e6).to_string() } else { value.to_string() };
+        let Some((labels, samples)) = self.series(name) else {
+            return;
+        };
+        let value = if name.ends_with(MICROSECONDS) {
+            (value as f64 / 1e6).to_string()
+        } else {
+            value.to_string()
+        };
         samples.push(format!("{{{labels}}} {value}"));
     }
 
     fn add_histogram(&mut self, histogram: &Histogram) {
-        let Some((labels, samples)) = self.series(&histogram.name) else { return };
+        let Some((labels, samples)) = self.series(&histogram.name) else {
+            return;
+        };
         for (bound, count) in histogram.cumulative() {
-            samples.push(format!("_bucket{{{labels},le=\"{}\"}} {count}", bound.as_micros() as f64 / 1e6));
+            samples.push(format!(
+                "_bucket{{{labels},le=\"{}\"}} {count}",
+                bound.as_micros() as f64 / 1e6
+            ));
         }
-        samples.push(format!("_bucket{{{labels},le=\"+Inf\"}} {}", histogram.count()));
+        samples.push(format!(
+            "_bucket{{{labels},le=\"+Inf\"}} {}",
+            histogram.count()
+        ));
         samples.push(format!("_sum{{{labels}}} {}", histogram.sum_ns / 1e9));
         samples.push(format!("_count{{{labels}}} {}", histogram.count()));
     }
@@ -147,7 +189,11 @@ impl Families {
         let mut text = String::new();
         for (name, samples) in &self.samples {
             let metric = &REFERENCE.metrics[*name];
-            _ = writeln!(text, "# HELP {name} {}", metric.help().replace('\\', "\\\\"));
+            _ = writeln!(
+                text,
+                "# HELP {name} {}",
+                metric.help().replace('\\', "\\\\")
+            );
             _ = writeln!(text, "# TYPE {name} {}", metric.kind.name());
             for sample in samples {
                 _ = writeln!(text, "{name}{sample}");
@@ -158,7 +204,10 @@ impl Families {
 }
 
 fn escape(value: &str) -> String {
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+    value
+        .replace('\\', "\\\\")
+        .replace('"', "\\\"")
+        .replace('\n', "\\n")
 }
 
 #[cfg(test)]
@@ -168,13 +217,20 @@ mod tests {
 
     #[test]
     fn the_report_of_a_node_becomes_metrics() {
-        let counter = |name: &str, value| CounterValue { name: name.to_owned(), value };
+        let counter = |name: &str, value| CounterValue {
+            name: name.to_owned(),
+            value,
+        };
         let report = StatusReport {
             node: 2,
             group: 7,
             term: 5,
             role: "leader".to_owned(),
-            peers: vec![PeerStatus { node: 3, matched: 9, ..PeerStatus::default() }],
+            peers: vec![PeerStatus {
+                node: 3,
+                matched: 9,
+                ..PeerStatus::default()
+            }],
             counters: vec![
                 counter("socket.received_datagrams.requests", 4),
                 counter("node.requests_refused_full", 3),
@@ -187,33 +243,40 @@ mod tests {
         };
         let text = of_node(&report);
         for part in [
-            "# HELP hovercraft_node_term Current term of the node.\n\
-             # TYPE hovercraft_node_term gauge\n\
-             hovercraft_node_term{group=\"7\",node=\"2\"} 5\n",
+            "# HELP hovercraft_node_term Current term of the node.\n# TYPE hovercraft_node_term \
+             gauge\nhovercraft_node_term{group=\"7\",node=\"2\"} 5\n",
             "hovercraft_peer_matched_index{group=\"7\",node=\"2\",peer=\"3\"} 9\n",
-            "# TYPE hovercraft_socket_received_datagrams_total counter\n\
-             hovercraft_socket_received_datagrams_total{group=\"7\",node=\"2\",socket=\"requests\"} 4\n\
-             hovercraft_socket_received_datagrams_total{group=\"7\",node=\"2\",socket=\"peers\"} 6\n",
+            "# TYPE hovercraft_socket_received_datagrams_total \
+             counter\nhovercraft_socket_received_datagrams_total{group=\"7\",node=\"2\",socket=\"\
+             requests\"} \
+             4\nhovercraft_socket_received_datagrams_total{group=\"7\",node=\"2\",socket=\"peers\"\
+             } 6\n",
             "hovercraft_node_requests_refused_total{group=\"7\",node=\"2\",reason=\"full\"} 3\n",
             "# TYPE hovercraft_disk_batches_waiting gauge\n",
             "hovercraft_node_is_leader{group=\"7\",node=\"2\"} 1\n",
         ] {
             assert!(text.contains(part), "{part} in\n{text}");
         }
-        assert!(!text.contains("another_version") && !text.contains("received_bytes"), "{text}");
+        assert!(
+            !text.contains("another_version") && !text.contains("received_bytes"),
+            "{text}"
+        );
     }
 
     #[test]
     fn the_end_of_a_name_becomes_a_label_and_label_values_are_escaped() {
-        let value = |name: &str| CounterValue { name: name.to_owned(), value: 1 };
+        let value = |name: &str| CounterValue {
+            name: name.to_owned(),
+            value: 1,
+        };
         let status = RoleStatus {
             role: "a\"b\\c\nd".to_owned(),
             counters: vec![value("socket.received_datagrams.127.0.0.1:7400")],
             ..RoleStatus::default()
         };
         let text = of_role(&status);
-        let sample = "hovercraft_socket_received_datagrams_total\
-             {group=\"0\",role=\"a\\\"b\\\\c\\nd\",socket=\"127.0.0.1:7400\"} 1";
+        let sample = "hovercraft_socket_received_datagrams_total{group=\"0\",role=\"a\\\"b\\\\c\\\
+                      nd\",socket=\"127.0.0.1:7400\"} 1";
         assert_eq!(text.lines().last(), Some(sample));
     }
 }

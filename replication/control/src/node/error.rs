@@ -59,7 +59,10 @@ pub enum NodeErrorKind {
 
 impl NodeError {
     pub(super) fn new(node: NodeId, cause: impl Into<RunError>) -> Self {
-        Self { node, cause: Some(Arc::new(cause.into())) }
+        Self {
+            node,
+            cause: Some(Arc::new(cause.into())),
+        }
     }
 
     pub(super) fn stopped(node: NodeId) -> Self {
@@ -68,7 +71,9 @@ impl NodeError {
 
     /// Returns the category of this error.
     pub fn kind(&self) -> NodeErrorKind {
-        let Some(cause) = self.cause.as_deref() else { return NodeErrorKind::Stopped };
+        let Some(cause) = self.cause.as_deref() else {
+            return NodeErrorKind::Stopped;
+        };
         match cause {
             _ if cause.is_incompatible() => NodeErrorKind::Incompatible,
             _ if cause.is_damage() => NodeErrorKind::Damaged,
@@ -77,7 +82,9 @@ impl NodeError {
             RunError::Restore(error) => kind_of_restore(error),
             RunError::Apply(_) => NodeErrorKind::Service,
             RunError::Stopped(StopReason::Storage(error)) => kind_of_storage(error),
-            RunError::Stopped(StopReason::CannotSkip { .. } | StopReason::HasExecuted { .. }) => NodeErrorKind::Service,
+            RunError::Stopped(StopReason::CannotSkip { .. } | StopReason::HasExecuted { .. }) => {
+                NodeErrorKind::Service
+            }
             RunError::Stopped(StopReason::Removed { .. }) => NodeErrorKind::Removed,
             RunError::Stopped(_) => NodeErrorKind::Membership,
             RunError::Sockets(_) => NodeErrorKind::Network,
@@ -87,22 +94,28 @@ impl NodeError {
 
     fn os_error(&self) -> Option<&io::Error> {
         match self.cause.as_deref()? {
-            RunError::Start(StartError::Storage(error) | StartError::Restore(RestoreError::Tables(error)))
+            RunError::Start(
+                StartError::Storage(error) | StartError::Restore(RestoreError::Tables(error)),
+            )
             | RunError::Restore(RestoreError::Tables(error))
             | RunError::Stopped(StopReason::Storage(error)) => error.os_error(),
-            other => iter::successors(other.source(), |error| (*error).source()).find_map(|error| error.downcast_ref()),
+            other => iter::successors(other.source(), |error| (*error).source())
+                .find_map(|error| error.downcast_ref()),
         }
     }
 
     /// Returns the message, including the text of the operating system's error.
     fn message(&self) -> String {
         let node = self.node.0;
-        let Some(cause) = self.cause.as_deref() else { return format!("node {node} was asked to stop") };
+        let Some(cause) = self.cause.as_deref() else {
+            return format!("node {node} was asked to stop");
+        };
         let what = match self.os_error() {
             // The advice of the step that happened to need a descriptor would mislead.
             Some(error) if is_out_of_descriptors(error) => format!(
-                "the process is out of file descriptors: {error}. No acknowledged request is lost; limit its \
-                 connections, or raise the hard limit (`ulimit -Hn`, or LimitNOFILE= for systemd)"
+                "the process is out of file descriptors: {error}. No acknowledged request is \
+                 lost; limit its connections, or raise the hard limit (`ulimit -Hn`, or \
+                 LimitNOFILE= for systemd)"
             ),
             _ => cause.to_string(),
         };
@@ -119,7 +132,9 @@ impl fmt::Display for NodeError {
         let message = self.message();
         match self.os_error() {
             // Reporters print the source themselves.
-            Some(source) if !f.alternate() => f.write_str(&message.replacen(&format!(": {source}"), "", 1)),
+            Some(source) if !f.alternate() => {
+                f.write_str(&message.replacen(&format!(": {source}"), "", 1))
+            }
             _ => f.write_str(&message),
         }
     }
@@ -128,7 +143,10 @@ impl fmt::Display for NodeError {
 impl fmt::Debug for NodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // `main` and `unwrap` print this, so it must have the advice.
-        f.debug_struct("NodeError").field("kind", &self.kind()).field("message", &self.message()).finish()
+        f.debug_struct("NodeError")
+            .field("kind", &self.kind())
+            .field("message", &self.message())
+            .finish()
     }
 }
 
@@ -161,9 +179,13 @@ impl fmt::Display for NodeErrorKind {
 fn kind_of_start(error: &StartError) -> NodeErrorKind {
     match error {
         StartError::Config(_) | StartError::Setup(SetupError::Unknown(_)) => NodeErrorKind::Config,
-        StartError::Types(_) | StartError::Incompatible(_) | StartError::Data(_) => NodeErrorKind::Incompatible,
+        StartError::Types(_) | StartError::Incompatible(_) | StartError::Data(_) => {
+            NodeErrorKind::Incompatible
+        }
         StartError::Key(_) | StartError::Metrics(MetricsError::Key(_)) => NodeErrorKind::Key,
-        StartError::Thread(_) | StartError::Metrics(MetricsError::Thread(_)) => NodeErrorKind::Resources,
+        StartError::Thread(_) | StartError::Metrics(MetricsError::Thread(_)) => {
+            NodeErrorKind::Resources
+        }
         StartError::Bind(_)
         | StartError::Join { .. }
         | StartError::Sender { .. }
@@ -174,7 +196,9 @@ fn kind_of_start(error: &StartError) -> NodeErrorKind {
         StartError::Restore(error) => kind_of_restore(error),
         StartError::DamagedAlone(_) => NodeErrorKind::Damaged,
         StartError::Storage(error) => kind_of_storage(error),
-        StartError::DataAppeared(_) | StartError::DiskTooSmall(_) | StartError::NoEngines(_) => NodeErrorKind::Storage,
+        StartError::DataAppeared(_) | StartError::DiskTooSmall(_) | StartError::NoEngines(_) => {
+            NodeErrorKind::Storage
+        }
     }
 }
 
@@ -207,19 +231,33 @@ mod tests {
     #[test]
     fn the_error_of_the_system_is_the_source_and_is_printed_once() {
         let os_error = || io::Error::from_raw_os_error(libc::ENOSPC);
-        let error = NodeError::new(NodeId(2), StopReason::Storage(io_error_at(Path::new("wal"), os_error())));
+        let error = NodeError::new(
+            NodeId(2),
+            StopReason::Storage(io_error_at(Path::new("wal"), os_error())),
+        );
         assert_eq!(error.kind(), NodeErrorKind::DiskFull);
 
         let source: &io::Error = error.source().unwrap().downcast_ref().unwrap();
         assert_eq!(source.raw_os_error(), Some(libc::ENOSPC));
-        assert!(error.to_string().starts_with("node 2 stopped: the disk is full: wal. No "), "{error}");
-        assert!(format!("{error:#}").contains(&format!("wal: {}. No ", os_error())), "{error:#}");
+        assert!(
+            error
+                .to_string()
+                .starts_with("node 2 stopped: the disk is full: wal. No "),
+            "{error}"
+        );
+        assert!(
+            format!("{error:#}").contains(&format!("wal: {}. No ", os_error())),
+            "{error:#}"
+        );
     }
 
     #[test]
     fn running_out_of_descriptors_gets_the_same_advice_wherever_it_happens() {
         let os_error = || io::Error::from_raw_os_error(libc::EMFILE);
-        for cause in [StartError::Thread(os_error()), io_error_at(Path::new("wal"), os_error()).into()] {
+        for cause in [
+            StartError::Thread(os_error()),
+            io_error_at(Path::new("wal"), os_error()).into(),
+        ] {
             let error = NodeError::new(NodeId(1), cause);
             assert_eq!(error.kind(), NodeErrorKind::Resources);
             assert!(error.to_string().contains("LimitNOFILE"), "{error}");

@@ -14,7 +14,9 @@ pub struct ServiceFactory(Arc<Create>);
 
 impl ServiceFactory {
     /// Wraps a function that returns the initial state.
-    pub fn new<Kind, S: IntoStateMachine<Kind>>(new: impl Fn() -> S + Send + Sync + 'static) -> Self {
+    pub fn new<Kind, S: IntoStateMachine<Kind>>(
+        new: impl Fn() -> S + Send + Sync + 'static,
+    ) -> Self {
         Self::fallible(move |_| Ok(new()))
     }
 
@@ -22,7 +24,9 @@ impl ServiceFactory {
     pub fn fallible<Kind, S: IntoStateMachine<Kind>>(
         create: impl Fn(&ClusterConfig) -> Result<S, String> + Send + Sync + 'static,
     ) -> Self {
-        Self(Arc::new(move |config| Ok(create(config)?.into_state_machine().into())))
+        Self(Arc::new(move |config| {
+            Ok(create(config)?.into_state_machine().into())
+        }))
     }
 
     pub(super) fn create(&self, config: &ClusterConfig) -> Result<Box<dyn Machine>, String> {

@@ -25,7 +25,9 @@ use super::stored_state::StoredState;
 pub(super) fn own_entry(config: &ClusterConfig, node: NodeId) -> Result<NodeEntry, StartError> {
     config.validate()?;
     config.check_own_name(node)?;
-    Ok(*config.entry(node).ok_or_else(|| config.no_such_node(node))?)
+    Ok(*config
+        .entry(node)
+        .ok_or_else(|| config.no_such_node(node))?)
 }
 
 /// Returns the versions of the service that this program can execute. Logs a warning for each part
@@ -63,7 +65,8 @@ pub(super) fn check_data(
 
 /// Checks that this user can create the data directory, or write to it and to the data in it.
 pub(super) fn check_writable(path: &Path) -> Result<(), StorageError> {
-    let failed = |path: &Path, error| io_error_in(format_args!("cannot write to {}", path.display()), error);
+    let failed =
+        |path: &Path, error| io_error_in(format_args!("cannot write to {}", path.display()), error);
     trusted::check_creatable(path).map_err(|error| failed(path, error))?;
     for path in data_in(path)?.into_iter().map(|name| path.join(name)) {
         if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {

@@ -9,7 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_admin::BoxFuture;
 use hovercraft_admin::operator::Transport;
-use hovercraft_admin::start::{self, Found, Host, Refusal, Socket, Start, StartConfig, Startup, Write};
+use hovercraft_admin::start::{
+    self, Found, Host, Refusal, Socket, Start, StartConfig, Startup, Write,
+};
 use hovercraft_config::{ClusterConfig, Durability, NodeEntry};
 use hovercraft_core::client::{Completion, Endpoint as ClientEndpoint};
 use hovercraft_core::config::Mode;
@@ -71,7 +73,11 @@ impl Unidentified {
             name: config.names.host_of(node),
             is_replicated: config.mode != Mode::Unreplicated,
             first: config.first_membership(),
-            configured: config.nodes.iter().map(|entry| (entry.node(), entry.addresses())).collect(),
+            configured: config
+                .nodes
+                .iter()
+                .map(|entry| (entry.node(), entry.addresses()))
+                .collect(),
             join: entry.join,
             learner: entry.learner,
             versions: Arc::clone(versions),
@@ -84,11 +90,23 @@ impl Unidentified {
             },
         };
         if durability == Durability::Memory {
-            let files = Files { directory: None, store: Ok(None), was_empty: true };
-            return Ok(Self { start, found: Found::default(), files });
+            let files = Files {
+                directory: None,
+                store: Ok(None),
+                was_empty: true,
+            };
+            return Ok(Self {
+                start,
+                found: Found::default(),
+                files,
+            });
         }
         let path = config.node_dir(node)?;
-        let safety = if durability == Durability::Sync { Safety::Synced } else { Safety::Written };
+        let safety = if durability == Durability::Sync {
+            Safety::Synced
+        } else {
+            Safety::Written
+        };
         storage::check_trusted(&path)?;
         let find = || DiskStorage::find(&path, group, node, &store_config(safety));
         let (data, store) = match find() {
@@ -102,23 +120,39 @@ impl Unidentified {
         };
         match &store {
             // No mark permits this node to set aside the data of another process, node or version.
-            Err(error @ (StorageError::InUse(_) | StorageError::Foreign { .. } | StorageError::Version { .. })) => {
+            Err(
+                error @ (StorageError::InUse(_)
+                | StorageError::Foreign { .. }
+                | StorageError::Version { .. }),
+            ) => {
                 return Err(error.clone().into());
             }
             // The node must not learn that it cannot store its identity only when it gets one.
             Ok(None) => {
                 storage::check_disk_size(&path)?;
-                storage::create_directory(&path, Safety::Synced).and_then(|()| check_writable(&path))?
+                storage::create_directory(&path, Safety::Synced)
+                    .and_then(|()| check_writable(&path))?
             }
             _ => {}
         }
         let found = match stale_store::read(&path) {
             // Every mark forbids a vote with this data, also one that cannot be read.
-            Err(StorageError::Damaged(what)) => Found { data: Data::Damaged { owner: None, what }, mark: None },
+            Err(StorageError::Damaged(what)) => Found {
+                data: Data::Damaged { owner: None, what },
+                mark: None,
+            },
             mark => Found { data, mark: mark? },
         };
         let was_empty = !path.join(MANIFEST).exists();
-        Ok(Self { start, found, files: Files { directory: Some((path, safety)), store, was_empty } })
+        Ok(Self {
+            start,
+            found,
+            files: Files {
+                directory: Some((path, safety)),
+                store,
+                was_empty,
+            },
+        })
     }
 
     /// Returns the node's identity as a cluster member if it can start at once. `None` if it has to
@@ -147,8 +181,11 @@ impl Unidentified {
             look_at: Instant::ZERO,
             has_seen_data: false,
         };
-        let decision = finish(Start::new(&self.start, &mut host).run(std::mem::take(&mut self.found)));
-        decision.map(Some).or_else(|refusal| self.files.explain(refusal))
+        let decision =
+            finish(Start::new(&self.start, &mut host).run(std::mem::take(&mut self.found)));
+        decision
+            .map(Some)
+            .or_else(|refusal| self.files.explain(refusal))
     }
 
     /// Returns the opened journal (write-ahead log) and its contents, once startup has determined
@@ -168,20 +205,33 @@ impl Files {
                 _ => return Ok(None),
             },
             Refusal::Incompatible(incompatibility) => StartError::Incompatible(incompatibility),
-            Refusal::Unreadable => self.store.as_ref().expect_err("only an error makes data unreadable").clone().into(),
+            Refusal::Unreadable => self
+                .store
+                .as_ref()
+                .expect_err("only an error makes data unreadable")
+                .clone()
+                .into(),
             Refusal::Alone { what } => StartError::DamagedAlone(what),
-            Refusal::Host(error) => *error.downcast().expect("the writes of this host fail with a `StartError`"),
+            Refusal::Host(error) => *error
+                .downcast()
+                .expect("the writes of this host fail with a `StartError`"),
         })
     }
 
     /// Whether a store has appeared in the empty directory, by a restore or because a volume was
     /// mounted late.
     fn has_got_data(&self) -> bool {
-        self.was_empty && self.directory.as_ref().is_some_and(|(path, _)| path.join(MANIFEST).exists())
+        self.was_empty
+            && self
+                .directory
+                .as_ref()
+                .is_some_and(|(path, _)| path.join(MANIFEST).exists())
     }
 
     fn write(&mut self, node: NodeId, write: Write) -> Result<(), StartError> {
-        let Some((path, safety)) = &self.directory else { return Ok(()) };
+        let Some((path, safety)) = &self.directory else {
+            return Ok(());
+        };
         match write {
             Write::Mark(incarnation) => stale_store::set_damaged(path, incarnation)?,
             Write::SetAside(incarnation) => {
@@ -200,8 +250,9 @@ impl Files {
                 if identity.member.incarnation().0 > 1 && stale_store::read(path)?.is_none() {
                     tracing::warn!(
                         node = %identity.member.node(),
-                        "this node was a member before, and has rejoined with the empty data directory {}. If you did \
-                         not expect that, check that its volume is mounted",
+                        "this node was a member before, and has rejoined with the empty data \
+                         directory {}. If you did not expect that, check that its volume is \
+                         mounted",
                         path.display()
                     );
                 }
@@ -217,7 +268,9 @@ impl Files {
 
 /// Whether the manifest is the only entry of a data directory.
 fn has_only_manifest(path: &Path) -> bool {
-    let is_manifest = |entry: io::Result<std::fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == MANIFEST);
+    let is_manifest = |entry: io::Result<std::fs::DirEntry>| {
+        entry.is_ok_and(|entry| entry.file_name() == MANIFEST)
+    };
     std::fs::read_dir(path).is_ok_and(|mut entries| entries.all(is_manifest))
 }
 
@@ -247,11 +300,15 @@ impl Transport for ThisHost<'_> {
 
     fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
         Box::pin(async move {
-            let completions = self.connection.completions(timeout.min(POLL_INTERVAL)).await?;
+            let completions = self
+                .connection
+                .completions(timeout.min(POLL_INTERVAL))
+                .await?;
             self.is_stopping = !(self.keeps_waiting)();
             if self.now() >= self.look_at {
                 // A restore needs a moment to complete the store that it has begun.
-                self.is_stopping |= std::mem::replace(&mut self.has_seen_data, self.files.has_got_data());
+                self.is_stopping |=
+                    std::mem::replace(&mut self.has_seen_data, self.files.has_got_data());
                 self.look_at = self.now() + LOOK_INTERVAL;
             }
             self.sockets.read().map(|()| completions)
@@ -267,7 +324,9 @@ impl Host for ThisHost<'_> {
     fn receive(&mut self) -> Option<(Socket, Address, Bytes)> {
         // A node that is about to restart with new data must not tell `cluster init` that it has
         // none.
-        self.sockets.take().filter(|(socket, ..)| *socket == Socket::Peers || !self.files.has_got_data())
+        self.sockets
+            .take()
+            .filter(|(socket, ..)| *socket == Socket::Peers || !self.files.has_got_data())
     }
 
     fn send(&mut self, socket: Socket, to: Address, packet: Bytes) {

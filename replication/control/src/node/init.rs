@@ -14,9 +14,12 @@ use crate::admin::Operator;
 /// If the cluster was not initialized within `timeout`, or if the outcome is unknown.
 pub fn init(config: &ClusterConfig, timeout: Duration) -> Result<(), InitError> {
     let connected = Operator::connect(&config.client_options());
-    let mut operator =
-        connected.map_err(|error| InitError(OperatorError::Socket(std::io::Error::other(error)).into()))?;
-    operator.init(config, &[], timeout).map(drop).map_err(InitError)
+    let mut operator = connected
+        .map_err(|error| InitError(OperatorError::Socket(std::io::Error::other(error)).into()))?;
+    operator
+        .init(config, &[], timeout)
+        .map(drop)
+        .map_err(InitError)
 }
 
 /// The reason why a cluster was not initialized, or why the outcome is unknown.
@@ -47,7 +50,9 @@ impl InitError {
     /// Returns the category of this error.
     pub fn kind(&self) -> InitErrorKind {
         match self.0 {
-            operator::InitError::HasData(_) | operator::InitError::HearsData(_) => InitErrorKind::AlreadyInitialized,
+            operator::InitError::HasData(_) | operator::InitError::HearsData(_) => {
+                InitErrorKind::AlreadyInitialized
+            }
             operator::InitError::Silent(_) => InitErrorKind::Unreachable,
             operator::InitError::Mismatch(_) => InitErrorKind::Mismatch,
             operator::InitError::Operator(_) => InitErrorKind::Failed,

@@ -57,12 +57,21 @@ impl Launcher {
         if config.realtime && !may_be_realtime() {
             tracing::warn!(
                 %node,
-                "realtime = true has no effect, because the system does not permit real-time priority; on Linux, run the node as \
-                 root, give the program the capability (`setcap cap_sys_nice+ep`), or raise the limit (`ulimit -r 1`)"
+                "realtime = true has no effect, because the system does not permit real-time \
+                 priority; on Linux, run the node as root, give the program the capability \
+                 (`setcap cap_sys_nice+ep`), or raise the limit (`ulimit -r 1`)"
             );
         }
         let provider = config.attach_datapath(node)?;
-        Ok(Self { config: config.clone(), entry, provider, name: name.to_owned(), factory, lifecycle, metrics: None })
+        Ok(Self {
+            config: config.clone(),
+            entry,
+            provider,
+            name: name.to_owned(),
+            factory,
+            lifecycle,
+            metrics: None,
+        })
     }
 
     pub(super) fn metrics_address(&self) -> Option<Address> {
@@ -76,7 +85,15 @@ impl Launcher {
     /// Starts a run with a new copy of the service. Its sockets are open when this returns.
     pub(super) fn start(&mut self) -> Result<Run, StartError> {
         // `rehearse` repeats the steps that can fail, so a new one belongs there too.
-        let Self { config, entry, provider, name, factory, lifecycle, metrics } = self;
+        let Self {
+            config,
+            entry,
+            provider,
+            name,
+            factory,
+            lifecycle,
+            metrics,
+        } = self;
         let node = entry.node();
         let service = factory.create(config).map_err(StartError::Service)?;
         let versions = fit::versions_of(name, &*service)?;
@@ -105,14 +122,21 @@ impl Launcher {
             stopper: lifecycle.stopper().clone(),
             process_counters: extra_counters(lifecycle),
         };
-        let starting = Starting { unidentified, parts };
+        let starting = Starting {
+            unidentified,
+            parts,
+        };
         let realtime = config.realtime;
         let run: Box<dyn FnOnce() -> Result<(), RunError> + Send> = match resumed {
             Some(startup) => {
                 let driver = starting.assemble(startup)?;
                 Box::new(move || driver.run(realtime))
             }
-            None => Box::new(move || starting.wait()?.map_or(Ok(()), |driver| driver.run(realtime))),
+            None => Box::new(move || {
+                starting
+                    .wait()?
+                    .map_or(Ok(()), |driver| driver.run(realtime))
+            }),
         };
 
         lifecycle.set_running();
@@ -120,10 +144,21 @@ impl Launcher {
             let replica = lifecycle.replica().clone();
             let lifecycle = Arc::clone(lifecycle);
             // A stalled restart is no excuse for silence, so `/livez` fails then.
-            let outage = Box::new(move || lifecycle.outage().filter(|_| lifecycle.stalled_for().is_zero()));
-            *metrics = Some(listener.serve(Subject::Node(node), Some(replica), config.client_options(), outage)?);
+            let outage = Box::new(move || {
+                lifecycle
+                    .outage()
+                    .filter(|_| lifecycle.stalled_for().is_zero())
+            });
+            *metrics = Some(listener.serve(
+                Subject::Node(node),
+                Some(replica),
+                config.client_options(),
+                outage,
+            )?);
         }
-        let run = service_thread(format!("{node}-network")).spawn(run).map_err(StartError::Thread)?;
+        let run = service_thread(format!("{node}-network"))
+            .spawn(run)
+            .map_err(StartError::Thread)?;
         tracing::info!(%node, service = name, requests = %entry.requests, peers = %entry.peers, datapath, "node started");
         Ok(run)
     }
@@ -132,8 +167,12 @@ impl Launcher {
 fn extra_counters(lifecycle: &Arc<Lifecycle>) -> ExtraCounters {
     let lifecycle = Arc::clone(lifecycle);
     Box::new(move || {
-        let own = SupervisorCounters { restarts: lifecycle.restarts() };
-        of_part("supervisor", own.iter()).chain(log_output::named_counters()).collect()
+        let own = SupervisorCounters {
+            restarts: lifecycle.restarts(),
+        };
+        of_part("supervisor", own.iter())
+            .chain(log_output::named_counters())
+            .collect()
     })
 }
 
@@ -147,14 +186,22 @@ impl Starting {
     /// Waits until the node has an identity as a cluster member, and then builds its event loop.
     /// Returns `None` if the node is asked to stop first.
     fn wait(mut self) -> Result<Option<Driver>, StartError> {
-        let Parts { config, endpoint, publisher, stopper, .. } = &mut self.parts;
+        let Parts {
+            config,
+            endpoint,
+            publisher,
+            stopper,
+            ..
+        } = &mut self.parts;
         let mut keeps_waiting = || {
             // A watchdog must not take the wait for a hang.
             publisher.publish(Role::Follower, None);
             publisher.explain(Unready::Waiting);
             !stopper.is_requested()
         };
-        let startup = self.unidentified.wait(config, endpoint, &mut keeps_waiting)?;
+        let startup = self
+            .unidentified
+            .wait(config, endpoint, &mut keeps_waiting)?;
         startup.map(|startup| self.assemble(startup)).transpose()
     }
 

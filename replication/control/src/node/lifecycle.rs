@@ -63,7 +63,10 @@ impl Lifecycle {
             stopper: Stopper::default(),
             clock,
             restarts: AtomicU64::new(0),
-            state: Mutex::new(State { phase: Phase::Starting { since: clock.now() }, last_error: None }),
+            state: Mutex::new(State {
+                phase: Phase::Starting { since: clock.now() },
+                last_error: None,
+            }),
         }
     }
 
@@ -88,7 +91,12 @@ impl Lifecycle {
     }
 
     pub(super) fn set_restarting(&self, error: NodeError) {
-        *self.lock() = State { phase: Phase::Starting { since: self.clock.now() }, last_error: Some(error) };
+        *self.lock() = State {
+            phase: Phase::Starting {
+                since: self.clock.now(),
+            },
+            last_error: Some(error),
+        };
         self.restarts.fetch_add(1, Ordering::Release);
     }
 
@@ -129,9 +137,13 @@ impl Lifecycle {
         Some(match (&state.phase, &state.last_error) {
             (Phase::Running(_), _) => return None,
             (Phase::Starting { .. }, None) => "it is starting".to_owned(),
-            (Phase::Starting { .. }, Some(error)) => format!("it is restarting after a failure: {}", error.kind()),
+            (Phase::Starting { .. }, Some(error)) => {
+                format!("it is restarting after a failure: {}", error.kind())
+            }
             (Phase::Stopped(Ok(())), _) => "it has stopped".to_owned(),
-            (Phase::Stopped(Err(error)), _) => format!("it has stopped after a failure: {}", error.kind()),
+            (Phase::Stopped(Err(error)), _) => {
+                format!("it has stopped after a failure: {}", error.kind())
+            }
         })
     }
 
@@ -145,7 +157,12 @@ impl Lifecycle {
             Phase::Stopped(_) => return Duration::ZERO,
         };
         let turns = self.roles.turns();
-        let probe = oldest.filter(|probe| probe.turns == turns).unwrap_or(Probe { sent_at: now, turns });
+        let probe = oldest
+            .filter(|probe| probe.turns == turns)
+            .unwrap_or(Probe {
+                sent_at: now,
+                turns,
+            });
         *oldest = Some(probe);
         drop(state);
 
@@ -171,12 +188,18 @@ mod tests {
         let mut publisher = lifecycle.roles().publisher(Clock::new());
         lifecycle.set_running();
         while lifecycle.stalled_for().is_zero() {
-            assert!(lifecycle.clock.now().since(Instant::ZERO) < Duration::from_secs(60), "the probe never ages");
+            assert!(
+                lifecycle.clock.now().since(Instant::ZERO) < Duration::from_secs(60),
+                "the probe never ages"
+            );
         }
         publisher.publish(Role::Follower, None);
         assert_eq!(lifecycle.stalled_for(), Duration::ZERO);
 
         lifecycle.set_restarting(NodeError::stopped(NodeId(1)));
-        assert_eq!([lifecycle.stalled_for(), lifecycle.stalled_for()], [Duration::ZERO; 2]);
+        assert_eq!(
+            [lifecycle.stalled_for(), lifecycle.stalled_for()],
+            [Duration::ZERO; 2]
+        );
     }
 }

@@ -66,12 +66,22 @@ mod tests {
 
     #[test]
     fn without_engines_a_start_and_a_restore_fail_before_they_write() {
-        let directory = std::env::temp_dir().join(format!("hovercraft-engines-{:016x}", entropy::draw()));
+        let directory =
+            std::env::temp_dir().join(format!("hovercraft-engines-{:016x}", entropy::draw()));
         let mut config = ClusterConfig::default();
         (config.durability, config.data_dir) = (Some(Durability::Os), Some(directory.clone()));
-        let start = Supervisor::spawn(&config, NodeId(1), "idle", ServiceFactory::new(|| Idle), OnFailure::Stop);
+        let start = Supervisor::spawn(
+            &config,
+            NodeId(1),
+            "idle",
+            ServiceFactory::new(|| Idle),
+            OnFailure::Stop,
+        );
         let restore = check_restore(&config, NodeId(1)).unwrap_err().to_string();
-        assert_eq!(start.unwrap_err().to_string(), format!("cannot start node 1: {NoEngines}"));
+        assert_eq!(
+            start.unwrap_err().to_string(),
+            format!("cannot start node 1: {NoEngines}")
+        );
         assert_eq!(restore, NoEngines.to_string());
         assert!(!directory.exists());
     }

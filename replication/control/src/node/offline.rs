@@ -31,7 +31,10 @@ pub enum OfflineError {
     #[error(transparent)]
     Load(#[from] ArchiveError),
     /// The backup is from before a migration that has changed requests or replies.
-    #[error("the backup's version of the service has other requests or replies: {0}; use a build of that version")]
+    #[error(
+        "the backup's version of the service has other requests or replies: {0}; use a build of \
+         that version"
+    )]
     OtherMessages(String),
     /// The service does not classify the request as a read.
     #[error("the request is a write, and a backup can only be read")]
@@ -64,7 +67,11 @@ pub struct Offline {
 impl Offline {
     /// Prepares to run the service `name`, which `factory` creates with `config`.
     pub fn new(config: ClusterConfig, name: &str, factory: &ServiceFactory) -> Self {
-        Self { config, name: name.to_owned(), factory: factory.clone() }
+        Self {
+            config,
+            name: name.to_owned(),
+            factory: factory.clone(),
+        }
     }
 
     /// Loads `backup`, read from the file `path`, and passes it to `work` on a thread with a node's
@@ -81,7 +88,12 @@ impl Offline {
         let replay = || {
             // Later entries may fill tables that the backup does not have yet.
             let directory = directory_for_tables()?;
-            Ok(work(self.load(self.create()?, path, backup, directory.as_ref())?))
+            Ok(work(self.load(
+                self.create()?,
+                path,
+                backup,
+                directory.as_ref(),
+            )?))
         };
         on_service_stack(replay).map_err(OfflineError::Thread)?
     }
@@ -91,31 +103,61 @@ impl Offline {
     ///
     /// # Errors
     /// See [`OfflineError`]. The request is checked before the state is loaded.
-    pub fn read(&self, path: &Path, mut backup: Opened, request: Bytes) -> Result<Bytes, OfflineError> {
+    pub fn read(
+        &self,
+        path: &Path,
+        mut backup: Opened,
+        request: Bytes,
+    ) -> Result<Bytes, OfflineError> {
         let read = || {
             let service = self.create()?;
             self.check_request(&*service, &backup, &request)?;
 
-            let directory = if peek_tables(&mut backup)? { directory_for_tables()? } else { None };
-            query(self.load(service, path, backup, directory.as_ref())?.into_applier(), &request)
+            let directory = if peek_tables(&mut backup)? {
+                directory_for_tables()?
+            } else {
+                None
+            };
+            query(
+                self.load(service, path, backup, directory.as_ref())?
+                    .into_applier(),
+                &request,
+            )
         };
         on_service_stack(read).map_err(OfflineError::Thread)?
     }
 
     fn create(&self) -> Result<Box<dyn Machine>, OfflineError> {
-        self.factory.create(&self.config).map_err(OfflineError::Service)
+        self.factory
+            .create(&self.config)
+            .map_err(OfflineError::Service)
     }
 
-    fn check_request(&self, service: &dyn Machine, backup: &Opened, request: &[u8]) -> Result<(), OfflineError> {
+    fn check_request(
+        &self,
+        service: &dyn Machine,
+        backup: &Opened,
+        request: &[u8],
+    ) -> Result<(), OfflineError> {
         // Loading reports a backup of another release.
-        let Some(active) = service_of_snapshot(&backup.meta) else { return Ok(()) };
-        let versions = service.versions(&self.name).map_err(OfflineError::Service)?;
-        versions.check(&active).map_err(ArchiveError::Incompatible)?;
+        let Some(active) = service_of_snapshot(&backup.meta) else {
+            return Ok(());
+        };
+        let versions = service
+            .versions(&self.name)
+            .map_err(OfflineError::Service)?;
+        versions
+            .check(&active)
+            .map_err(ArchiveError::Incompatible)?;
         if let Fit::Foreign(difference) = versions.own().client_hello().fit(&active) {
             return Err(OfflineError::OtherMessages(difference));
         }
 
-        if is_read(service.classifier(), active.version(), request) { Ok(()) } else { Err(OfflineError::NotARead) }
+        if is_read(service.classifier(), active.version(), request) {
+            Ok(())
+        } else {
+            Err(OfflineError::NotARead)
+        }
     }
 
     fn load(
@@ -125,7 +167,9 @@ impl Offline {
         backup: Opened,
         directory: Option<&TemporaryDirectory>,
     ) -> Result<Replay, OfflineError> {
-        let versions = service.versions(&self.name).map_err(OfflineError::Service)?;
+        let versions = service
+            .versions(&self.name)
+            .map_err(OfflineError::Service)?;
         let applier = Applier::new(service, self.config.applier_config(NodeId(1)));
 
         let Some((engines, directory)) = engines().ok().zip(directory) else {
@@ -133,7 +177,13 @@ impl Offline {
         };
         let activity = Arc::default();
         let tables = || Tables::files(engines, directory.path(), &activity, false);
-        Ok(Replay::load(applier, versions, path, backup, Some(&tables))?)
+        Ok(Replay::load(
+            applier,
+            versions,
+            path,
+            backup,
+            Some(&tables),
+        )?)
     }
 }
 

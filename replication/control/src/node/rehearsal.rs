@@ -30,9 +30,14 @@ pub fn rehearse(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<Start
         Err(error) => return (StoredState::default(), vec![error]),
     };
     let mut errors = Vec::from_iter(keys(config, &entry).err());
-    let provider = config.attach_datapath(node).map_err(|error| errors.push(error.into())).unwrap_or_default();
+    let provider = config
+        .attach_datapath(node)
+        .map_err(|error| errors.push(error.into()))
+        .unwrap_or_default();
     errors.extend(ports(config, &entry, &provider).err());
-    let mut state = data(config, &entry).map_err(|error| errors.push(error)).unwrap_or_default();
+    let mut state = data(config, &entry)
+        .map_err(|error| errors.push(error))
+        .unwrap_or_default();
     // A client would create a missing key file.
     if config.insecure || matches!(config.key_source().peek(), Ok(Some(_))) {
         state.set_running(service_of_others(config, node));
@@ -41,7 +46,11 @@ pub fn rehearse(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<Start
 }
 
 fn keys(config: &ClusterConfig, entry: &NodeEntry) -> Result<(), StartError> {
-    config.key_source().peek()?.map(|keys| protectors(config, entry, &keys)).transpose()?;
+    config
+        .key_source()
+        .peek()?
+        .map(|keys| protectors(config, entry, &keys))
+        .transpose()?;
     Ok(())
 }
 
@@ -68,13 +77,20 @@ fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartE
 /// Passes on an error only if it says that another user can change the data. [`check_writable`]
 /// reports all other errors, because it can name the file.
 fn only_untrusted(error: StorageError) -> Result<(), StorageError> {
-    if matches!(error, StorageError::Untrusted(_)) { Err(error) } else { Ok(()) }
+    if matches!(error, StorageError::Untrusted(_)) {
+        Err(error)
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the `requests` addresses of the other nodes in the group of `node`, by the
 /// configuration.
 fn other_nodes(config: &ClusterConfig, node: NodeId) -> Vec<Address> {
-    let others = config.nodes.iter().filter(|entry| entry.node() != node && config.mode != Mode::Unreplicated);
+    let others = config
+        .nodes
+        .iter()
+        .filter(|entry| entry.node() != node && config.mode != Mode::Unreplicated);
     others.map(|entry| entry.requests).collect()
 }
 
@@ -86,5 +102,8 @@ const SERVICE_TIMEOUT: Duration = Duration::from_millis(100);
 /// `None` if no node reports one promptly.
 fn service_of_others(config: &ClusterConfig, node: NodeId) -> Option<Arc<Descriptor>> {
     let others = Some(other_nodes(config, node)).filter(|others| !others.is_empty())?;
-    Operator::connect(&config.client_options()).ok()?.service_of(&others, SERVICE_TIMEOUT).ok()?
+    Operator::connect(&config.client_options())
+        .ok()?
+        .service_of(&others, SERVICE_TIMEOUT)
+        .ok()?
 }

@@ -73,8 +73,12 @@ impl RestartPolicy {
             RunError::Stopped(StopReason::StaleStore { .. }) => {
                 Next::Recover("the store is stale, so the node restarts and joins as a new member")
             }
-            RunError::Stopped(StopReason::OtherIncarnation { .. }) if self.durability != Durability::Memory => {
-                Next::Recover("this data directory is superseded, so the node asks to be admitted again")
+            RunError::Stopped(StopReason::OtherIncarnation { .. })
+                if self.durability != Durability::Memory =>
+            {
+                Next::Recover(
+                    "this data directory is superseded, so the node asks to be admitted again",
+                )
             }
             RunError::Start(StartError::DataAppeared(_)) => {
                 Next::Recover("the data directory has got data, with which the node starts again")
@@ -95,7 +99,11 @@ impl RestartPolicy {
     }
 
     fn next_delay(&mut self, now: Instant) -> Duration {
-        let delay = if now.since(self.failed_at) >= STABLE_AFTER { BACKOFF_MIN } else { self.backoff };
+        let delay = if now.since(self.failed_at) >= STABLE_AFTER {
+            BACKOFF_MIN
+        } else {
+            self.backoff
+        };
         self.failed_at = now;
         self.backoff = (delay * 2).min(BACKOFF_MAX);
         delay
@@ -115,22 +123,41 @@ mod tests {
     }
 
     fn durable() -> ClusterConfig {
-        ClusterConfig { durability: Some(Durability::Sync), ..ClusterConfig::default() }
+        ClusterConfig {
+            durability: Some(Durability::Sync),
+            ..ClusterConfig::default()
+        }
     }
 
     #[test]
     fn a_node_with_the_only_copy_of_the_state_does_not_restart_empty() {
-        let panic = RunError::Panicked { node: NodeId(1), thread: "network" };
-        let next = |config| RestartPolicy::new(OnFailure::Restart, &config).after(Instant::ZERO, &panic);
+        let panic = RunError::Panicked {
+            node: NodeId(1),
+            thread: "network",
+        };
+        let next =
+            |config| RestartPolicy::new(OnFailure::Restart, &config).after(Instant::ZERO, &panic);
 
-        assert_eq!(next(ClusterConfig { mode: Mode::Unreplicated, ..ClusterConfig::default() }), Next::Stop);
-        assert_eq!(next(ClusterConfig::local(1, &LocalPorts::from_base(9000))), Next::Stop);
+        assert_eq!(
+            next(ClusterConfig {
+                mode: Mode::Unreplicated,
+                ..ClusterConfig::default()
+            }),
+            Next::Stop
+        );
+        assert_eq!(
+            next(ClusterConfig::local(1, &LocalPorts::from_base(9000))),
+            Next::Stop
+        );
         assert_eq!(next(ClusterConfig::default()), Next::Retry(BACKOFF_MIN));
     }
 
     #[test]
     fn a_removed_node_stays_away() {
-        let removed = StopReason::Removed { by: NodeId(2), me: MemberId::new(NodeId(1), Incarnation(1)) };
+        let removed = StopReason::Removed {
+            by: NodeId(2),
+            me: MemberId::new(NodeId(1), Incarnation(1)),
+        };
         let mut policy = RestartPolicy::new(OnFailure::Restart, &durable());
         assert_eq!(policy.after(Instant::ZERO, &removed.into()), Next::Stop);
     }
@@ -140,24 +167,42 @@ mod tests {
         let mut policy = RestartPolicy::new(OnFailure::Restart, &durable());
         let full = stopped_by(StorageError::Full("the WAL".into()));
         for millis in [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000] {
-            assert_eq!(policy.after(Instant::ZERO, &full), Next::Retry(Duration::from_millis(millis)));
+            assert_eq!(
+                policy.after(Instant::ZERO, &full),
+                Next::Retry(Duration::from_millis(millis))
+            );
         }
-        assert_eq!(policy.after(Instant::ZERO + STABLE_AFTER, &full), Next::Retry(BACKOFF_MIN));
+        assert_eq!(
+            policy.after(Instant::ZERO + STABLE_AFTER, &full),
+            Next::Retry(BACKOFF_MIN)
+        );
     }
 
     #[test]
     fn frequent_damage_counts_as_an_ordinary_failure_and_an_incompatible_build_is_final() {
         let damage = stopped_by(StorageError::Damaged("a page".into()));
-        for (on_failure, ordinary) in [(OnFailure::Restart, Next::Retry(BACKOFF_MIN)), (OnFailure::Stop, Next::Stop)] {
+        for (on_failure, ordinary) in [
+            (OnFailure::Restart, Next::Retry(BACKOFF_MIN)),
+            (OnFailure::Stop, Next::Stop),
+        ] {
             let mut policy = RestartPolicy::new(on_failure, &durable());
             for _ in 0..REPAIRS_MAX {
-                assert!(matches!(policy.after(Instant::ZERO, &damage), Next::Recover(_)));
+                assert!(matches!(
+                    policy.after(Instant::ZERO, &damage),
+                    Next::Recover(_)
+                ));
             }
             assert_eq!(policy.after(Instant::ZERO, &damage), ordinary);
-            assert!(matches!(policy.after(Instant::ZERO + REPAIRS_WITHIN, &damage), Next::Recover(_)));
+            assert!(matches!(
+                policy.after(Instant::ZERO + REPAIRS_WITHIN, &damage),
+                Next::Recover(_)
+            ));
 
             let newer = stopped_by(StorageError::Version { found: 2, known: 1 });
-            assert_eq!(policy.after(Instant::ZERO + REPAIRS_WITHIN, &newer), Next::Stop);
+            assert_eq!(
+                policy.after(Instant::ZERO + REPAIRS_WITHIN, &newer),
+                Next::Stop
+            );
         }
     }
 }

@@ -32,8 +32,8 @@ pub enum RestoreNodeError {
     DiskTooSmall(#[from] DiskTooSmall),
     /// The backup has no snapshot.
     #[error(
-        "the backup contains no snapshot; check that it is a directory written by `hovercraft cluster backup`, and \
-         complete an interrupted one with `--resume`"
+        "the backup contains no snapshot; check that it is a directory written by `hovercraft \
+         cluster backup`, and complete an interrupted one with `--resume`"
     )]
     Empty,
     /// The snapshot store has several snapshots, which may belong to different timelines (log
@@ -45,8 +45,8 @@ pub enum RestoreNodeError {
     Version,
     /// The node already has data.
     #[error(
-        "node {0} already has data, and restoring would overwrite it; choose a new `data_dir`. After an interrupted \
-         restore, delete the directory of the node first"
+        "node {0} already has data, and restoring would overwrite it; choose a new `data_dir`. \
+         After an interrupted restore, delete the directory of the node first"
     )]
     HasData(NodeId),
 }
@@ -55,8 +55,12 @@ pub enum RestoreNodeError {
 /// only to a running node.
 fn explain(error: &StorageError) -> String {
     match error {
-        StorageError::Full(what) => format!("the disk is full: {what}. Free disk space, and restore again"),
-        StorageError::Damaged(what) => format!("the backup is damaged: {what}. Restore another one"),
+        StorageError::Full(what) => {
+            format!("the disk is full: {what}. Free disk space, and restore again")
+        }
+        StorageError::Damaged(what) => {
+            format!("the backup is damaged: {what}. Restore another one")
+        }
         StorageError::Io(what) => format!("the disk fails: {what}"),
         other => other.detail(),
     }
@@ -70,7 +74,10 @@ pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), Restore
     config.validate()?;
     // A restore copies the snapshot before it opens a database, and must not stop half-way.
     storage::engines()?;
-    config.entry(node).filter(|entry| !entry.join).ok_or_else(|| config.no_such_node(node))?;
+    config
+        .entry(node)
+        .filter(|entry| !entry.join)
+        .ok_or_else(|| config.no_such_node(node))?;
     let path = config.node_dir(node)?;
     if has_data(&files(), &path, GroupId(config.group), node)? {
         return Err(RestoreNodeError::HasData(node));
@@ -96,34 +103,44 @@ pub fn restore(
 ) -> Result<SnapshotInfo, RestoreNodeError> {
     check_restore(config, node)?;
     let path = config.node_dir(node)?;
-    let safety = if config.durability() == Durability::Os { Safety::Written } else { Safety::Synced };
+    let safety = if config.durability() == Durability::Os {
+        Safety::Written
+    } else {
+        Safety::Synced
+    };
     let group = GroupId(config.group);
     if backup.list().len() > 1 {
         return Err(RestoreNodeError::Several);
     }
-    let newest = backup.list().last().copied().ok_or(RestoreNodeError::Empty)?;
+    let newest = backup
+        .list()
+        .last()
+        .copied()
+        .ok_or(RestoreNodeError::Empty)?;
     let backup = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;
     let first = config.first_membership();
     let store = store_config(safety);
     let engines = storage::engines()?;
     let tables = |directory: &Path| Tables::files(engines, directory, &Default::default(), false);
-    hovercraft_storage::restore::restore(&path, (group, node), &first, backup, (&store, &tables)).map_err(|error| {
-        match error {
-            RestoreError::HasData => RestoreNodeError::HasData(node),
-            RestoreError::Refused(RestoreRefusal::Damaged) => {
-                StorageError::Damaged("the backup names an index or a term that no log has".to_owned()).into()
-            }
-            RestoreError::Refused(RestoreRefusal::Version) => RestoreNodeError::Version,
-            RestoreError::Refused(RestoreRefusal::NoMember) => config.no_such_node(node).into(),
-            RestoreError::Storage(error) => {
-                // Without a journal beside it, the copy belongs to no node. Another restore may
-                // hold its lock.
-                let is_alone = files().list(&path).is_ok_and(|names| names == [SNAPSHOTS]);
-                if is_alone && !matches!(error, StorageError::InUse(_)) {
-                    _ = std::fs::remove_dir_all(path.join(SNAPSHOTS));
+    hovercraft_storage::restore::restore(&path, (group, node), &first, backup, (&store, &tables))
+        .map_err(|error| {
+            match error {
+                RestoreError::HasData => RestoreNodeError::HasData(node),
+                RestoreError::Refused(RestoreRefusal::Damaged) => StorageError::Damaged(
+                    "the backup names an index or a term that no log has".to_owned(),
+                )
+                .into(),
+                RestoreError::Refused(RestoreRefusal::Version) => RestoreNodeError::Version,
+                RestoreError::Refused(RestoreRefusal::NoMember) => config.no_such_node(node).into(),
+                RestoreError::Storage(error) => {
+                    // Without a journal beside it, the copy belongs to no node. Another restore may
+                    // hold its lock.
+                    let is_alone = files().list(&path).is_ok_and(|names| names == [SNAPSHOTS]);
+                    if is_alone && !matches!(error, StorageError::InUse(_)) {
+                        _ = std::fs::remove_dir_all(path.join(SNAPSHOTS));
+                    }
+                    error.into()
                 }
-                error.into()
             }
-        }
-    })
+        })
 }

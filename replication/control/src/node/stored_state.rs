@@ -58,14 +58,23 @@ impl StoredState {
     /// # Errors
     /// If the backup cannot be read.
     pub fn of_backup(mut backup: FileSnapshotStore) -> Result<Self, StorageError> {
-        let stored = Vec::from_iter(open_newest(&mut backup)?.and_then(|opened| service_of_snapshot(&opened.meta)));
-        Ok(Self { snapshots: Some(backup), stored, ..Self::default() })
+        let stored = Vec::from_iter(
+            open_newest(&mut backup)?.and_then(|opened| service_of_snapshot(&opened.meta)),
+        );
+        Ok(Self {
+            snapshots: Some(backup),
+            stored,
+            ..Self::default()
+        })
     }
 
     /// Creates the stored state for a trial start of a node that has no data and joins a running
     /// cluster. `in_force` describes the service version that the cluster runs.
     pub fn of_cluster(in_force: Arc<Descriptor>) -> Self {
-        Self { running: Some(in_force), ..Self::default() }
+        Self {
+            running: Some(in_force),
+            ..Self::default()
+        }
     }
 
     /// Reads the data of a durable node, and changes no file.
@@ -81,11 +90,19 @@ impl StoredState {
         load_newest(&mut snapshots, tables.store(), &mut stored)?;
         let is_intact = stored.damaged_snapshots.is_empty();
         let newest = stored.snapshot.as_ref().map(|(info, _)| *info);
-        let tables = newest.filter(|info| info.is_checkpoint()).map(|info| (tables, info));
+        let tables = newest
+            .filter(|info| info.is_checkpoint())
+            .map(|info| (tables, info));
         let membership = identity.membership;
         let node_config = config.node_config(identity.member, identity.boot_id, membership);
         // The core only restores its log. It gets no request, so it classifies none.
-        let core = Node::restart(Clock::new().now(), node_config, |_, _| Class::Write, stored, &mut journal)?;
+        let core = Node::restart(
+            Clock::new().now(),
+            node_config,
+            |_, _| Class::Write,
+            stored,
+            &mut journal,
+        )?;
         Ok(Self {
             snapshots: is_intact.then_some(snapshots),
             tables,
@@ -136,12 +153,21 @@ impl StoredState {
             .iter()
             .try_for_each(|running| versions.check(running))
             .map_err(|incompatibility| incompatibility.to_string())?;
-        DataIncompatibility::find(&versions, &self.stored).map_err(|incompatibility| incompatibility.to_string())?;
+        DataIncompatibility::find(&versions, &self.stored)
+            .map_err(|incompatibility| incompatibility.to_string())?;
         if let Some(source) = self.open().map_err(|error| error.to_string())? {
             let trial = || {
-                let mut applier = source.applier(Applier::new(service, config.applier_config(node)));
-                source.restore(&mut applier).map_err(|error| error.to_string())?;
-                let failed = |error| format!("the change of the state to version {} fails: {error}", own.version());
+                let mut applier =
+                    source.applier(Applier::new(service, config.applier_config(node)));
+                source
+                    .restore(&mut applier)
+                    .map_err(|error| error.to_string())?;
+                let failed = |error| {
+                    format!(
+                        "the change of the state to version {} fails: {error}",
+                        own.version()
+                    )
+                };
                 applier.try_upgrade(&own).map_err(failed)
             };
             on_service_stack(trial).map_err(|error| StartError::Thread(error).to_string())??;
@@ -161,17 +187,25 @@ impl StoredState {
         versions: &Versions,
     ) -> Result<Box<dyn Machine>, StartError> {
         DataIncompatibility::find(versions, &self.stored)?;
-        let Some(source) = self.open()? else { return Ok(service) };
+        let Some(source) = self.open()? else {
+            return Ok(service);
+        };
         tracing::info!(%node, "the program has changed; trying to load the snapshot before the start");
         let applier = source.applier(Applier::new(service, config.applier_config(node)));
         let trial = || applier.try_snapshot(|applier| source.restore(applier));
-        on_service_stack(trial).map_err(StartError::Thread)?.map_err(StartError::Restore)
+        on_service_stack(trial)
+            .map_err(StartError::Thread)?
+            .map_err(StartError::Restore)
     }
 
     fn open(&mut self) -> Result<Option<Source>, StorageError> {
         match self.tables.clone() {
             Some((tables, info)) => Ok(Some(Source::Checkpoint(tables, info))),
-            None => Ok(self.snapshots.as_mut().map_or(Ok(None), open_newest)?.map(Source::Snapshot)),
+            None => Ok(self
+                .snapshots
+                .as_mut()
+                .map_or(Ok(None), open_newest)?
+                .map(Source::Snapshot)),
         }
     }
 }
@@ -202,7 +236,10 @@ impl Source {
 }
 
 fn open_newest(snapshot_store: &mut FileSnapshotStore) -> Result<Option<Opened>, StorageError> {
-    snapshot_store.list().last().map_or(Ok(None), |newest| snapshot_store.open(newest.id))
+    snapshot_store
+        .list()
+        .last()
+        .map_or(Ok(None), |newest| snapshot_store.open(newest.id))
 }
 
 /// Runs `work` on a new thread with the large stack that code of the service needs, and waits for
@@ -210,6 +247,8 @@ fn open_newest(snapshot_store: &mut FileSnapshotStore) -> Result<Option<Opened>,
 pub(super) fn on_service_stack<T: Send>(work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
     thread::scope(|scope| {
         let thread = service_thread("trial".to_owned()).spawn_scoped(scope, work)?;
-        Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        Ok(thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
 }

@@ -8,7 +8,9 @@ use std::time::Duration;
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_platform::process::raise_open_files;
-use hovercraft_runtime::node::{LocalReplica, RoleChanges, RunError, StartError, block_on, service_thread};
+use hovercraft_runtime::node::{
+    LocalReplica, RoleChanges, RunError, StartError, block_on, service_thread,
+};
 use r2p2::Address;
 use r2p2_udp::{Clock, Waker};
 
@@ -56,7 +58,8 @@ impl Supervisor {
         raise_open_files();
         let failed = |error: StartError| NodeError::new(id, error);
         let lifecycle = Arc::new(Lifecycle::new(id));
-        let mut launcher = Launcher::new(config, name, factory, Arc::clone(&lifecycle)).map_err(failed)?;
+        let mut launcher =
+            Launcher::new(config, name, factory, Arc::clone(&lifecycle)).map_err(failed)?;
 
         // The thread comes first, so that no node ever runs without one.
         let (hand_over, handed_over) = mpsc::sync_channel(1);
@@ -65,13 +68,23 @@ impl Supervisor {
                 Supervision::run(supervision, run);
             }
         };
-        service_thread(format!("{id}-supervisor")).spawn(supervise).map_err(StartError::Thread).map_err(failed)?;
+        service_thread(format!("{id}-supervisor"))
+            .spawn(supervise)
+            .map_err(StartError::Thread)
+            .map_err(failed)?;
 
         let run = launcher.start().map_err(failed)?;
         let metrics_address = launcher.metrics_address();
         let policy = RestartPolicy::new(on_failure, config);
-        let supervision = Supervision { launcher, policy, lifecycle: Arc::clone(&lifecycle), clock: Clock::new() };
-        hand_over.send((supervision, run)).expect("the supervisor thread waits for this");
+        let supervision = Supervision {
+            launcher,
+            policy,
+            lifecycle: Arc::clone(&lifecycle),
+            clock: Clock::new(),
+        };
+        hand_over
+            .send((supervision, run))
+            .expect("the supervisor thread waits for this");
         Ok(Self {
             _owner: Arc::new(StopOnDrop(Arc::clone(&lifecycle))),
             lifecycle,
@@ -118,7 +131,11 @@ impl Supervisor {
     /// Says why the node is not ready, or returns `None` if it is.
     pub fn unready_reason(&self) -> Option<String> {
         let unready = self.lifecycle.roles().unready()?;
-        Some(self.lifecycle.outage().unwrap_or_else(|| unready.to_string()))
+        Some(
+            self.lifecycle
+                .outage()
+                .unwrap_or_else(|| unready.to_string()),
+        )
     }
 
     /// Whether the node has neither stopped nor been [stalled](Self::stalled_for) for 30 s.
@@ -166,7 +183,9 @@ impl Supervisor {
     /// The failure that ended it.
     pub async fn stopped(&self) -> Result<(), NodeError> {
         self.lifecycle.roles().ended().await;
-        self.lifecycle.outcome().expect("the outcome is recorded before the end is announced")
+        self.lifecycle
+            .outcome()
+            .expect("the outcome is recorded before the end is announced")
     }
 }
 
@@ -228,20 +247,28 @@ impl Supervision {
     }
 
     fn join(&self, run: Run) -> Result<(), RunError> {
-        run.join().unwrap_or(Err(RunError::Panicked { node: self.lifecycle.id(), thread: "network" }))
+        run.join().unwrap_or(Err(RunError::Panicked {
+            node: self.lifecycle.id(),
+            thread: "network",
+        }))
     }
 
     /// Makes a request to stop wake this thread. That also closes the descriptor of the last run's
     /// waker.
     fn attach_to_stopper(&self) {
         let this_thread = thread::current();
-        self.lifecycle.stopper().attach(Waker::new(move || this_thread.unpark()));
+        self.lifecycle
+            .stopper()
+            .attach(Waker::new(move || this_thread.unpark()));
     }
 
     fn restart(&mut self) -> Result<Run, RunError> {
         // The start runs code of the application, such as the factory.
         let started = catch_unwind(AssertUnwindSafe(|| self.launcher.start()));
-        Ok(started.map_err(|_| RunError::Panicked { node: self.lifecycle.id(), thread: "supervisor" })??)
+        Ok(started.map_err(|_| RunError::Panicked {
+            node: self.lifecycle.id(),
+            thread: "supervisor",
+        })??)
     }
 
     /// Waits for `delay`, or until the node is asked to stop.

@@ -26,21 +26,45 @@ pub(super) struct RoleAddress {
 
 impl RoleAddress {
     fn local(&self) -> Address {
-        let Some(listen) = self.listen else { return self.advertised };
-        Address::new(listen.ip(), if listen.port() == 0 { self.advertised.port() } else { listen.port() })
+        let Some(listen) = self.listen else {
+            return self.advertised;
+        };
+        Address::new(
+            listen.ip(),
+            if listen.port() == 0 {
+                self.advertised.port()
+            } else {
+                listen.port()
+            },
+        )
     }
 
     /// Opens the socket of the gateway, router or aggregator. `address` and `listen` are the names
     /// of its configuration keys, for error messages.
-    pub(super) fn bind(&self, address: &'static str, listen: &'static str) -> Result<UdpSocket, BindError> {
-        bind(if self.listen.is_some() { listen } else { address }, self.local())
+    pub(super) fn bind(
+        &self,
+        address: &'static str,
+        listen: &'static str,
+    ) -> Result<UdpSocket, BindError> {
+        bind(
+            if self.listen.is_some() {
+                listen
+            } else {
+                address
+            },
+            self.local(),
+        )
     }
 
     /// The address at which the gateway, router or aggregator is always reachable from within its
     /// own process.
     pub(super) fn internal(&self) -> Address {
         let local = self.local();
-        if local.ip().is_unspecified() { Address::v4(Ipv4Addr::LOCALHOST, local.port()) } else { local }
+        if local.ip().is_unspecified() {
+            Address::v4(Ipv4Addr::LOCALHOST, local.port())
+        } else {
+            local
+        }
     }
 
     /// Starts a thread that keeps a running gateway, router or aggregator informed of its own
@@ -52,13 +76,20 @@ impl RoleAddress {
         }
         let mut turns = (1..=LOOK_UP_EVERY).cycle();
         let look = move || {
-            if let Some(name) = self.name.as_ref().filter(|_| turns.next() == Some(LOOK_UP_EVERY)) {
+            if let Some(name) = self
+                .name
+                .as_ref()
+                .filter(|_| turns.next() == Some(LOOK_UP_EVERY))
+            {
                 self.advertised = host::look_up(name).unwrap_or(self.advertised);
             }
             // Nodes accept a role only from its advertised address.
-            let source =
-                Some(self.advertised.ip()).filter(|ip| self.local().ip().is_unspecified() && host::is_local(*ip));
-            _ = role.try_send(Location { addresses: vec![self.advertised, self.internal()], source });
+            let source = Some(self.advertised.ip())
+                .filter(|ip| self.local().ip().is_unspecified() && host::is_local(*ip));
+            _ = role.try_send(Location {
+                addresses: vec![self.advertised, self.internal()],
+                source,
+            });
         };
         Ok(Some(Periodic::spawn("names".to_owned(), look)?.detached()))
     }

@@ -31,7 +31,9 @@ pub enum RoleStartError {
     #[error(transparent)]
     Key(#[from] KeyError),
     /// The configuration has no section for the gateway or router that should start.
-    #[error("the configuration has no section [{section}]; add it, with the `address` of the {section}")]
+    #[error(
+        "the configuration has no section [{section}]; add it, with the `address` of the {section}"
+    )]
     NoSection {
         /// Name of the section that the configuration file lacks, such as `gateway`.
         section: &'static str,
@@ -57,8 +59,8 @@ pub enum RoleStartError {
     },
     /// The groups have different aggregator addresses.
     #[error(
-        "aggregator.address is {address} for group {group}, but {first} for the first group; write the same address \
-         for all groups, or start a separate aggregator for each"
+        "aggregator.address is {address} for group {group}, but {first} for the first group; \
+         write the same address for all groups, or start a separate aggregator for each"
     )]
     DifferentAddresses {
         /// Number of the group whose aggregator address differs from that of the first group.
@@ -71,8 +73,8 @@ pub enum RoleStartError {
     },
     /// The groups have different keys.
     #[error(
-        "group {group} has another key than the first group; set the same `key_file` for all groups, or start a \
-         separate aggregator for each"
+        "group {group} has another key than the first group; set the same `key_file` for all \
+         groups, or start a separate aggregator for each"
     )]
     DifferentKeys {
         /// Id of the replication group with the differing encryption key. All groups that share an
@@ -81,8 +83,8 @@ pub enum RoleStartError {
     },
     /// Two groups have the same number.
     #[error(
-        "two configurations have group = {group}, and messages of the two groups could not be told apart; give each \
-         group its own number"
+        "two configurations have group = {group}, and messages of the two groups could not be \
+         told apart; give each group its own number"
     )]
     SameGroup {
         /// The Raft group id that occurs in two configuration files. Each group needs a unique id.
@@ -90,8 +92,9 @@ pub enum RoleStartError {
     },
     /// The groups use different multicast interfaces or TTLs.
     #[error(
-        "groups {other} and {group} have different values of `interface` or `ttl`, but the aggregator sends to all \
-         groups from one socket; write the same values for both, or start a separate aggregator for each"
+        "groups {other} and {group} have different values of `interface` or `ttl`, but the \
+         aggregator sends to all groups from one socket; write the same values for both, or start \
+         a separate aggregator for each"
     )]
     DifferentInterfaces {
         /// Number of the group whose `interface` or `ttl` differs from that of the group `other`.
@@ -115,15 +118,27 @@ pub enum RoleStartError {
 pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     config.validate()?;
     let no_section = RoleStartError::NoSection { section: "gateway" };
-    let (Some(section), Some(gateway)) = (config.gateway, config.gateway_config()) else { return Err(no_section) };
-    let at = RoleAddress { advertised: section.address, name: config.names.gateway.clone(), listen: section.listen };
+    let (Some(section), Some(gateway)) = (config.gateway, config.gateway_config()) else {
+        return Err(no_section);
+    };
+    let at = RoleAddress {
+        advertised: section.address,
+        name: config.names.gateway.clone(),
+        listen: section.listen,
+    };
     let socket = at.bind("gateway.address", "gateway.listen")?;
-    config.request_fan_out().configure_sender(&socket, config.ttl)?;
+    config
+        .request_fan_out()
+        .configure_sender(&socket, config.ttl)?;
     let address = section.address;
     let permits_plain = config.sessionless_clients;
     let protector = move |keys: &Keys| keys.gateway(address, permits_plain);
     let options = options(config, 0);
-    let attached = vec![Attachment::new(&config.request_fan_out(), &socket, Some(config.ttl))];
+    let attached = vec![Attachment::new(
+        &config.request_fan_out(),
+        &socket,
+        Some(config.ttl),
+    )];
     let run = |options| run_gateway(gateway, socket, options);
     start(config, run, at, section.metrics, options, protector)?.keep(attached)
 }
@@ -135,14 +150,23 @@ pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
 pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     config.validate()?;
     let no_section = RoleStartError::NoSection { section: "router" };
-    let (Some(section), Some(router)) = (&config.router, config.router_config()) else { return Err(no_section) };
-    let at = RoleAddress { advertised: section.address, name: config.names.router.clone(), listen: section.listen };
+    let (Some(section), Some(router)) = (&config.router, config.router_config()) else {
+        return Err(no_section);
+    };
+    let at = RoleAddress {
+        advertised: section.address,
+        name: config.names.router.clone(),
+        listen: section.listen,
+    };
     let socket = at.bind("router.address", "router.listen")?;
     let send_as_clients = !router.servers.is_empty();
     let address = section.address;
     let permits_plain = config.sessionless_clients;
     let protector = move |keys: &Keys| keys.gateway(address, permits_plain);
-    let options = RoleOptions { send_as_clients, ..options(config, 0) };
+    let options = RoleOptions {
+        send_as_clients,
+        ..options(config, 0)
+    };
     let run = |options| run_router(router, socket, options);
     start(config, run, at, section.metrics, options, protector)
 }
@@ -158,12 +182,16 @@ pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
 /// # Panics
 /// If `configs` is empty.
 pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartError> {
-    let first = configs.first().expect("the caller passes at least one configuration");
+    let first = configs
+        .first()
+        .expect("the caller passes at least one configuration");
     let mut groups: Vec<GroupConfig> = Vec::new();
     for config in configs {
         config.validate()?;
         let group = config.aggregated_group();
-        let address = config.aggregator().ok_or(RoleStartError::NoAggregator { mode: config.mode.name() })?;
+        let address = config.aggregator().ok_or(RoleStartError::NoAggregator {
+            mode: config.mode.name(),
+        })?;
         if address != first.aggregator.address {
             return Err(RoleStartError::DifferentAddresses {
                 group: config.group,
@@ -172,20 +200,31 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
             });
         }
         if groups.iter().any(|other| other.group == group.group) {
-            return Err(RoleStartError::SameGroup { group: config.group });
+            return Err(RoleStartError::SameGroup {
+                group: config.group,
+            });
         }
         // The token stands for the secret of the network roles.
-        let secret = |config: &ClusterConfig| config.key_source().load().map(|keys| keys?.metrics_token());
+        let secret =
+            |config: &ClusterConfig| config.key_source().load().map(|keys| keys?.metrics_token());
         if secret(config)? != secret(first)? {
-            return Err(RoleStartError::DifferentKeys { group: config.group });
+            return Err(RoleStartError::DifferentKeys {
+                group: config.group,
+            });
         }
         // One socket sends to all groups.
         let sends = |config: &ClusterConfig| (config.interface.clone(), config.ttl);
         let is_multicast = |config: &&ClusterConfig| config.fan_out == FanOut::Auto;
-        if let Some(other) = configs.iter().find(is_multicast).filter(|_| is_multicast(&config))
+        if let Some(other) = configs
+            .iter()
+            .find(is_multicast)
+            .filter(|_| is_multicast(&config))
             && sends(other) != sends(config)
         {
-            return Err(RoleStartError::DifferentInterfaces { group: config.group, other: other.group });
+            return Err(RoleStartError::DifferentInterfaces {
+                group: config.group,
+                other: other.group,
+            });
         }
         groups.push(group);
     }
@@ -198,21 +237,39 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
     let mut joined = Vec::new();
     let mut attached = Vec::new();
     // With unicast, the nodes send the aggregator a copy of their messages.
-    for config in configs.iter().filter(|config| config.fan_out == FanOut::Auto) {
+    for config in configs
+        .iter()
+        .filter(|config| config.fan_out == FanOut::Auto)
+    {
         let group = config.peer_fan_out();
-        group.configure_sender(&socket, config.ttl).map_err(RoleStartError::PeerSender)?;
+        group
+            .configure_sender(&socket, config.ttl)
+            .map_err(RoleStartError::PeerSender)?;
         let member = group.join(first.aggregator.address)?;
-        attached.extend([Attachment::new(&group, &socket, Some(config.ttl)), Attachment::new(&group, &member, None)]);
+        attached.extend([
+            Attachment::new(&group, &socket, Some(config.ttl)),
+            Attachment::new(&group, &member, None),
+        ]);
         joined.push(member);
     }
     // The aggregator receives the messages that nodes send to each other.
-    let datagram_max = configs.iter().map(ClusterConfig::packet_max).max().unwrap_or(0);
+    let datagram_max = configs
+        .iter()
+        .map(ClusterConfig::packet_max)
+        .max()
+        .unwrap_or(0);
     // All sockets receive for the aggregator's own address, and that socket answers.
-    let own = SocketRole { address: first.aggregator.address, answers: 0 };
+    let own = SocketRole {
+        address: first.aggregator.address,
+        answers: 0,
+    };
     let sockets = vec![own; joined.len() + 1];
     let protector = move |keys: &Keys| keys.aggregator(sockets.clone());
     let group = if configs.len() == 1 { first.group } else { 0 };
-    let options = RoleOptions { group, ..options(first, datagram_max) };
+    let options = RoleOptions {
+        group,
+        ..options(first, datagram_max)
+    };
     let run = |options| run_aggregator(groups, socket, joined, options);
     start(first, run, at, first.aggregator.metrics, options, protector)?.keep(attached)
 }
@@ -230,10 +287,22 @@ fn keys(config: &ClusterConfig) -> Result<Option<(KeyWatch, Keys)>, KeyError> {
 /// Returns the options for a gateway, router or aggregator that receives datagrams of up to
 /// `datagram_max` bytes.
 fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
-    let socket = SocketOptions { receive_buffer: config.limits.receive_buffer, ..SocketOptions::default() };
-    let socket = SocketOptions { datagram_max: socket.datagram_max.max(datagram_max), ..socket };
+    let socket = SocketOptions {
+        receive_buffer: config.limits.receive_buffer,
+        ..SocketOptions::default()
+    };
+    let socket = SocketOptions {
+        datagram_max: socket.datagram_max.max(datagram_max),
+        ..socket
+    };
     let process_counters = log_output::named_counters;
-    RoleOptions { group: config.group, spin: config.spin(), socket, process_counters, ..RoleOptions::default() }
+    RoleOptions {
+        group: config.group,
+        spin: config.spin(),
+        socket,
+        process_counters,
+        ..RoleOptions::default()
+    }
 }
 
 /// Starts a gateway, router or aggregator, whose thread `run` spawns. `protector` derives its
@@ -248,21 +317,42 @@ fn start(
     protector: impl Fn(&Keys) -> Result<ProtectorConfig, KeyError> + Send + 'static,
 ) -> Result<StartedRole, RoleStartError> {
     let (watch, keys) = keys(config)?.unzip();
-    let datapath = config.attach_datapath_at(Some(at.advertised)).map_err(shell::RoleStartError::from)?;
-    let options = RoleOptions { datapath, protector: keys.as_ref().map(&protector).transpose()?, ..options };
+    let datapath = config
+        .attach_datapath_at(Some(at.advertised))
+        .map_err(shell::RoleStartError::from)?;
+    let options = RoleOptions {
+        datapath,
+        protector: keys.as_ref().map(&protector).transpose()?,
+        ..options
+    };
     let running = run(options)?;
     let rekey = running.rekeyer();
     let follow = |mut watch: KeyWatch| {
         Periodic::spawn("keys".to_owned(), move || {
-            watch.replaced(&protector).into_iter().for_each(|(_, new)| rekey(new))
+            watch
+                .replaced(&protector)
+                .into_iter()
+                .for_each(|(_, new)| rekey(new))
         })
     };
-    let _keys = watch.map(follow).transpose().map_err(shell::RoleStartError::Thread)?;
+    let _keys = watch
+        .map(follow)
+        .transpose()
+        .map_err(shell::RoleStartError::Thread)?;
     let subject = Subject::Role(at.internal());
-    let _names = at.follow(running.relocator()).map_err(shell::RoleStartError::Thread)?;
-    let _metrics =
-        metrics.map(|address| MetricsServer::start(address, subject, config.client_options())).transpose()?;
-    Ok(StartedRole { running, _metrics, interfaces: None, _names, _keys })
+    let _names = at
+        .follow(running.relocator())
+        .map_err(shell::RoleStartError::Thread)?;
+    let _metrics = metrics
+        .map(|address| MetricsServer::start(address, subject, config.client_options()))
+        .transpose()?;
+    Ok(StartedRole {
+        running,
+        _metrics,
+        interfaces: None,
+        _names,
+        _keys,
+    })
 }
 
 /// A gateway, router or aggregator that runs on threads of this process. Dropping this handle stops
@@ -279,12 +369,17 @@ pub struct StartedRole {
 impl StartedRole {
     /// Starts a thread that attaches these multicast sockets to their groups again when their
     /// interface changes. The thread runs as long as the role does.
-    fn keep(mut self, sockets: Vec<std::io::Result<Option<Attachment>>>) -> Result<Self, RoleStartError> {
-        let sockets: Result<Vec<_>, _> = sockets.into_iter().filter_map(Result::transpose).collect();
+    fn keep(
+        mut self,
+        sockets: Vec<std::io::Result<Option<Attachment>>>,
+    ) -> Result<Self, RoleStartError> {
+        let sockets: Result<Vec<_>, _> =
+            sockets.into_iter().filter_map(Result::transpose).collect();
         let mut sockets = sockets.map_err(shell::RoleStartError::Thread)?;
         if !sockets.is_empty() {
-            let thread =
-                Periodic::spawn("interfaces".to_owned(), move || sockets.iter_mut().for_each(Attachment::renew));
+            let thread = Periodic::spawn("interfaces".to_owned(), move || {
+                sockets.iter_mut().for_each(Attachment::renew)
+            });
             self.interfaces = Some(thread.map_err(shell::RoleStartError::Thread)?);
         }
         Ok(self)

@@ -33,7 +33,15 @@ impl Applicant {
     /// Creates the request with which an operator adds `node` to the cluster before that node has
     /// been started.
     pub fn announced(node: NodeId, addresses: Addresses, learner: bool) -> Self {
-        Self { node, addresses, name: None, boot_id: UNCLAIMED, after: Incarnation(0), learner, join: true }
+        Self {
+            node,
+            addresses,
+            name: None,
+            boot_id: UNCLAIMED,
+            after: Incarnation(0),
+            learner,
+            join: true,
+        }
     }
 }
 
@@ -63,7 +71,9 @@ pub struct Application {
 impl Application {
     /// Returns the node that an operator wants to add, or `None` if a process applies for itself.
     pub fn announced_node(&self) -> Option<NodeId> {
-        node_id(self.node).ok().filter(|_| self.boot_id == UNCLAIMED)
+        node_id(self.node)
+            .ok()
+            .filter(|_| self.boot_id == UNCLAIMED)
     }
 
     /// Validates the fields.
@@ -71,10 +81,16 @@ impl Application {
         let address = |text: &str, what| host(text).ok_or(InvalidCommand::Invalid { what });
         let addresses = Addresses {
             requests: address(&self.requests, "requests")?,
-            group_requests: self.group_requests.as_ref().map(|text| address(text, "group_requests")).transpose()?,
+            group_requests: self
+                .group_requests
+                .as_ref()
+                .map(|text| address(text, "group_requests"))
+                .transpose()?,
             peers: address(&self.peers, "peers")?,
         };
-        let name = |text: &String| HostName::parse(text.as_bytes()).ok_or(InvalidCommand::Invalid { what: "name" });
+        let name = |text: &String| {
+            HostName::parse(text.as_bytes()).ok_or(InvalidCommand::Invalid { what: "name" })
+        };
 
         Ok(Applicant {
             node: node_id(self.node)?,
@@ -90,7 +106,15 @@ impl Application {
 
 impl From<Applicant> for Application {
     fn from(applicant: Applicant) -> Self {
-        let Applicant { node, addresses, name, boot_id, after, learner, join } = applicant;
+        let Applicant {
+            node,
+            addresses,
+            name,
+            boot_id,
+            after,
+            learner,
+            join,
+        } = applicant;
         Self {
             node: node.into(),
             after: after.0,
@@ -111,9 +135,18 @@ mod tests {
 
     fn applicant() -> Applicant {
         let at = |port| r2p2::Address::new([10, 0, 0, 4], port);
-        let addresses = Addresses { requests: at(1), group_requests: Some(at(2)), peers: at(3) };
+        let addresses = Addresses {
+            requests: at(1),
+            group_requests: Some(at(2)),
+            peers: at(3),
+        };
         let announced = Applicant::announced(NodeId(4), addresses, true);
-        Applicant { name: HostName::parse(b"four"), boot_id: 9, after: Incarnation(7), ..announced }
+        Applicant {
+            name: HostName::parse(b"four"),
+            boot_id: 9,
+            after: Incarnation(7),
+            ..announced
+        }
     }
 
     #[test]
@@ -125,18 +158,75 @@ mod tests {
     fn invalid_fields_are_refused() {
         let valid = Application::from(applicant());
         let invalid = [
-            ("node", Application { node: 0, ..valid.clone() }),
-            ("node", Application { node: 256, ..valid.clone() }),
-            ("node", Application { node: 1 << 16 | 1, ..valid.clone() }),
-            ("requests", Application { requests: String::new(), ..valid.clone() }),
-            ("requests", Application { requests: "10.0.0.4:0".into(), ..valid.clone() }),
-            ("requests", Application { requests: "0.0.0.0:1".into(), ..valid.clone() }),
-            ("group_requests", Application { group_requests: Some("239.0.0.1:1".into()), ..valid.clone() }),
-            ("name", Application { name: Some("a b".into()), ..valid.clone() }),
-            ("peers", Application { peers: "here".into(), ..valid }),
+            (
+                "node",
+                Application {
+                    node: 0,
+                    ..valid.clone()
+                },
+            ),
+            (
+                "node",
+                Application {
+                    node: 256,
+                    ..valid.clone()
+                },
+            ),
+            (
+                "node",
+                Application {
+                    node: 1 << 16 | 1,
+                    ..valid.clone()
+                },
+            ),
+            (
+                "requests",
+                Application {
+                    requests: String::new(),
+                    ..valid.clone()
+                },
+            ),
+            (
+                "requests",
+                Application {
+                    requests: "10.0.0.4:0".into(),
+                    ..valid.clone()
+                },
+            ),
+            (
+                "requests",
+                Application {
+                    requests: "0.0.0.0:1".into(),
+                    ..valid.clone()
+                },
+            ),
+            (
+                "group_requests",
+                Application {
+                    group_requests: Some("239.0.0.1:1".into()),
+                    ..valid.clone()
+                },
+            ),
+            (
+                "name",
+                Application {
+                    name: Some("a b".into()),
+                    ..valid.clone()
+                },
+            ),
+            (
+                "peers",
+                Application {
+                    peers: "here".into(),
+                    ..valid
+                },
+            ),
         ];
         for (what, application) in invalid {
-            assert_eq!(application.applicant(), Err(InvalidCommand::Invalid { what }));
+            assert_eq!(
+                application.applicant(),
+                Err(InvalidCommand::Invalid { what })
+            );
         }
     }
 }

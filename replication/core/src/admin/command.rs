@@ -161,7 +161,10 @@ struct CommandMessage {
     version: u32,
     #[prost(message, required, tag = "2")]
     precondition: Precondition,
-    #[prost(oneof = "AdminCommand", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20")]
+    #[prost(
+        oneof = "AdminCommand",
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
+    )]
     command: Option<AdminCommand>,
 }
 
@@ -189,7 +192,10 @@ impl AdminMessage {
         let message = CommandMessage::decode(bytes).map_err(|_| InvalidCommand::Malformed)?;
         match message.version {
             0 => Err(InvalidCommand::Malformed),
-            1..=VERSION => Ok(Self::Command(message.command.ok_or(InvalidCommand::Unknown)?, message.precondition)),
+            1..=VERSION => Ok(Self::Command(
+                message.command.ok_or(InvalidCommand::Unknown)?,
+                message.precondition,
+            )),
             version => Err(InvalidCommand::Newer { version }),
         }
     }
@@ -210,14 +216,22 @@ impl Query {
         if bytes.is_empty() {
             return Some(Self::Status);
         }
-        [Self::Status, Self::Members, Self::Service, Self::Snapshots].into_iter().find(|query| query.encode() == bytes)
+        [Self::Status, Self::Members, Self::Service, Self::Snapshots]
+            .into_iter()
+            .find(|query| query.encode() == bytes)
     }
 }
 
 impl AdminCommand {
     /// Encodes the command for a node whose state is `precondition`.
     pub fn encode_with(&self, precondition: Precondition) -> Bytes {
-        CommandMessage { version: VERSION, precondition, command: Some(self.clone()) }.encode_to_vec().into()
+        CommandMessage {
+            version: VERSION,
+            precondition,
+            command: Some(self.clone()),
+        }
+        .encode_to_vec()
+        .into()
     }
 
     /// Returns whether the command only takes effect if its [`Precondition`] holds.
@@ -238,12 +252,20 @@ impl Founders {
     /// member. With [`UNCLAIMED`](crate::membership::UNCLAIMED), the cluster starts without the
     /// node.
     pub fn new(boot_ids: &BTreeMap<NodeId, u64>) -> Self {
-        Self { boot_ids: boot_ids.iter().map(|(node, boot_id)| ((*node).into(), *boot_id)).collect() }
+        Self {
+            boot_ids: boot_ids
+                .iter()
+                .map(|(node, boot_id)| ((*node).into(), *boot_id))
+                .collect(),
+        }
     }
 
     /// Returns the boot id of each initial member.
     pub fn boot_ids(&self) -> Result<BTreeMap<NodeId, u64>, InvalidCommand> {
-        self.boot_ids.iter().map(|(node, boot_id)| Ok((node_id(*node)?, *boot_id))).collect()
+        self.boot_ids
+            .iter()
+            .map(|(node, boot_id)| Ok((node_id(*node)?, *boot_id)))
+            .collect()
     }
 }
 
@@ -251,7 +273,10 @@ impl Founders {
 /// members' processes. Two `Init` commands that name the same processes therefore start the same
 /// cluster. The result is only part of the cluster id; the first leader adds the rest later.
 pub fn cluster_of(boot_ids: &BTreeMap<NodeId, u64>) -> ClusterId {
-    let words: Vec<u64> = boot_ids.iter().flat_map(|(node, boot_id)| [node.0.into(), *boot_id]).collect();
+    let words: Vec<u64> = boot_ids
+        .iter()
+        .flat_map(|(node, boot_id)| [node.0.into(), *boot_id])
+        .collect();
     ClusterId::of_origin(mix(&words) as u32)
 }
 
@@ -269,15 +294,18 @@ pub enum InvalidCommand {
     Malformed,
     /// The command has a newer version.
     #[error(
-        "the command has version {version}, and this node understands versions up to {VERSION}; upgrade the node, or \
-         use the same version of the binary as the node"
+        "the command has version {version}, and this node understands versions up to {VERSION}; \
+         upgrade the node, or use the same version of the binary as the node"
     )]
     Newer {
         /// Version of the command.
         version: u32,
     },
     /// This build does not know the command.
-    #[error("this node does not know the command; upgrade the node, or use the same version of the binary")]
+    #[error(
+        "this node does not know the command; upgrade the node, or use the same version of the \
+         binary"
+    )]
     Unknown,
     /// An argument is missing or invalid.
     #[error("the argument `{what}` of the command is missing or invalid")]
@@ -293,7 +321,9 @@ impl InvalidCommand {
     pub(crate) fn reason(&self) -> RefusalReason {
         match self {
             Self::Newer { .. } | Self::Unknown => RefusalReason::Unsupported,
-            Self::TooLong { .. } | Self::Malformed | Self::Invalid { .. } => RefusalReason::InvalidCommand,
+            Self::TooLong { .. } | Self::Malformed | Self::Invalid { .. } => {
+                RefusalReason::InvalidCommand
+            }
         }
     }
 }
@@ -324,17 +354,32 @@ mod tests {
 
     fn all() -> Vec<AdminMessage> {
         let at = |port| Address::new([10, 0, 0, 4], port);
-        let addresses = Addresses { requests: at(1), group_requests: Some(at(2)), peers: at(3) };
+        let addresses = Addresses {
+            requests: at(1),
+            group_requests: Some(at(2)),
+            peers: at(3),
+        };
         let commands = [
             AdminCommand::Add(Applicant::announced(NodeId(4), addresses, true).into()),
             AdminCommand::Remove(255),
             AdminCommand::Transfer(0),
             AdminCommand::Snapshot(7),
             AdminCommand::Recover(4),
-            AdminCommand::Chunk(Chunk { id: u64::MAX, number: 7 }),
-            AdminCommand::Set(Setting { name: "limits.sessions_max".into(), value: 9 }),
-            AdminCommand::Skip(Operation { index: 12, position: 3 }),
-            AdminCommand::Init(Founders::new(&[(NodeId(1), 9), (NodeId(4), UNCLAIMED)].into())),
+            AdminCommand::Chunk(Chunk {
+                id: u64::MAX,
+                number: 7,
+            }),
+            AdminCommand::Set(Setting {
+                name: "limits.sessions_max".into(),
+                value: 9,
+            }),
+            AdminCommand::Skip(Operation {
+                index: 12,
+                position: 3,
+            }),
+            AdminCommand::Init(Founders::new(
+                &[(NodeId(1), 9), (NodeId(4), UNCLAIMED)].into(),
+            )),
             AdminCommand::Revoke(u32::MAX),
             AdminCommand::Reinstate(1),
             AdminCommand::Quota(0),
@@ -342,11 +387,27 @@ mod tests {
             AdminCommand::AcceptTime(()),
             AdminCommand::AcceptState(2),
             AdminCommand::Hold(()),
-            AdminCommand::Entries(Entries { first: 4, last: Some(9), offset: 8192 }),
-            AdminCommand::Release(Release { without: vec![3, 4] }),
+            AdminCommand::Entries(Entries {
+                first: 4,
+                last: Some(9),
+                offset: 8192,
+            }),
+            AdminCommand::Release(Release {
+                without: vec![3, 4],
+            }),
         ];
-        let queries = [Query::Status, Query::Members, Query::Service, Query::Snapshots].map(AdminMessage::Query);
-        commands.into_iter().map(|command| AdminMessage::Command(command, SEEN)).chain(queries).collect()
+        let queries = [
+            Query::Status,
+            Query::Members,
+            Query::Service,
+            Query::Snapshots,
+        ]
+        .map(AdminMessage::Query);
+        commands
+            .into_iter()
+            .map(|command| AdminMessage::Command(command, SEEN))
+            .chain(queries)
+            .collect()
     }
 
     #[test]
@@ -354,26 +415,48 @@ mod tests {
         for message in all() {
             assert_eq!(AdminMessage::decode(&message.encode()), Ok(message));
         }
-        assert_eq!(AdminMessage::decode(b""), Ok(AdminMessage::Query(Query::Status)));
+        assert_eq!(
+            AdminMessage::decode(b""),
+            Ok(AdminMessage::Query(Query::Status))
+        );
     }
 
     #[test]
     fn commands_of_later_versions_are_refused_as_unsupported() {
-        for (version, expected) in [(2, InvalidCommand::Newer { version: 2 }), (1, InvalidCommand::Unknown)] {
-            let message = CommandMessage { version, precondition: SEEN, command: None };
-            assert_eq!(AdminMessage::decode(&message.encode_to_vec()), Err(expected.clone()));
+        for (version, expected) in [
+            (2, InvalidCommand::Newer { version: 2 }),
+            (1, InvalidCommand::Unknown),
+        ] {
+            let message = CommandMessage {
+                version,
+                precondition: SEEN,
+                command: None,
+            };
+            assert_eq!(
+                AdminMessage::decode(&message.encode_to_vec()),
+                Err(expected.clone())
+            );
             assert_eq!(expected.reason(), RefusalReason::Unsupported);
         }
     }
 
     #[test]
     fn length_at_the_limit_and_one_past_it() {
-        let with_name = |len| AdminCommand::Set(Setting { name: "x".repeat(len), value: 1 }).encode_with(SEEN);
+        let with_name = |len| {
+            AdminCommand::Set(Setting {
+                name: "x".repeat(len),
+                value: 1,
+            })
+            .encode_with(SEEN)
+        };
         let overhead = with_name(900).len() - 900;
         assert!(AdminMessage::decode(&with_name(COMMAND_LEN_MAX - overhead)).is_ok());
 
         let len = COMMAND_LEN_MAX + 1;
-        assert_eq!(AdminMessage::decode(&with_name(len - overhead)), Err(InvalidCommand::TooLong { len }));
+        assert_eq!(
+            AdminMessage::decode(&with_name(len - overhead)),
+            Err(InvalidCommand::TooLong { len })
+        );
     }
 
     proptest! {

@@ -112,14 +112,38 @@ impl ConfirmedHash {
     /// state.
     pub fn matches(&self, digest: StateDigest, version: u32) -> bool {
         let own = digest.comparable(Program { version, build: 0 });
-        let Self { index, replies, state, is_of_tables } = *self;
-        !own.contradicts(&StateHash { index, replies, state, is_of_tables, ..own })
+        let Self {
+            index,
+            replies,
+            state,
+            is_of_tables,
+        } = *self;
+        !own.contradicts(&StateHash {
+            index,
+            replies,
+            state,
+            is_of_tables,
+            ..own
+        })
     }
 }
 
 impl From<StateHash> for ConfirmedHash {
-    fn from(StateHash { index, replies, state, is_of_tables, .. }: StateHash) -> Self {
-        Self { index, replies, state, is_of_tables }
+    fn from(
+        StateHash {
+            index,
+            replies,
+            state,
+            is_of_tables,
+            ..
+        }: StateHash,
+    ) -> Self {
+        Self {
+            index,
+            replies,
+            state,
+            is_of_tables,
+        }
     }
 }
 
@@ -150,12 +174,23 @@ mod tests {
 
     #[test]
     fn reports_and_refusals_are_not_mistaken_for_each_other() {
-        let status = LogStatus { executed: 9, skips: [(4, 3)].into(), ..LogStatus::default() };
-        let report = EntriesReport { cluster: 7, piece: vec![1; 100].into(), status: Some(status) };
+        let status = LogStatus {
+            executed: 9,
+            skips: [(4, 3)].into(),
+            ..LogStatus::default()
+        };
+        let report = EntriesReport {
+            cluster: 7,
+            piece: vec![1; 100].into(),
+            status: Some(status),
+        };
 
         assert_eq!(EntriesReport::parse(&report.emit()), Some(report.clone()));
         assert_eq!(AdminReply::decode(&report.emit()), None);
-        assert_eq!(EntriesReport::parse(&AdminReply::refused(RefusalReason::Busy, "").encode()), None);
+        assert_eq!(
+            EntriesReport::parse(&AdminReply::refused(RefusalReason::Busy, "").encode()),
+            None
+        );
     }
 
     proptest! {

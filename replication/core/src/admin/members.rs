@@ -48,7 +48,11 @@ impl MembersReport {
             has_later_membership: self.has_later_membership,
         };
         if message.encoded_len() > WITH_NAMES_MAX {
-            message.membership = Membership { names: BTreeMap::new(), ..self.membership.clone() }.emit();
+            message.membership = Membership {
+                names: BTreeMap::new(),
+                ..self.membership.clone()
+            }
+            .emit();
         }
         message.encode_to_vec().into()
     }
@@ -58,10 +62,18 @@ impl MembersReport {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let message = ReportMessage::decode(bytes).ok()?;
         let membership = Membership::parse(&message.membership)?;
-        if !membership.members.values().flat_map(|member| member.addresses.all()).all(|at| at.is_host()) {
+        if !membership
+            .members
+            .values()
+            .flat_map(|member| member.addresses.all())
+            .all(|at| at.is_host())
+        {
             return None;
         }
-        let leader = u16::try_from(message.leader).ok().map(NodeId).filter(|node| membership.of_node(*node).is_some());
+        let leader = u16::try_from(message.leader)
+            .ok()
+            .map(NodeId)
+            .filter(|node| membership.of_node(*node).is_some());
         Some(Self {
             group: GroupId(message.group),
             cluster: ClusterId(message.cluster),
@@ -121,14 +133,21 @@ mod tests {
 
     fn addresses(node: u8) -> Addresses {
         let at = |port| Address::v4(Ipv4Addr::new(10, 0, 0, node), port);
-        Addresses { peers: at(3), requests: at(1), group_requests: Some(at(2)) }
+        Addresses {
+            peers: at(3),
+            requests: at(1),
+            group_requests: Some(at(2)),
+        }
     }
 
     fn report(change: impl Fn(u8, &mut Addresses)) -> MembersReport {
         let voter = |node: u8| {
             let mut addresses = addresses(node);
             change(node, &mut addresses);
-            (MemberId::new(NodeId(node.into()), Incarnation(1)), addresses)
+            (
+                MemberId::new(NodeId(node.into()), Incarnation(1)),
+                addresses,
+            )
         };
         MembersReport {
             group: GroupId(3),
@@ -144,26 +163,49 @@ mod tests {
     #[test]
     fn only_a_short_report_has_the_names() {
         for (len, kept) in [(100, 3), (250, 0)] {
-            let (mut report, name) = (report(|_, _| {}), HostName::parse(&vec![b'a'; len]));
+            let mut report = report(|_, _| {});
+            let name = HostName::parse(&vec![b'a'; len]);
             let names = report.membership.voters().map(|id| (id, name.as_ref()));
             report.membership = report.membership.with_names(names).unwrap();
-            assert_eq!(MembersReport::decode(&report.encode()).unwrap().membership.names.len(), kept);
+            assert_eq!(
+                MembersReport::decode(&report.encode())
+                    .unwrap()
+                    .membership
+                    .names
+                    .len(),
+                kept
+            );
         }
     }
 
     #[test]
     fn a_report_is_decoded_unchanged() {
         let report = report(|_, _| ());
-        assert_eq!(MembersReport::decode(&report.encode()), Some(report.clone()));
+        assert_eq!(
+            MembersReport::decode(&report.encode()),
+            Some(report.clone())
+        );
         assert_eq!(report.leader().map(|(id, _)| id.node()), Some(NodeId(2)));
-        let without_leader = MembersReport { leader: None, ..report };
-        assert_eq!(MembersReport::decode(&without_leader.encode()), Some(without_leader));
+        let without_leader = MembersReport {
+            leader: None,
+            ..report
+        };
+        assert_eq!(
+            MembersReport::decode(&without_leader.encode()),
+            Some(without_leader)
+        );
     }
 
     #[test]
     fn a_leader_that_is_not_a_member_is_ignored() {
-        let report = MembersReport { leader: Some(NodeId(9)), ..report(|_, _| ()) };
-        assert_eq!(MembersReport::decode(&report.encode()).unwrap().leader, None);
+        let report = MembersReport {
+            leader: Some(NodeId(9)),
+            ..report(|_, _| ())
+        };
+        assert_eq!(
+            MembersReport::decode(&report.encode()).unwrap().leader,
+            None
+        );
     }
 
     #[test]

@@ -38,8 +38,8 @@ mod snapshots;
 
 pub use applicant::{Applicant, Application};
 pub use command::{
-    AdminCommand, AdminMessage, COMMAND_LEN_MAX, Chunk, Founders, InvalidCommand, Operation, Query, Release, Setting,
-    VERSION, cluster_of, node_id,
+    AdminCommand, AdminMessage, COMMAND_LEN_MAX, Chunk, Founders, InvalidCommand, Operation, Query,
+    Release, Setting, VERSION, cluster_of, node_id,
 };
 pub use entries::{ConfirmedHash, Entries, EntriesReport, LogStatus};
 pub use members::MembersReport;

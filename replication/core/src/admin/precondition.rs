@@ -22,7 +22,11 @@ impl Precondition {
     /// Describes a node of `cluster` in `term`, whose last settings or membership entry is at
     /// `config_index`.
     pub const fn new(cluster: ClusterId, term: Term, config_index: LogIndex) -> Self {
-        Self { cluster: cluster.0, term, config_index }
+        Self {
+            cluster: cluster.0,
+            term,
+            config_index,
+        }
     }
 
     /// Returns the cluster id.

@@ -81,24 +81,40 @@ pub struct LeaderHint {
 impl AdminReply {
     /// Creates a refusal that does not name the leader.
     pub fn refused(reason: RefusalReason, text: impl Into<String>) -> Self {
-        Self::Refused(Refusal { reason, text: text.into(), leader: None })
+        Self::Refused(Refusal {
+            reason,
+            text: text.into(),
+            leader: None,
+        })
     }
 
     /// Encodes the reply.
     pub fn encode(&self) -> Bytes {
         let message = match self {
             Self::Accepted { epoch, member } => {
-                let accepted = AcceptedMessage { epoch: *epoch, member: member.map_or(0, MemberId::raft) };
-                ReplyMessage { version: VERSION, accepted: Some(accepted), refused: None }
+                let accepted = AcceptedMessage {
+                    epoch: *epoch,
+                    member: member.map_or(0, MemberId::raft),
+                };
+                ReplyMessage {
+                    version: VERSION,
+                    accepted: Some(accepted),
+                    refused: None,
+                }
             }
-            Self::Refused(Refusal { reason, text, leader }) => ReplyMessage {
+            Self::Refused(Refusal {
+                reason,
+                text,
+                leader,
+            }) => ReplyMessage {
                 version: VERSION,
                 accepted: None,
                 refused: Some(RefusedMessage {
                     reason: (*reason).into(),
                     text: text.clone(),
                     leader: leader.map_or(0, |leader| leader.node.0.into()),
-                    leader_requests: leader.map_or_else(String::new, |leader| leader.requests.to_string()),
+                    leader_requests: leader
+                        .map_or_else(String::new, |leader| leader.requests.to_string()),
                 }),
             },
         };
@@ -127,7 +143,9 @@ impl AdminReply {
 
     /// Decodes a reply from arbitrary bytes. Returns `None` if they are not a valid reply.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let reply = ReplyMessage::decode(bytes).ok().filter(|reply| reply.version > 0)?;
+        let reply = ReplyMessage::decode(bytes)
+            .ok()
+            .filter(|reply| reply.version > 0)?;
         match (reply.accepted, reply.refused) {
             (Some(AcceptedMessage { epoch, member }), None) => {
                 let member = Some(member).filter(|id| *id != 0).map(MemberId::from_raft);
@@ -139,7 +157,11 @@ impl AdminReply {
                     Some(LeaderHint { node, requests })
                 });
                 let reason = refused.reason();
-                Some(Self::Refused(Refusal { reason, text: refused.text, leader }))
+                Some(Self::Refused(Refusal {
+                    reason,
+                    text: refused.text,
+                    leader,
+                }))
             }
             _ => None,
         }
@@ -188,11 +210,24 @@ mod tests {
 
     #[test]
     fn replies_are_decoded_unchanged() {
-        let leader = LeaderHint { node: NodeId(3), requests: Address::v4(Ipv4Addr::LOCALHOST, 7420) };
-        let refusal = Refusal { reason: RefusalReason::NotLeader, text: "n3 leads".into(), leader: Some(leader) };
+        let leader = LeaderHint {
+            node: NodeId(3),
+            requests: Address::v4(Ipv4Addr::LOCALHOST, 7420),
+        };
+        let refusal = Refusal {
+            reason: RefusalReason::NotLeader,
+            text: "n3 leads".into(),
+            leader: Some(leader),
+        };
         for reply in [
-            AdminReply::Accepted { epoch: 0, member: None },
-            AdminReply::Accepted { epoch: 7, member: Some(MemberId::new(NodeId(4), Incarnation(2))) },
+            AdminReply::Accepted {
+                epoch: 0,
+                member: None,
+            },
+            AdminReply::Accepted {
+                epoch: 7,
+                member: Some(MemberId::new(NodeId(4), Incarnation(2))),
+            },
             AdminReply::Refused(refusal),
             AdminReply::refused(RefusalReason::Other, ""),
         ] {
@@ -202,7 +237,10 @@ mod tests {
 
     #[test]
     fn the_encoding_of_version_one_does_not_change() {
-        let accepted = AdminReply::Accepted { epoch: 7, member: None };
+        let accepted = AdminReply::Accepted {
+            epoch: 7,
+            member: None,
+        };
         assert_eq!(accepted.encode(), b"\x08\x01\x12\x02\x08\x07"[..]);
         let refused = AdminReply::refused(RefusalReason::Busy, "no");
         assert_eq!(refused.encode(), b"\x08\x01\x1a\x06\x08\x02\x12\x02no"[..]);
@@ -210,12 +248,17 @@ mod tests {
 
     #[test]
     fn an_unknown_reason_is_decoded_as_other() {
-        let later = AdminReply::refused(RefusalReason::Busy, "no").encode().to_vec();
+        let later = AdminReply::refused(RefusalReason::Busy, "no")
+            .encode()
+            .to_vec();
         let at = later.len() - 5;
         let mut later = later;
         assert_eq!(later[at], RefusalReason::Busy as u8);
         later[at] = 99;
-        assert_eq!(AdminReply::decode(&later), Some(AdminReply::refused(RefusalReason::Other, "no")));
+        assert_eq!(
+            AdminReply::decode(&later),
+            Some(AdminReply::refused(RefusalReason::Other, "no"))
+        );
     }
 
     proptest! {

@@ -24,7 +24,10 @@ pub struct ServiceReport {
 impl ServiceReport {
     /// Encodes the report: the byte 0xfe, and [`Descriptor::emit`] if there is a service.
     pub fn encode(&self) -> Bytes {
-        [MARK].into_iter().chain(self.in_force.iter().flat_map(|service| service.emit())).collect()
+        [MARK]
+            .into_iter()
+            .chain(self.in_force.iter().flat_map(|service| service.emit()))
+            .collect()
     }
 
     /// Decodes a report from arbitrary bytes. Returns `None` if they are not a valid report.
@@ -49,6 +52,11 @@ mod tests {
             assert_eq!(AdminReply::decode(&report.encode()), None);
             assert_eq!(ServiceReport::decode(&report.encode()), Some(report));
         }
-        assert_eq!(ServiceReport::decode(&AdminReply::refused(RefusalReason::InvalidCommand, "no").encode()), None);
+        assert_eq!(
+            ServiceReport::decode(
+                &AdminReply::refused(RefusalReason::InvalidCommand, "no").encode()
+            ),
+            None
+        );
     }
 }

@@ -31,21 +31,33 @@ const CHUNK_MARK: u8 = 0xff;
 impl SnapshotsReport {
     /// Encodes the report.
     pub fn encode(&self) -> Bytes {
-        self.snapshots.iter().rev().take(SNAPSHOTS_MAX).rev().flat_map(SnapshotInfo::emit).collect()
+        self.snapshots
+            .iter()
+            .rev()
+            .take(SNAPSHOTS_MAX)
+            .rev()
+            .flat_map(SnapshotInfo::emit)
+            .collect()
     }
 
     /// Decodes a report from arbitrary bytes. Returns `None` if they are not a valid report.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (names, rest) = bytes.as_chunks();
         let valid = rest.is_empty() && names.len() <= SNAPSHOTS_MAX;
-        valid.then(|| Self { snapshots: names.iter().map(SnapshotInfo::parse).collect() })
+        valid.then(|| Self {
+            snapshots: names.iter().map(SnapshotInfo::parse).collect(),
+        })
     }
 }
 
 impl ChunkReport {
     /// Encodes the report.
     pub fn encode(&self) -> Bytes {
-        let Chunk { number, checksum, ref bytes } = self.chunk;
+        let Chunk {
+            number,
+            checksum,
+            ref bytes,
+        } = self.chunk;
         let mut to = Vec::with_capacity(1 + SnapshotInfo::LEN + 16 + bytes.len());
         to.put_u8(CHUNK_MARK);
         to.put_slice(&self.info.emit());
@@ -64,8 +76,16 @@ impl ChunkReport {
         let name = from.get(..SnapshotInfo::LEN)?.try_into().ok()?;
         let info = SnapshotInfo::parse(name);
         from.advance(SnapshotInfo::LEN);
-        let (number, checksum) = (from.try_get_u64().ok()?, from.try_get_u64().ok()?);
-        (from.len() <= CHUNK_LEN).then_some(Self { info, chunk: Chunk { number, checksum, bytes: from } })
+        let number = from.try_get_u64().ok()?;
+        let checksum = from.try_get_u64().ok()?;
+        (from.len() <= CHUNK_LEN).then_some(Self {
+            info,
+            chunk: Chunk {
+                number,
+                checksum,
+                bytes: from,
+            },
+        })
     }
 }
 
@@ -76,19 +96,34 @@ mod tests {
     use super::*;
     use crate::admin::AdminReply;
 
-    const INFO: SnapshotInfo = SnapshotInfo { id: 1, index: 2, term: 3, len: 4 };
+    const INFO: SnapshotInfo = SnapshotInfo {
+        id: 1,
+        index: 2,
+        term: 3,
+        len: 4,
+    };
 
     #[test]
     fn reports_are_decoded_unchanged() {
         for count in [0, 1, SNAPSHOTS_MAX] {
-            let report = SnapshotsReport { snapshots: vec![INFO; count] };
+            let report = SnapshotsReport {
+                snapshots: vec![INFO; count],
+            };
             assert_eq!(SnapshotsReport::decode(&report.encode()), Some(report));
         }
         for len in [0, 1, CHUNK_LEN] {
-            let chunk = Chunk { number: 5, checksum: 6, bytes: vec![7; len].into() };
+            let chunk = Chunk {
+                number: 5,
+                checksum: 6,
+                bytes: vec![7; len].into(),
+            };
             let report = ChunkReport { info: INFO, chunk };
             assert_eq!(ChunkReport::decode(report.encode()), Some(report.clone()));
-            assert_eq!(AdminReply::decode(&report.encode()), None, "a chunk is not mistaken for a refusal");
+            assert_eq!(
+                AdminReply::decode(&report.encode()),
+                None,
+                "a chunk is not mistaken for a refusal"
+            );
         }
     }
 

@@ -47,8 +47,16 @@ impl StateDigest {
     /// because all releases compute it alike. This exception applies only once the cluster has
     /// activated a version; before that, each release has its own tables.
     pub(crate) fn comparable(self, program: Program) -> StateHash {
-        let state = self.state.filter(|_| self.version == program.version || self.is_of_tables && self.version > 0);
-        StateHash { index: self.index, replies: self.replies, state, is_of_tables: self.is_of_tables, program }
+        let state = self
+            .state
+            .filter(|_| self.version == program.version || self.is_of_tables && self.version > 0);
+        StateHash {
+            index: self.index,
+            replies: self.replies,
+            state,
+            is_of_tables: self.is_of_tables,
+            program,
+        }
     }
 }
 
@@ -99,22 +107,45 @@ impl StateDigests {
     /// at least `from`. Returns the newest index at which a quorum has equal hashes, and whether
     /// `me` agrees with that quorum. If there is no such index, returns the oldest index at which
     /// the hashes conflict, if any.
-    pub(crate) fn judge(&self, me: MemberId, from: LogIndex, members: &Membership) -> Option<(LogIndex, Verdict)> {
+    pub(crate) fn judge(
+        &self,
+        me: MemberId,
+        from: LogIndex,
+        members: &Membership,
+    ) -> Option<(LogIndex, Verdict)> {
         let mut dispute = None;
-        for own in self.0.get(&me)?.iter().rev().take_while(|own| own.index >= from) {
+        for own in self
+            .0
+            .get(&me)?
+            .iter()
+            .rev()
+            .take_while(|own| own.index >= from)
+        {
             let vote = |part: &dyn Fn(&StateHash) -> _| self.vote(own, part, members);
-            let verdict = match (vote(&|hash| Some(hash.replies)), vote(&|hash| hash.state_like(own))) {
+            let verdict = match (
+                vote(&|hash| Some(hash.replies)),
+                vote(&|hash| hash.state_like(own)),
+            ) {
                 (Vote::Lost, _) | (_, Vote::Lost) => Verdict::Diverged,
                 (Vote::Won, Vote::Won) => Verdict::Confirmed(*own),
-                (Vote::Won, Vote::Open) => Verdict::Confirmed(StateHash { state: None, ..*own }),
+                (Vote::Won, Vote::Open) => Verdict::Confirmed(StateHash {
+                    state: None,
+                    ..*own
+                }),
                 (Vote::Split, _) | (_, Vote::Split) => {
                     dispute = Some((own.index, Verdict::Disputed));
                     continue;
                 }
                 (Vote::Open, _) => continue,
             };
-            let agrees = |member| self.at(member, own.index).is_some_and(|hash| hash.replies == own.replies);
-            verify!(verdict == Verdict::Diverged || members.is_quorum(agrees), "a quorum has each confirmed hash");
+            let agrees = |member| {
+                self.at(member, own.index)
+                    .is_some_and(|hash| hash.replies == own.replies)
+            };
+            verify!(
+                verdict == Verdict::Diverged || members.is_quorum(agrees),
+                "a quorum has each confirmed hash"
+            );
             return Some((own.index, verdict));
         }
         dispute
@@ -123,14 +154,25 @@ impl StateDigests {
     /// Returns whether a quorum agrees with this replica about its state at the log index of `own`.
     /// `own` holds several hashes, and `part` selects the hash to compare. A voter in `members`
     /// that has not reported that hash abstains.
-    fn vote(&self, own: &StateHash, part: &dyn Fn(&StateHash) -> Option<u64>, members: &Membership) -> Vote {
-        let Some(mine) = part(own) else { return Vote::Open };
+    fn vote(
+        &self,
+        own: &StateHash,
+        part: &dyn Fn(&StateHash) -> Option<u64>,
+        members: &Membership,
+    ) -> Vote {
+        let Some(mine) = part(own) else {
+            return Vote::Open;
+        };
         let part_of = |member| self.at(member, own.index).and_then(part);
         let has_quorum = |hash| members.is_quorum(|member| part_of(member) == Some(hash));
         if has_quorum(mine) {
             return Vote::Won;
         }
-        let mut others = members.voters().filter_map(part_of).filter(|hash| *hash != mine).peekable();
+        let mut others = members
+            .voters()
+            .filter_map(part_of)
+            .filter(|hash| *hash != mine)
+            .peekable();
         if others.peek().is_none() {
             Vote::Open
         } else if others.any(has_quorum) || mutated!(MinorityConvicts) {
@@ -153,18 +195,30 @@ impl StateDigests {
         members: &Membership,
     ) -> Option<(MemberId, Program)> {
         let own = self.at(me, index)?;
-        let rival = |member| self.at(member, index).filter(|of| of.contradicts(own)).map(|of| of.program);
+        let rival = |member| {
+            self.at(member, index)
+                .filter(|of| of.contradicts(own))
+                .map(|of| of.program)
+        };
         let is_other = |member| rival(member).is_some_and(|program| program != own.program);
-        let is_explained = members.is_quorum(is_other) || self.0.keys().all(|of| rival(*of) != Some(own.program));
-        let other = *self.0.keys().find(|member| is_explained && is_other(**member))?;
+        let is_explained =
+            members.is_quorum(is_other) || self.0.keys().all(|of| rival(*of) != Some(own.program));
+        let other = *self
+            .0
+            .keys()
+            .find(|member| is_explained && is_other(**member))?;
         Some((other, rival(other)?))
     }
 
     /// Compares the state hashes of two members at the newest log index for which both have a hash.
     /// Returns that index if the hashes differ.
     pub(crate) fn newest_difference(&self, one: MemberId, two: MemberId) -> Option<LogIndex> {
-        let (first, second) =
-            self.0.get(&one)?.iter().rev().find_map(|hash| Some((hash, self.at(two, hash.index)?)))?;
+        let (first, second) = self
+            .0
+            .get(&one)?
+            .iter()
+            .rev()
+            .find_map(|hash| Some((hash, self.at(two, hash.index)?)))?;
         first.contradicts(second).then_some(first.index)
     }
 }
@@ -190,8 +244,13 @@ mod tests {
 
     #[test]
     fn only_the_newest_hashes_are_kept_and_a_restart_replaces_them() {
-        let (member, mut all) = (MemberId::new(NodeId(1), Incarnation(1)), StateDigests::default());
-        let hash = |index, replies| StateHash { index, replies, ..StateHash::default() };
+        let member = MemberId::new(NodeId(1), Incarnation(1));
+        let mut all = StateDigests::default();
+        let hash = |index, replies| StateHash {
+            index,
+            replies,
+            ..StateHash::default()
+        };
         for index in 0..=KEPT_MAX as u64 {
             all.add(member, hash(index, 1));
         }
@@ -202,7 +261,13 @@ mod tests {
 
     #[test]
     fn only_a_program_of_the_version_in_force_reports_a_hash_of_the_state() {
-        let digest = StateDigest { index: 5, version: 1, replies: 6, state: Some(7), is_of_tables: false };
+        let digest = StateDigest {
+            index: 5,
+            version: 1,
+            replies: 6,
+            state: Some(7),
+            is_of_tables: false,
+        };
         let states = [1, 2].map(|version| digest.comparable(Program { version, build: 0 }).state);
         assert_eq!(states, [Some(7), None]);
     }

@@ -37,7 +37,8 @@ impl DirectRead {
     /// Whether the read must wait for a new entry, because its reply had reached its
     /// [expiry](crate::service::time_use::observe) before it.
     pub(super) fn has_stale_reply(&self, expiry: Option<Instant>) -> bool {
-        expiry.is_some_and(|expiry| Some(expiry) <= self.leader_time) && !mutated!(ReadSeesStaleTime)
+        expiry.is_some_and(|expiry| Some(expiry) <= self.leader_time)
+            && !mutated!(ReadSeesStaleTime)
     }
 }
 

@@ -33,24 +33,37 @@ pub struct ApplyPanic {
 
 impl fmt::Display for ApplyPanic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { index, identity, client, body_start, message, is_upgrade } = self;
+        let Self {
+            index,
+            identity,
+            client,
+            body_start,
+            message,
+            is_upgrade,
+        } = self;
         if self.is_local() {
             return f.write_str(message);
         }
         if *is_upgrade {
             return write!(
                 f,
-                "the service failed on entry {index}: {message}. Every node would fail on this entry, and it cannot be \
-                 skipped. The cluster executes nothing more until an operator restarts the nodes, one by one, with a \
-                 corrected program of the same version"
+                "the service failed on entry {index}: {message}. Every node would fail on this \
+                 entry, and it cannot be skipped. The cluster executes nothing more until an \
+                 operator restarts the nodes, one by one, with a corrected program of the same \
+                 version"
             );
         }
-        let request = if identity.0 == 0 { "a request".to_owned() } else { format!("request {identity}") };
+        let request = if identity.0 == 0 {
+            "a request".to_owned()
+        } else {
+            format!("request {identity}")
+        };
         write!(
             f,
-            "the service panicked on entry {index}, {request} of client {client}: {message}. The request begins \
-             with \"{}\". Every node would panic on this entry. The cluster executes nothing more until an operator \
-             skips the request with `hovercraft cluster skip {index}`, or starts all nodes with a corrected service",
+            "the service panicked on entry {index}, {request} of client {client}: {message}. The \
+             request begins with \"{}\". Every node would panic on this entry. The cluster \
+             executes nothing more until an operator skips the request with `hovercraft cluster \
+             skip {index}`, or starts all nodes with a corrected service",
             body_start.escape_ascii()
         )
     }
@@ -103,15 +116,24 @@ impl ApplyPanic {
         self.message.starts_with(LOCAL_FAILURE)
     }
 
-    pub(super) fn new(Committed { index, entry, body, .. }: &Committed, Panic { cause, message }: Panic) -> Self {
+    pub(super) fn new(
+        Committed {
+            index, entry, body, ..
+        }: &Committed,
+        Panic { cause, message }: Panic,
+    ) -> Self {
         let (body, message) = match cause {
             Cause::Write => (&body[..body.len().min(BODY_START_MAX)], message),
             Cause::Timer => (&[][..], message + " (when it handled a timer)"),
             Cause::SessionStart => (&[][..], message + " (when it handled a new session)"),
             Cause::SessionEnd => (&[][..], message + " (when it handled the end of a session)"),
-            Cause::Upgrade => (&[][..], message + " (when it changed its state for the new version)"),
+            Cause::Upgrade => (
+                &[][..],
+                message + " (when it changed its state for the new version)",
+            ),
         };
-        let (identity, client) = (entry.request.identity, entry.request.client);
+        let identity = entry.request.identity;
+        let client = entry.request.client;
         Self {
             index: *index,
             identity,

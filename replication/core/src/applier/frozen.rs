@@ -30,7 +30,9 @@ use crate::log::settings::Settings;
 use crate::panics::catch;
 use crate::restore::{RestoreError, array, read_error, read_exactly};
 use crate::service::table::scope;
-use crate::service::{AgreedClock, Descriptor, Machine, PartitionTokens, SnapshotView, Timers, UnixTime};
+use crate::service::{
+    AgreedClock, Descriptor, Machine, PartitionTokens, SnapshotView, Timers, UnixTime,
+};
 use crate::session::fields::{FieldReader, write_u64s};
 use crate::session::{SessionTable, SnapshotError};
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
@@ -94,7 +96,12 @@ pub(super) struct Sections {
 impl Frozen {
     pub(super) fn new(head: Head, service: &dyn Machine, origin: (u64, u64)) -> Self {
         let (service, tables) = scope::collect(|| catch(|| service.view()));
-        Self { head, service, tables: tables.into_iter().map(Image::of).collect(), origin }
+        Self {
+            head,
+            service,
+            tables: tables.into_iter().map(Image::of).collect(),
+            origin,
+        }
     }
 
     /// Returns two counters as of this copy of the state. The first is the bytes of changes to the
@@ -117,7 +124,11 @@ impl Frozen {
     /// # Errors
     /// The node must stop after any error. A full disk, or a service that cannot write its fields,
     /// is reported in the returned event and not as an error.
-    pub fn save(self, store: &Store, wanted: &SnapshotWanted) -> Result<SnapshotStoreEvent, StorageError> {
+    pub fn save(
+        self,
+        store: &Store,
+        wanted: &SnapshotWanted,
+    ) -> Result<SnapshotStoreEvent, StorageError> {
         let (growth, generation) = self.origin();
         match store.commit(wanted, generation, |to| self.write_without_tables(to)) {
             Ok(Some(info)) => Ok(SnapshotStoreEvent::Saved { info, growth }),
@@ -132,11 +143,22 @@ impl Frozen {
     fn write_without_tables(self, to: &mut dyn Write) -> io::Result<Vec<Image>> {
         self.head.write(to)?;
         let mut blocks = BlockWriter::new(to);
-        let write = || self.service.and_then(|view| catch(|| view.write(&mut blocks)));
-        let (written, late) = if self.tables.is_empty() { (write(), Vec::new()) } else { scope::collect(write) };
-        written.unwrap_or_else(|panic| Err(io::Error::other(format!("the service panicked: {panic}"))))?;
+        let write = || {
+            self.service
+                .and_then(|view| catch(|| view.write(&mut blocks)))
+        };
+        let (written, late) = if self.tables.is_empty() {
+            (write(), Vec::new())
+        } else {
+            scope::collect(write)
+        };
+        written.unwrap_or_else(|panic| {
+            Err(io::Error::other(format!("the service panicked: {panic}")))
+        })?;
         if !late.is_empty() {
-            return Err(io::Error::other("it encodes some tables after `view` has returned; encode all within `view`"));
+            return Err(io::Error::other(
+                "it encodes some tables after `view` has returned; encode all within `view`",
+            ));
         }
         blocks.finish().map(|()| self.tables)
     }
@@ -157,26 +179,40 @@ impl SnapshotView for Frozen {
 
 impl fmt::Debug for Frozen {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Frozen").field("applied", &self.applied()).finish_non_exhaustive()
+        f.debug_struct("Frozen")
+            .field("applied", &self.applied())
+            .finish_non_exhaustive()
     }
 }
 
 impl Head {
     fn write(&self, to: &mut dyn Write) -> io::Result<()> {
-        let Self { sections, hash, program } = self;
+        let Self {
+            sections,
+            hash,
+            program,
+        } = self;
         to.write_all(&VERSION.to_be_bytes())?;
         to.write_all(&sections.applied.to_be_bytes())?;
         to.write_all(&[u8::from(hash.is_some())])?;
         to.write_all(&hash.unwrap_or(0).to_be_bytes())?;
-        write_section(to, SECTION_SETTINGS, |to| to.write_all(&sections.settings.emit()))?;
+        write_section(to, SECTION_SETTINGS, |to| {
+            to.write_all(&sections.settings.emit())
+        })?;
         write_section(to, SECTION_SESSIONS, |to| sections.sessions.write(to))?;
         write_section(to, SECTION_PENDING, |to| sections.write_pending(to))?;
-        let hashes = [&sections.replies_hash.to_be_bytes()[..], &program.to_be_bytes(), &(!program).to_be_bytes()];
+        let hashes = [
+            &sections.replies_hash.to_be_bytes()[..],
+            &program.to_be_bytes(),
+            &(!program).to_be_bytes(),
+        ];
         write_section(to, SECTION_HASHES, |to| to.write_all(&hashes.concat()))?;
         let numbers = sections.numbering.to_numbers(&sections.tokens);
         let plain = Numbering::plain(sections.applied, sections.settings.timeline);
         if numbers != plain.to_numbers(&PartitionTokens::default()) {
-            write_section(to, SECTION_NUMBERING, |to| write_u64s(to, numbers.iter().copied()))?;
+            write_section(to, SECTION_NUMBERING, |to| {
+                write_u64s(to, numbers.iter().copied())
+            })?;
         }
         to.write_all(&SECTION_END.to_be_bytes())
     }
@@ -193,7 +229,11 @@ impl Head {
     ) -> Result<Self, RestoreError> {
         use SnapshotError as Bad;
         if version != VERSION {
-            return Err(Bad::Version { found: version, expected: VERSION }.into());
+            return Err(Bad::Version {
+                found: version,
+                expected: VERSION,
+            }
+            .into());
         }
         let applied = u64::from_be_bytes(array(from)?);
         let [has_hash] = array(from)?;
@@ -203,16 +243,22 @@ impl Head {
         }
         if applied < applied_min {
             guard!("snapshot-older-than-applied");
-            return Err(RestoreError::Stale { found: applied, applied: applied_min });
+            return Err(RestoreError::Stale {
+                found: applied,
+                applied: applied_min,
+            });
         }
         let settings = Settings::parse(&read_section(from, SECTION_SETTINGS)?);
         let settings = settings.ok_or(Bad::Damaged("the settings cannot be read"))?;
         check_fit(&settings.service)?;
-        let sessions = stream_section(from, SECTION_SESSIONS, |from| SessionTable::read(settings.sessions, from))?;
+        let sessions = stream_section(from, SECTION_SESSIONS, |from| {
+            SessionTable::read(settings.sessions, from)
+        })?;
         let (clock, timers, unacknowledged) = stream_section(from, SECTION_PENDING, read_pending)?;
         let mut hashes = io::Cursor::new(read_section(from, SECTION_HASHES)?);
         let replies_hash = u64::from_be_bytes(array(&mut hashes)?);
-        let [program, complement] = [array(&mut hashes)?, array(&mut hashes)?].map(u32::from_be_bytes);
+        let [program, complement] =
+            [array(&mut hashes)?, array(&mut hashes)?].map(u32::from_be_bytes);
         // Damage here must not turn the check of the state hash off.
         if program != !complement {
             return Err(Bad::Damaged("the version of the program cannot be read").into());
@@ -227,22 +273,38 @@ impl Head {
             let numbers: Vec<u64> = words.iter().copied().map(u64::from_be_bytes).collect();
             (numbering, tokens) = Numbering::from_numbers(&numbers, settings.timeline)
                 .filter(|(numbering, _)| rest.is_empty() && numbering.last() >= applied)
-                .ok_or(Bad::Damaged("the number of the last operation cannot be read"))?;
+                .ok_or(Bad::Damaged(
+                    "the number of the last operation cannot be read",
+                ))?;
             kind = u16::from_be_bytes(array(from)?);
         }
         if kind != SECTION_END {
             return Err(Bad::Damaged("it has a section that this program does not know").into());
         }
-        let sections =
-            Sections { applied, numbering, tokens, settings, sessions, clock, timers, unacknowledged, replies_hash };
-        Ok(Self { sections, hash: (has_hash == 1).then_some(hash), program })
+        let sections = Sections {
+            applied,
+            numbering,
+            tokens,
+            settings,
+            sessions,
+            clock,
+            timers,
+            unacknowledged,
+            replies_hash,
+        };
+        Ok(Self {
+            sections,
+            hash: (has_hash == 1).then_some(hash),
+            program,
+        })
     }
 }
 
 impl Sections {
     /// The state before the first log entry.
     pub(super) fn empty(settings: Settings) -> Self {
-        let (sessions, (clock, timers, unacknowledged)) = (SessionTable::new(settings.sessions), Default::default());
+        let sessions = SessionTable::new(settings.sessions);
+        let (clock, timers, unacknowledged) = Default::default();
         let numbering = Numbering::plain(0, settings.timeline);
         Self {
             applied: 0,
@@ -259,8 +321,20 @@ impl Sections {
 
     /// Encodes the agreed time of day, the timers and the unacknowledged messages.
     fn write_pending(&self, to: &mut dyn Write) -> io::Result<()> {
-        let Self { clock, timers, unacknowledged, .. } = self;
-        write_u64s(to, [clock.zero.as_nanos(), clock.floor.as_nanos(), timers.len() as u64])?;
+        let Self {
+            clock,
+            timers,
+            unacknowledged,
+            ..
+        } = self;
+        write_u64s(
+            to,
+            [
+                clock.zero.as_nanos(),
+                clock.floor.as_nanos(),
+                timers.len() as u64,
+            ],
+        )?;
         write_u64s(to, timers.iter().flat_map(|(at, id)| [at.as_nanos(), id]))?;
         unacknowledged.write(to)
     }
@@ -268,7 +342,10 @@ impl Sections {
 
 /// Reads the service's key-value tables at the start of a snapshot, if it has any. Also returns the
 /// format version of the rest of the snapshot, which follows the tables.
-pub(super) fn read_tables(from: &mut dyn Read, to: &Destination) -> Result<(Vec<ByteTable>, u16), RestoreError> {
+pub(super) fn read_tables(
+    from: &mut dyn Read,
+    to: &Destination,
+) -> Result<(Vec<ByteTable>, u16), RestoreError> {
     match u16::from_be_bytes(array(from)?) {
         stream::VERSION => Ok((stream::read(from, to)?, u16::from_be_bytes(array(from)?))),
         version => Ok((Vec::new(), version)),
@@ -289,8 +366,14 @@ pub(super) fn read_service(
     }
     restored.map_err(RestoreError::Service)?;
     let mut after = [0];
-    if blocks.read(&mut after).map_err(|error| read_error(&error))? != 0 {
-        return Err(RestoreError::Service("it did not read all bytes".to_owned()));
+    if blocks
+        .read(&mut after)
+        .map_err(|error| read_error(&error))?
+        != 0
+    {
+        return Err(RestoreError::Service(
+            "it did not read all bytes".to_owned(),
+        ));
     }
     if from.read(&mut after).map_err(|error| read_error(&error))? != 0 {
         return Err(SnapshotError::Damaged("there are bytes after the end").into());
@@ -300,7 +383,11 @@ pub(super) fn read_service(
 
 /// Calls `write` twice: to measure the section, and to write it. Buffering it would take as much
 /// memory as the state that it contains.
-fn write_section(to: &mut dyn Write, kind: u16, write: impl Fn(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+fn write_section(
+    to: &mut dyn Write,
+    kind: u16,
+    write: impl Fn(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<()> {
     let mut len = Length(0);
     write(&mut len)?;
 
@@ -323,7 +410,9 @@ impl Write for Length {
     }
 }
 
-fn read_pending(from: &mut FieldReader<'_>) -> Result<(AgreedClock, Timers, Unacknowledged), SnapshotError> {
+fn read_pending(
+    from: &mut FieldReader<'_>,
+) -> Result<(AgreedClock, Timers, Unacknowledged), SnapshotError> {
     let zero = UnixTime::from_nanos(from.u64()?);
     let floor = UnixTime::from_nanos(from.u64()?);
 
@@ -331,7 +420,9 @@ fn read_pending(from: &mut FieldReader<'_>) -> Result<(AgreedClock, Timers, Unac
     for _ in 0..from.u64()? {
         let at = Instant::from_nanos(from.u64()?);
         let id = from.u64()?;
-        timers.set(id, at).map_err(|_| SnapshotError::Damaged("there are too many timers"))?;
+        timers
+            .set(id, at)
+            .map_err(|_| SnapshotError::Damaged("there are too many timers"))?;
     }
 
     let unacknowledged = Unacknowledged::read(from)?;

@@ -43,7 +43,11 @@ impl Health {
     /// Returns the position in the log at which the service has panicked. `None` if it has not
     /// panicked, or its state has been replaced since.
     pub(super) fn halt(&self) -> Option<Halt> {
-        if let Condition::Halted(halt) = self.condition { Some(halt) } else { None }
+        if let Condition::Halted(halt) = self.condition {
+            Some(halt)
+        } else {
+            None
+        }
     }
 
     /// Records a panic of the service.
@@ -53,7 +57,11 @@ impl Health {
 
     /// Records the result of a restore that has begun to replace the service's state.
     pub(super) fn restored(&mut self, has_succeeded: bool) {
-        self.condition = if has_succeeded { Condition::Sound } else { Condition::Broken };
+        self.condition = if has_succeeded {
+            Condition::Sound
+        } else {
+            Condition::Broken
+        };
     }
 
     /// Records that `parts` of the log entry at `index` must not be executed. A part is one
@@ -83,7 +91,10 @@ impl Health {
     /// after the last applied index `applied`. The error names the violated invariant.
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
         let is_next = self.halt().is_none_or(|halt| halt.index == applied + 1);
-        invariant!(is_next, "a service halts at the entry after the applied one");
+        invariant!(
+            is_next,
+            "a service halts at the entry after the applied one"
+        );
         Ok(())
     }
 }
@@ -94,7 +105,12 @@ mod tests {
 
     #[test]
     fn a_restore_ends_a_halt_and_keeps_the_decision_to_skip() {
-        let (mut health, halt) = (Health::default(), Halt { index: 5, position: 0, is_in_timer: true });
+        let mut health = Health::default();
+        let halt = Halt {
+            index: 5,
+            position: 0,
+            is_in_timer: true,
+        };
         health.panicked(halt);
         assert!(health.halt() == Some(halt) && !health.is_sound() && !health.is_broken());
         assert!(health.check(4).is_ok() && health.check(5).is_err());
@@ -104,7 +120,11 @@ mod tests {
         health.skip(6, Skip::FIRST);
         assert!(health.skips_operation(6, 0) && !health.skips_callbacks(5));
         health.skip(7, Skip::operation(2));
-        assert!(health.skips_operation(7, 2) && !health.skips_operation(7, 0) && !health.skips_callbacks(7));
+        assert!(
+            health.skips_operation(7, 2)
+                && !health.skips_operation(7, 0)
+                && !health.skips_callbacks(7)
+        );
         health.restored(false);
         assert!(health.is_broken() && health.halt().is_none());
     }

@@ -47,7 +47,10 @@ pub enum LocalReadError {
     #[error("the local replica cannot be read, because {0}; retry later, or read through a client")]
     Unavailable(Unavailable),
     /// The read waits for this position of another cluster.
-    #[error("the position {0} belongs to another cluster, such as one that a restore has replaced; discard it")]
+    #[error(
+        "the position {0} belongs to another cluster, such as one that a restore has replaced; \
+         discard it"
+    )]
     ForeignPosition(Position),
     /// The replica has not reached this position before the read's deadline.
     #[error("the local replica has not reached the position {0} in time")]
@@ -59,7 +62,9 @@ pub enum LocalReadError {
     #[error("too many local reads are pending; retry later")]
     QueueFull,
     /// The request exceeds `limits.request_max`.
-    #[error("the request exceeds the limit of {limit} bytes; split it, or raise `limits.request_max`")]
+    #[error(
+        "the request exceeds the limit of {limit} bytes; split it, or raise `limits.request_max`"
+    )]
     TooLarge {
         /// The limit in bytes.
         limit: usize,
@@ -68,7 +73,10 @@ pub enum LocalReadError {
     #[error("the service does not classify the request as a read; send it through a client")]
     NotARead,
     /// The active version of the service would misread the requests of this build.
-    #[error("this build is incompatible with the requests of the active version {0}; retry after the upgrade")]
+    #[error(
+        "this build is incompatible with the requests of the active version {0}; retry after the \
+         upgrade"
+    )]
     Incompatible(u32),
     /// The service has refused the request with this reason.
     #[error("{0}")]
@@ -111,11 +119,18 @@ pub enum Unavailable {
 impl LocalReply {
     /// Converts the `reply` that the service has written for the read `id`.
     pub(super) fn of_request(id: LocalReadId, reply: &Reply) -> Self {
-        Self { id, result: result_of(reply).map(LocalAnswer::Reply) }
+        Self {
+            id,
+            result: result_of(reply).map(LocalAnswer::Reply),
+        }
     }
 
     /// Collects the metrics of `service` for the read `id`.
-    pub(super) fn of_metrics(id: LocalReadId, service: &dyn Machine, counters: &mut ApplierCounters) -> Self {
+    pub(super) fn of_metrics(
+        id: LocalReadId,
+        service: &dyn Machine,
+        counters: &mut ApplierCounters,
+    ) -> Self {
         let mut metrics = Box::new(Metrics::new());
         let collected = catch(|| service.metrics(&mut metrics));
         let result = match (collected, metrics.error()) {

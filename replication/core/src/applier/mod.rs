@@ -54,7 +54,9 @@ use crate::panics::catch;
 use crate::reasons::SKIPPED;
 pub use crate::restore::RestoreError;
 use crate::service::table::{Meter, scope};
-use crate::service::{Caller, Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers, time_use};
+use crate::service::{
+    Caller, Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers, time_use,
+};
 use crate::session::{Admission, Compatibility, Lookup, SessionTable};
 use crate::snapshot::SnapshotInfo;
 use crate::table::stream::{self, Destination};
@@ -73,7 +75,9 @@ pub use r2p2::wire::MESSAGE_COST;
 pub use replicated::ApplyReport;
 use replicated::{Replicated, Turn};
 use reply_writer::{ReplyWriter, Response};
-pub use scheduler::{Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time};
+pub use scheduler::{
+    Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time,
+};
 use scheduler::{Lender, Next, Retired, Scheduler, Started};
 pub use unacknowledged::{MESSAGE_BYTES_MAX, message_bytes_max};
 pub use work::{Committed, Operations, Part, SLICE, Work};
@@ -157,7 +161,10 @@ impl Applier {
             reply_writer: ReplyWriter::new(&config),
             health: Health::default(),
             pipeline: Pipeline::new(config.me, service.in_flight_max()),
-            scheduler: Scheduler::new(config.me, service.partitions().map_or(0, |_| config.workers)),
+            scheduler: Scheduler::new(
+                config.me,
+                service.partitions().map_or(0, |_| config.workers),
+            ),
             replicated: Replicated::new(service, config.settings, config.format),
             digest: None,
             local_replies: Vec::new(),
@@ -175,7 +182,10 @@ impl Applier {
     /// Returns this applier, set to keep the service's key-value tables on disk, in `store`.
     #[must_use]
     pub fn with_store(self, store: Arc<Store>) -> Self {
-        Self { tables: Destination::Disk(store), ..self }
+        Self {
+            tables: Destination::Disk(store),
+            ..self
+        }
     }
 
     /// Whether the state of the service contains a table now.
@@ -187,13 +197,20 @@ impl Applier {
     /// whether a program can load a state then needs little memory.
     #[must_use]
     pub fn without_pairs(self) -> Self {
-        Self { tables: Destination::Nowhere, ..self }
+        Self {
+            tables: Destination::Nowhere,
+            ..self
+        }
     }
 
     /// The store of the tables, if the node is durable.
     #[inline]
     pub fn store(&self) -> Option<&Arc<Store>> {
-        if let Destination::Disk(store) = &self.tables { Some(store) } else { None }
+        if let Destination::Disk(store) = &self.tables {
+            Some(store)
+        } else {
+            None
+        }
     }
 
     /// Executes one piece of work, and returns its effect. Calls `send(to, packet)` for every
@@ -216,7 +233,10 @@ impl Applier {
             self.executed_reads.get_or_insert_default().last = read.number;
         }
         if !self.health.is_sound() && !matches!(work, Work::Reset) {
-            assert!(!self.health.is_broken(), "an applier cannot go on after an error");
+            assert!(
+                !self.health.is_broken(),
+                "an applier cannot go on after an error"
+            );
             if let (Work::LocalRead { id, .. }, Some(index)) = (work, self.halted()) {
                 let result = Err(LocalReadError::Unavailable(Unavailable::Halted(index)));
                 self.local_replies.push(LocalReply { id, result });
@@ -242,31 +262,57 @@ impl Applier {
                 self.reply_writer.set_timing(None);
                 self.answer_again(&request, send)
             }
-            Work::Pull { request, index, pull } => {
-                self.reply_writer.send_pulled((&request, index, pull), &mut self.counters, send);
+            Work::Pull {
+                request,
+                index,
+                pull,
+            } => {
+                self.reply_writer
+                    .send_pulled((&request, index, pull), &mut self.counters, send);
                 Effect::Retransmitted
             }
-            Work::Retransmit { now, client, number, sack } => {
-                self.replicated.retransmit(now, client, (number, &sack), self.rounds_after, &mut |message, to| {
-                    let ApplierCounters { message_probes_sent, messages_retransmitted, .. } = &mut self.counters;
-                    *if message.number == 0 { message_probes_sent } else { messages_retransmitted } += 1;
-                    self.reply_writer.send_message(message, to, send);
-                });
+            Work::Retransmit {
+                now,
+                client,
+                number,
+                sack,
+            } => {
+                self.replicated.retransmit(
+                    now,
+                    client,
+                    (number, &sack),
+                    self.rounds_after,
+                    &mut |message, to| {
+                        let ApplierCounters {
+                            message_probes_sent,
+                            messages_retransmitted,
+                            ..
+                        } = &mut self.counters;
+                        *if message.number == 0 {
+                            message_probes_sent
+                        } else {
+                            messages_retransmitted
+                        } += 1;
+                        self.reply_writer.send_message(message, to, send);
+                    },
+                );
                 Effect::Retransmitted
             }
             Work::Probe { now, all } => {
-                self.replicated.probe(now, all, &mut self.counters, &mut |message, to| {
-                    self.reply_writer.send_message(message, to, send)
-                });
+                self.replicated
+                    .probe(now, all, &mut self.counters, &mut |message, to| {
+                        self.reply_writer.send_message(message, to, send)
+                    });
                 Effect::Retransmitted
             }
             Work::Digest => {
                 let (digest, premature) = self.replicated.digest();
                 if let Some(pair) = premature.as_ref().filter(|_| !self.has_premature_pair) {
                     tracing::error!(
-                        "version {} of the service, which is in force, cannot decode {pair}. Do not go back to its \
-                         program, which would panic there; complete the upgrade. A service must store new variants only \
-                         when `Context::version` is its own",
+                        "version {} of the service, which is in force, cannot decode {pair}. Do \
+                         not go back to its program, which would panic there; complete the \
+                         upgrade. A service must store new variants only when `Context::version` \
+                         is its own",
                         digest.version
                     );
                 }
@@ -321,11 +367,20 @@ impl Applier {
         goes_on: &mut GoesOn<'_>,
     ) -> Result<bool, ApplyPanic> {
         if !self.health.is_sound() {
-            assert!(!self.health.is_broken(), "an applier cannot go on after an error");
+            assert!(
+                !self.health.is_broken(),
+                "an applier cannot go on after an error"
+            );
             self.count(Effect::Halted);
             return Ok(true);
         }
-        let next = self.execute(committed, self.reply_writer.translation(committed.index), None, send, goes_on)?;
+        let next = self.execute(
+            committed,
+            self.reply_writer.translation(committed.index),
+            None,
+            send,
+            goes_on,
+        )?;
         committed.part.position = next.unwrap_or(committed.part.position);
         Ok(next.is_none())
     }
@@ -347,7 +402,11 @@ impl Applier {
     #[inline]
     pub fn look_ahead<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
         if self.pipeline.wants_requests(self.replicated.number()) && self.health.is_sound() {
-            self.pipeline.fill(&mut upcoming.into_iter(), &mut self.replicated, &self.health);
+            self.pipeline.fill(
+                &mut upcoming.into_iter(),
+                &mut self.replicated,
+                &self.health,
+            );
         }
     }
 
@@ -366,7 +425,11 @@ impl Applier {
         /// wait for the disk. If replies left one by one, clients would send their next requests
         /// one by one. Each request would then need its own disk sync and datagrams.
         const WHILE_COLD: Duration = Duration::from_millis(2);
-        if self.is_cold { WHILE_COLD } else { work.slice() }
+        if self.is_cold {
+            WHILE_COLD
+        } else {
+            work.slice()
+        }
     }
 
     /// Lets the service [prefetch the keys](crate::StateMachine::prefetch) of the `upcoming`
@@ -380,13 +443,18 @@ impl Applier {
         for work in upcoming {
             match work {
                 Work::Apply(committed) if committed.entry.kind == EntryKind::Request => {
-                    let is_executed =
-                        |of: &Committed| !of.entry.read_only || of.entry.replier == self.me && !of.replayed;
+                    let is_executed = |of: &Committed| {
+                        !of.entry.read_only || of.entry.replier == self.me && !of.replayed
+                    };
                     for operation in committed.split().filter(is_executed) {
                         _ = catch(|| self.service().prefetch(&operation.body));
                     }
                 }
-                Work::Query(DirectRead { body, .. }) | Work::LocalRead { query: LocalQuery::Request(body), .. } => {
+                Work::Query(DirectRead { body, .. })
+                | Work::LocalRead {
+                    query: LocalQuery::Request(body),
+                    ..
+                } => {
                     _ = catch(|| self.service().prefetch(body));
                 }
                 _ => {}
@@ -409,25 +477,52 @@ impl Applier {
         send: &mut Transmit<'_>,
         goes_on: &mut GoesOn<'_>,
     ) -> Result<Option<u8>, ApplyPanic> {
-        let Committed { index, ref entry, ref body, replayed, part, .. } = *committed;
+        let Committed {
+            index,
+            ref entry,
+            ref body,
+            replayed,
+            part,
+            ..
+        } = *committed;
         if entry.is_request() {
-            assert_eq!(body.len(), entry.request.body_len as usize, "entry {index} comes without its body");
+            assert_eq!(
+                body.len(),
+                entry.request.body_len as usize,
+                "entry {index} comes without its body"
+            );
         }
-        let (is_replier, growth) = (entry.replier == self.me && !replayed, scope::growth());
+        let is_replier = entry.replier == self.me && !replayed;
+        let growth = scope::growth();
         let _metered = self.meter.enter();
         if is_replier {
             self.reply_writer.set_timing(committed.timing());
         }
-        self.reply_writer.set_detour(translated.map(|seen| (entry.request.client, seen)));
+        self.reply_writer
+            .set_detour(translated.map(|seen| (entry.request.client, seen)));
         let time = self.replicated.begin_entry(index, entry.time);
-        let turn = Turn { index, time, is_skipped: self.health.skips_callbacks(index) };
+        let turn = Turn {
+            index,
+            time,
+            is_skipped: self.health.skips_callbacks(index),
+        };
 
         let executed = if entry.kind == EntryKind::Request {
-            let called = if part.position == 0 { self.replicated.call_back(turn, &mut self.counters) } else { Ok(()) };
+            let called = if part.position == 0 {
+                self.replicated.call_back(turn, &mut self.counters)
+            } else {
+                Ok(())
+            };
             match called {
                 Ok(()) => {
-                    let context = self.replicated.context(0, time, self.sessions().caller(&entry.request));
-                    let shared = Shared { is_replier, session: self.replicated.enter(index, &entry.request), context };
+                    let context =
+                        self.replicated
+                            .context(0, time, self.sessions().caller(&entry.request));
+                    let shared = Shared {
+                        is_replier,
+                        session: self.replicated.enter(index, &entry.request),
+                        context,
+                    };
                     self.execute_operations(shared, committed, started, send, goes_on)
                 }
                 Err(panic) => Err(self.halt_at(committed, panic)),
@@ -461,13 +556,19 @@ impl Applier {
     ) -> Result<Option<u8>, ApplyPanic> {
         let mut operations = committed.operations();
         loop {
-            let operation = operations.advance().expect("an entry ends with its last operation");
+            let operation = operations
+                .advance()
+                .expect("an entry ends with its last operation");
             let effect = match self.replicated.admit(shared.session, &operation.entry) {
                 Admission::Execute if !operation.entry.is_refused() => {
                     self.execute_request(&mut shared, operation, &mut started, send)?
                 }
                 admission => {
-                    assert!(started.is_none(), "entry {} has started, but its session refuses it", operation.index);
+                    assert!(
+                        started.is_none(),
+                        "entry {} has started, but its session refuses it",
+                        operation.index
+                    );
                     self.decline(admission, &shared, operation, send)
                 }
             };
@@ -486,11 +587,21 @@ impl Applier {
     /// counts it as executed. Queues the messages that the service has produced for clients. They
     /// are also sent if `is_replier` says that this node answers the entry.
     #[inline(always)]
-    fn conclude(&mut self, is_replier: bool, done: &Committed, effect: Effect, send: &mut Transmit<'_>) {
+    fn conclude(
+        &mut self,
+        is_replier: bool,
+        done: &Committed,
+        effect: Effect,
+        send: &mut Transmit<'_>,
+    ) {
         if self.replicated.has_new_messages() {
             let deliver: &mut replicated::Deliver<'_> =
                 &mut |message, to| self.reply_writer.send_message(message, to, send);
-            self.replicated.post(done.index, &mut self.counters, is_replier.then_some(deliver));
+            self.replicated.post(
+                done.index,
+                &mut self.counters,
+                is_replier.then_some(deliver),
+            );
         }
         if is_replier && done.entry.is_request() && !mutated!(FeedbackForgotten) {
             self.reply_writer.finished(&done.entry.request);
@@ -504,7 +615,11 @@ impl Applier {
     #[cold]
     fn halt_at(&mut self, operation: &Committed, panic: Panic) -> ApplyPanic {
         let is_in_timer = panic.cause == Cause::Timer;
-        self.health.panicked(Halt { index: operation.index, position: operation.part.position, is_in_timer });
+        self.health.panicked(Halt {
+            index: operation.index,
+            position: operation.part.position,
+            is_in_timer,
+        });
         ApplyPanic::new(operation, panic)
     }
 
@@ -525,12 +640,15 @@ impl Applier {
 
         self.replicated.call_back(turn, &mut self.counters)?;
         Ok(match entry.kind {
-            EntryKind::Request | EntryKind::Settings => unreachable!("requests and settings are handled earlier"),
+            EntryKind::Request | EntryKind::Settings => {
+                unreachable!("requests and settings are handled earlier")
+            }
             EntryKind::SessionOpen => self.open_session(turn, is_replier, entry, body, send)?,
             EntryKind::Tick => self.update_clock_and_sessions(turn, is_replier, body, send)?,
             EntryKind::TermStart => Effect::TermStart,
             EntryKind::Membership => {
-                self.reply_writer.raise_epoch(Membership::parse(body).map_or(0, |membership| membership.epoch));
+                self.reply_writer
+                    .raise_epoch(Membership::parse(body).map_or(0, |membership| membership.epoch));
                 Effect::Membership
             }
         })
@@ -554,37 +672,58 @@ impl Applier {
     /// Handles a request that is not passed to the service, because it is refused, a duplicate,
     /// expired or outside its session's window. Sends the response, if one is due.
     #[cold]
-    fn decline(&mut self, admission: Admission, shared: &Shared, of: &Committed, send: &mut Transmit<'_>) -> Effect {
-        let (index, request, is_replier) = (of.index, &of.entry.request, shared.is_replier);
+    fn decline(
+        &mut self,
+        admission: Admission,
+        shared: &Shared,
+        of: &Committed,
+        send: &mut Transmit<'_>,
+    ) -> Effect {
+        let index = of.index;
+        let request = &of.entry.request;
+        let is_replier = shared.is_replier;
         match admission {
             Admission::Execute if request.is_refused && request.is_over_quota => {
                 self.refuse_over_quota(shared, of, send)
             }
-            Admission::Execute if request.is_refused => self.refuse(shared, of, refusal::OF_PANIC, send),
+            Admission::Execute if request.is_refused => {
+                self.refuse(shared, of, refusal::OF_PANIC, send)
+            }
             Admission::Execute => {
                 self.counters.writes_forbidden += 1;
-                let compatibility = request.session.map(|session| self.sessions().compatibility(session.client));
-                let reason = refusal::of_reader(compatibility.unwrap_or_default(), &self.settings().service);
+                let compatibility = request
+                    .session
+                    .map(|session| self.sessions().compatibility(session.client));
+                let reason =
+                    refusal::of_reader(compatibility.unwrap_or_default(), &self.settings().service);
                 self.refuse(shared, of, &reason, send)
             }
-            Admission::Refuse => self.refuse(shared, of, &refusal::of_incompatibility(&self.settings().service), send),
+            Admission::Refuse => self.refuse(
+                shared,
+                of,
+                &refusal::of_incompatibility(&self.settings().service),
+                send,
+            ),
             Admission::Duplicate(remembered) => {
                 if is_replier {
                     let reply = Response::of_duplicate(&remembered, index, &mut self.counters);
-                    self.reply_writer.send(request, &reply, &mut self.counters, send);
+                    self.reply_writer
+                        .send(request, &reply, &mut self.counters, send);
                 }
                 Effect::Duplicate
             }
             Admission::Expired => {
                 if is_replier {
                     let reply = Response::empty(Some(index), Some(ReplyStatus::Expired));
-                    self.reply_writer.send(request, &reply, &mut self.counters, send);
+                    self.reply_writer
+                        .send(request, &reply, &mut self.counters, send);
                 }
                 Effect::Expired
             }
             Admission::AboveWindow => {
                 if is_replier {
-                    self.reply_writer.drop_request(request, &mut self.counters, send);
+                    self.reply_writer
+                        .drop_request(request, &mut self.counters, send);
                 }
                 Effect::AboveWindow
             }
@@ -595,30 +734,53 @@ impl Applier {
     /// Refuses, with `reason`, a committed request that its session has already accepted for
     /// execution. The session caches the refusal as the reply. So a retransmission is not executed
     /// either, even if the reason no longer applies.
-    fn refuse(&mut self, shared: &Shared, of: &Committed, reason: &str, send: &mut Transmit<'_>) -> Effect {
-        let Committed { index, ref entry, .. } = *of;
+    fn refuse(
+        &mut self,
+        shared: &Shared,
+        of: &Committed,
+        reason: &str,
+        send: &mut Transmit<'_>,
+    ) -> Effect {
+        let Committed {
+            index, ref entry, ..
+        } = *of;
         let reply = self.reply_writer.new_reply();
         reply.refuse(reason);
         self.replicated.record_reply(shared.session, of, reply);
         if shared.is_replier {
-            self.reply_writer.send_reply(&entry.request, index, &mut self.counters, send);
+            self.reply_writer
+                .send_reply(&entry.request, index, &mut self.counters, send);
         }
         Effect::Refused
     }
 
     /// Refuses a write because of the quota, unless its idempotency key shows that it was executed
     /// before. "Not executed" would then be false, so the client gets the original reply.
-    fn refuse_over_quota(&mut self, shared: &Shared, of: &Committed, send: &mut Transmit<'_>) -> Effect {
+    fn refuse_over_quota(
+        &mut self,
+        shared: &Shared,
+        of: &Committed,
+        send: &mut Transmit<'_>,
+    ) -> Effect {
         let reply = self.reply_writer.new_reply();
-        if !self.replicated.repeat_reply(&of.body, &shared.context, reply) {
+        if !self
+            .replicated
+            .repeat_reply(&of.body, &shared.context, reply)
+        {
             self.counters.writes_over_quota += 1;
-            return self.refuse(shared, of, &refusal::of_quota(self.settings().quota.bytes()), send);
+            return self.refuse(
+                shared,
+                of,
+                &refusal::of_quota(self.settings().quota.bytes()),
+                send,
+            );
         }
 
         reply_writer::finish_reply(reply, &mut self.counters);
         self.replicated.record_reply(shared.session, of, reply);
         if shared.is_replier {
-            self.reply_writer.send_reply(&of.entry.request, of.index, &mut self.counters, send);
+            self.reply_writer
+                .send_reply(&of.entry.request, of.index, &mut self.counters, send);
         }
         Effect::Duplicate
     }
@@ -629,19 +791,33 @@ impl Applier {
     #[inline(always)]
     fn execute_request(
         &mut self,
-        Shared { is_replier, session, context }: &mut Shared,
+        Shared {
+            is_replier,
+            session,
+            context,
+        }: &mut Shared,
         operation: &Committed,
         started: &mut Option<Started>,
         send: &mut Transmit<'_>,
     ) -> Result<Effect, ApplyPanic> {
-        let Committed { index, ref entry, ref body, part, .. } = *operation;
+        let Committed {
+            index,
+            ref entry,
+            ref body,
+            part,
+            ..
+        } = *operation;
         if entry.read_only && !*is_replier {
             return Ok(Effect::ReadElsewhere);
         }
         context.index = self.replicated.number() + 1;
         // A job has answered its client when it was complete.
         let replies = *is_replier && started.is_none();
-        let mut effect = if entry.read_only { Effect::Queried } else { Effect::Wrote };
+        let mut effect = if entry.read_only {
+            Effect::Queried
+        } else {
+            Effect::Wrote
+        };
         let reply = self.reply_writer.new_reply();
         if started.is_some() {
             if let Some(Started::Write(mut job)) = started.take() {
@@ -656,7 +832,13 @@ impl Applier {
             skip(operation, reply);
             effect = Effect::Skipped;
         } else if entry.read_only {
-            query(self.replicated.service(), (index, context), body, reply, &mut self.counters)
+            query(
+                self.replicated.service(),
+                (index, context),
+                body,
+                reply,
+                &mut self.counters,
+            )
         } else if let Err(panic) = self.replicated.write(*context, body, reply) {
             return Err(self.halt_at(operation, panic));
         }
@@ -665,7 +847,8 @@ impl Applier {
             self.replicated.record_reply(*session, operation, reply);
         }
         if replies {
-            self.reply_writer.send_reply(&entry.request, index, &mut self.counters, send);
+            self.reply_writer
+                .send_reply(&entry.request, index, &mut self.counters, send);
         }
         Ok(effect)
     }
@@ -684,14 +867,26 @@ impl Applier {
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
         let (compatibility, difference) = Compatibility::of(client_hello, &self.settings().service);
-        let client = self.replicated.open_session(turn.index, entry, compatibility);
+        let client = self
+            .replicated
+            .open_session(turn.index, entry, compatibility);
         self.counters.sessions_of_other_services += u64::from(!compatibility.fits());
         if is_replier && let Some(nonce) = entry.request.session {
-            let request = RequestHead { session: Some(Session { client, ..nonce }), ..entry.request };
-            let Settings { ref service, reply_max, .. } = *self.settings();
-            let rejection =
-                difference.map(|difference| refusal::of_client_hello(client_hello.len(), &difference, service));
-            let rejection = rejection.filter(|rejection| rejection.len() <= reply_max).unwrap_or_default();
+            let request = RequestHead {
+                session: Some(Session { client, ..nonce }),
+                ..entry.request
+            };
+            let Settings {
+                ref service,
+                reply_max,
+                ..
+            } = *self.settings();
+            let rejection = difference.map(|difference| {
+                refusal::of_client_hello(client_hello.len(), &difference, service)
+            });
+            let rejection = rejection
+                .filter(|rejection| rejection.len() <= reply_max)
+                .unwrap_or_default();
             self.reply_writer.send(
                 &request,
                 &Response::of_opening(client, rejection.as_bytes()),
@@ -716,12 +911,17 @@ impl Applier {
     ) -> Result<Effect, Panic> {
         let tick_entry = TickEntry::parse(body).expect("the node core has parsed the tick entry");
         if let Some(zero) = tick_entry.clock {
-            self.replicated.correct_clock(turn, zero, tick_entry.goes_back);
+            self.replicated
+                .correct_clock(turn, zero, tick_entry.goes_back);
         }
         for update in tick_entry.updates {
             let was_open = self.replicated.update_session(turn.index, &update);
             if is_replier {
-                let session = Some(Session { client: update.client, seq: 0, first_unacked: update.number.into() });
+                let session = Some(Session {
+                    client: update.client,
+                    seq: 0,
+                    first_unacked: update.number.into(),
+                });
                 let request = RequestHead {
                     client: update.address,
                     rid: update.rid,
@@ -729,8 +929,12 @@ impl Applier {
                     session,
                     ..RequestHead::NONE
                 };
-                let reply = Response::empty(Some(turn.index), (!was_open).then_some(ReplyStatus::Expired));
-                self.reply_writer.send(&request, &reply, &mut self.counters, send);
+                let reply = Response::empty(
+                    Some(turn.index),
+                    (!was_open).then_some(ReplyStatus::Expired),
+                );
+                self.reply_writer
+                    .send(&request, &reply, &mut self.counters, send);
                 self.reply_writer.finished(&request);
             }
         }
@@ -750,23 +954,38 @@ impl Applier {
         if !self.sessions().may_read_directly(request) {
             return self.answer_again(request, send);
         }
-        if guard!("read-before-due-timer", read.misses_deadline(self.replicated.next_due())) {
+        if guard!(
+            "read-before-due-timer",
+            read.misses_deadline(self.replicated.next_due())
+        ) {
             return self.postpone(read.clone());
         }
 
         let index = self.applied();
         let sessions = self.sessions();
-        let context = self.replicated.context(self.replicated.number(), sessions.time(), sessions.caller(request));
+        let context = self.replicated.context(
+            self.replicated.number(),
+            sessions.time(),
+            sessions.caller(request),
+        );
         let reply = self.reply_writer.new_reply();
-        let ((), expiry) =
-            time_use::observe(|| query(self.replicated.service(), (index, &context), body, reply, &mut self.counters));
+        let ((), expiry) = time_use::observe(|| {
+            query(
+                self.replicated.service(),
+                (index, &context),
+                body,
+                reply,
+                &mut self.counters,
+            )
+        });
         if guard!("read-with-stale-time", read.has_stale_reply(expiry)) {
             return self.postpone(read.clone());
         }
 
         if !reply.needs_entry() {
             reply_writer::finish_reply(reply, &mut self.counters);
-            self.reply_writer.send_reply(request, index, &mut self.counters, send);
+            self.reply_writer
+                .send_reply(request, index, &mut self.counters, send);
         }
         self.count(Effect::Queried)
     }
@@ -775,7 +994,10 @@ impl Applier {
     /// clock instead could show a value as expired that comes back after a failover.
     #[cold]
     fn postpone(&mut self, read: DirectRead) -> Effect {
-        self.executed_reads.get_or_insert_default().postponed.push(read);
+        self.executed_reads
+            .get_or_insert_default()
+            .postponed
+            .push(read);
         Effect::ReadPostponed
     }
 
@@ -783,8 +1005,12 @@ impl Applier {
     #[inline(never)]
     fn read_locally(&mut self, id: LocalReadId, asked: &LocalQuery) -> Effect {
         let local_reply = match asked {
-            LocalQuery::Request(body) => LocalReply::of_request(id, self.query_as(Caller::NONE, body)),
-            LocalQuery::Metrics => LocalReply::of_metrics(id, self.replicated.service(), &mut self.counters),
+            LocalQuery::Request(body) => {
+                LocalReply::of_request(id, self.query_as(Caller::NONE, body))
+            }
+            LocalQuery::Metrics => {
+                LocalReply::of_metrics(id, self.replicated.service(), &mut self.counters)
+            }
         };
 
         self.local_replies.push(local_reply);
@@ -801,16 +1027,27 @@ impl Applier {
     /// After an error of this applier, or while scheduled work is pending or an entry is partly
     /// executed.
     pub fn read_as_operator(&mut self, request: &Bytes) -> Result<Bytes, LocalReadError> {
-        assert!(self.health.is_sound() && self.is_at_index(), "only the state after a whole entry can be read");
+        assert!(
+            self.health.is_sound() && self.is_at_index(),
+            "only the state after a whole entry can be read"
+        );
         local::result_of(self.query_as(Caller::OPERATOR, request))
     }
 
     #[inline]
     fn query_as(&mut self, caller: Caller, body: &Bytes) -> &Reply {
         let index = self.applied();
-        let context = self.replicated.context(self.replicated.number(), self.sessions().time(), caller);
+        let context =
+            self.replicated
+                .context(self.replicated.number(), self.sessions().time(), caller);
         let reply = self.reply_writer.new_reply();
-        query(self.replicated.service(), (index, &context), body, reply, &mut self.counters);
+        query(
+            self.replicated.service(),
+            (index, &context),
+            body,
+            reply,
+            &mut self.counters,
+        );
         reply_writer::finish_reply(reply, &mut self.counters);
         reply
     }
@@ -818,21 +1055,31 @@ impl Applier {
     /// Answers a retransmitted request with the reply that is cached in the session table, if there
     /// is one. The retransmission has no log entry, so it must not change the table.
     fn answer_again(&mut self, request: &RequestHead, send: &mut Transmit<'_>) -> Effect {
-        let Some(session) = request.session else { return self.count(Effect::NoCachedReply) };
-        let lookup = self.sessions().lookup(session.client, request.key, session.seq);
+        let Some(session) = request.session else {
+            return self.count(Effect::NoCachedReply);
+        };
+        let lookup = self
+            .sessions()
+            .lookup(session.client, request.key, session.seq);
         let reply = match &lookup {
-            Lookup::Executed(remembered) => Response::of_duplicate(remembered, self.last_begun(), &mut self.counters),
+            Lookup::Executed(remembered) => {
+                Response::of_duplicate(remembered, self.last_begun(), &mut self.counters)
+            }
             // Sessions that are yet to be opened are unknown too. Their ids are greater than the
             // applied index.
             Lookup::NoSession if (1..=self.applied()).contains(&session.client) => {
                 Response::empty(None, Some(ReplyStatus::Expired))
             }
             Lookup::NotExecuted | Lookup::BelowWindow | Lookup::NoSession => {
-                guard!("unopened-session-called-expired", matches!(lookup, Lookup::NoSession));
+                guard!(
+                    "unopened-session-called-expired",
+                    matches!(lookup, Lookup::NoSession)
+                );
                 return self.count(Effect::NoCachedReply);
             }
         };
-        self.reply_writer.send(request, &reply, &mut self.counters, send);
+        self.reply_writer
+            .send(request, &reply, &mut self.counters, send);
         self.reply_writer.finished(request);
         self.count(Effect::ReplyRetransmitted)
     }
@@ -847,8 +1094,15 @@ impl Applier {
     /// scheduler, or later. Returns [`Route::Wait`] if `upcoming` is empty.
     #[inline]
     pub fn route<'a>(&mut self, mut upcoming: impl Iterator<Item = &'a Work>) -> Route {
-        let Some(work) = upcoming.next() else { return Route::Wait };
-        if self.workers() == 0 || self.replicated.partitions().is_none_or(|of| self.scheduler.is_bypassed(of, work)) {
+        let Some(work) = upcoming.next() else {
+            return Route::Wait;
+        };
+        if self.workers() == 0
+            || self
+                .replicated
+                .partitions()
+                .is_none_or(|of| self.scheduler.is_bypassed(of, work))
+        {
             return Route::Now;
         }
         let (scheduler, mut lender) = self.lender();
@@ -860,8 +1114,13 @@ impl Applier {
     /// that ticket exactly once, in [`Step::Executed`] or in a job for a worker thread, unless the
     /// work fails.
     pub fn schedule(&mut self, work: Work, plan: Plan) -> Ticket {
-        let translated = if let Work::Apply(entry) = &work { self.reply_writer.translation(entry.index) } else { None };
-        self.scheduler.push(self.replicated.sessions(), (work, plan), translated)
+        let translated = if let Work::Apply(entry) = &work {
+            self.reply_writer.translation(entry.index)
+        } else {
+            None
+        };
+        self.scheduler
+            .push(self.replicated.sessions(), (work, plan), translated)
     }
 
     /// Advances the parallel execution of requests by one step, if possible now: starts or executes
@@ -875,7 +1134,9 @@ impl Applier {
             return Ok(None);
         }
         let (scheduler, mut lender) = self.lender();
-        let Some(mut next) = scheduler.next(&mut lender) else { return Ok(None) };
+        let Some(mut next) = scheduler.next(&mut lender) else {
+            return Ok(None);
+        };
         if let Next::Run(job) | Next::Dispatch(job) = &mut next {
             job.complete_context(&mut self.replicated, &self.meter);
         }
@@ -903,16 +1164,29 @@ impl Applier {
         if let Some(reply) = job.local_reply() {
             self.local_replies.push(reply);
         }
-        self.scheduler.complete(self.replicated.partitions_and_sessions().0, job);
+        self.scheduler
+            .complete(self.replicated.partitions_and_sessions().0, job);
     }
 
     /// Removes the oldest work from the parallel scheduler's queue, and executes it. If a worker
     /// thread has already run the request, performs only the remaining steps.
     fn retire(&mut self, send: &mut Transmit<'_>) -> Result<Step, ApplyPanic> {
-        let Retired { ticket, cost, work, translated, started } = self.scheduler.pop();
-        let step = if started.is_some() { Step::Retired } else { Step::Executed(ticket, cost) };
+        let Retired {
+            ticket,
+            cost,
+            work,
+            translated,
+            started,
+        } = self.scheduler.pop();
+        let step = if started.is_some() {
+            Step::Retired
+        } else {
+            Step::Executed(ticket, cost)
+        };
         match work {
-            Work::Query(read) if started.is_some() => self.executed_reads.get_or_insert_default().last = read.number,
+            Work::Query(read) if started.is_some() => {
+                self.executed_reads.get_or_insert_default().last = read.number
+            }
             Work::LocalRead { .. } if started.is_some() => _ = self.count(Effect::ReadLocally),
             Work::Apply(operation) if self.health.is_sound() => {
                 self.execute(&operation, translated, started, send, &mut |_, _, _| true)?;
@@ -923,10 +1197,24 @@ impl Applier {
     }
 
     fn lender(&mut self) -> (&mut Scheduler, Lender<'_>) {
-        let (applied, reply_max) = ((self.applied(), self.replicated.number()), self.settings().reply_max);
+        let applied = (self.applied(), self.replicated.number());
+        let reply_max = self.settings().reply_max;
         let (service, sessions) = self.replicated.partitions_and_sessions();
-        let (health, counters, origin) = (&self.health, &mut self.counters, self.reply_writer.origin());
-        (&mut self.scheduler, Lender { service, sessions, health, counters, applied, reply_max, origin })
+        let health = &self.health;
+        let counters = &mut self.counters;
+        let origin = self.reply_writer.origin();
+        (
+            &mut self.scheduler,
+            Lender {
+                service,
+                sessions,
+                health,
+                counters,
+                applied,
+                reply_max,
+                origin,
+            },
+        )
     }
 
     /// Returns a copy of the current replicated state, which another thread can write as a
@@ -936,9 +1224,18 @@ impl Applier {
     /// After an error of this applier, or while scheduled work is pending or an entry is partly
     /// executed.
     pub fn freeze(&self) -> Frozen {
-        assert!(self.health.is_sound(), "there is no state to snapshot after an error");
-        assert!(self.is_at_index(), "a snapshot waits for all scheduled work, and for the end of a bundle");
-        self.replicated.freeze((self.table_growth, self.store().map_or(0, |store| store.generation())))
+        assert!(
+            self.health.is_sound(),
+            "there is no state to snapshot after an error"
+        );
+        assert!(
+            self.is_at_index(),
+            "a snapshot waits for all scheduled work, and for the end of a bundle"
+        );
+        self.replicated.freeze((
+            self.table_growth,
+            self.store().map_or(0, |store| store.generation()),
+        ))
     }
 
     /// Returns the present state as bytes, as [`Applier::freeze`] would write it.
@@ -947,7 +1244,9 @@ impl Applier {
     /// As for `freeze`, and if the service panics or fails to write its state.
     pub fn snapshot(&self) -> Vec<u8> {
         let mut to = Vec::new();
-        Box::new(self.freeze()).write(&mut to).expect("writing to a vector cannot fail");
+        Box::new(self.freeze())
+            .write(&mut to)
+            .expect("writing to a vector cannot fail");
         to
     }
 
@@ -990,8 +1289,13 @@ impl Applier {
         tables: Vec<ByteTable>,
         (version, from): (u16, &mut dyn Read),
     ) -> Result<(), RestoreError> {
-        assert!(!self.health.is_broken(), "an applier cannot go on after an error");
-        let head = Head::read((version, from), self.applied(), |service| self.replicated.check_fit(service))?;
+        assert!(
+            !self.health.is_broken(),
+            "an applier cannot go on after an error"
+        );
+        let head = Head::read((version, from), self.applied(), |service| {
+            self.replicated.check_fit(service)
+        })?;
         let recount_tables = stream::recounter(&tables, &self.tables);
         // The node core takes checkpoints only for a service whose tables have grown.
         self.table_growth += u64::from(!tables.is_empty());
@@ -1037,7 +1341,10 @@ impl Applier {
     /// Returns to the state before the first entry.
     fn reset(&mut self) -> Effect {
         if let Err(error) = self.replicated.reset() {
-            tracing::error!(error, "the service cannot restore its initial state; start this node again");
+            tracing::error!(
+                error,
+                "the service cannot restore its initial state; start this node again"
+            );
             return Effect::Halted;
         }
         self.reply_writer.follow(self.replicated.settings());
@@ -1057,7 +1364,11 @@ impl Applier {
         self.pipeline.check(self.replicated.number())?;
         self.scheduler.check(self.applied())?;
         // A panic leaves an entry half applied.
-        if self.health.is_sound() { self.replicated.check() } else { Ok(()) }
+        if self.health.is_sound() {
+            self.replicated.check()
+        } else {
+            Ok(())
+        }
     }
 
     /// Index of the last applied entry.
@@ -1129,7 +1440,11 @@ impl Applier {
     /// service provides no state hash or has panicked. Also `None` while scheduled work is
     /// unfinished, or an entry with several operations is partly executed.
     pub fn state_hash(&self) -> Option<u64> {
-        if self.halt().is_none() && self.is_at_index() { self.replicated.state_hash() } else { None }
+        if self.halt().is_none() && self.is_at_index() {
+            self.replicated.state_hash()
+        } else {
+            None
+        }
     }
 
     /// Looks for a table row that the service version in force in the cluster could not decode.
@@ -1139,7 +1454,11 @@ impl Applier {
     /// Like [`Self::state_hash`], this also returns `None` after a panic of the service, or while a
     /// log entry is only partly executed.
     pub fn premature_pair(&self) -> Option<String> {
-        if self.halt().is_none() && self.is_at_index() { self.replicated.premature_pair() } else { None }
+        if self.halt().is_none() && self.is_at_index() {
+            self.replicated.premature_pair()
+        } else {
+            None
+        }
     }
 
     /// Whether the service's state is exactly that after the applied index: no scheduled work is

@@ -29,7 +29,11 @@ impl Numbering {
     /// Returns the numbering of operations after the entry at `applied`, for a log without bundles
     /// (entries with several operations). Each operation's number is then its log index.
     pub(super) const fn plain(applied: LogIndex, timeline: Timeline) -> Self {
-        Self { last: applied, timeline, token_offset: 0 }
+        Self {
+            last: applied,
+            timeline,
+            token_offset: 0,
+        }
     }
 
     #[inline]
@@ -78,7 +82,11 @@ impl Numbering {
             let number = index + (self.last - applied);
             let offset = std::mem::take(&mut self.token_offset);
             let is_counted = self.timeline == former && number == index && offset == 0;
-            let reached = if is_counted { 0 } else { self.timeline.token(number).saturating_add(offset) };
+            let reached = if is_counted {
+                0
+            } else {
+                self.timeline.token(number).saturating_add(offset)
+            };
             guard!("token-falls-in-new-timeline", reached > token);
             next.with_beginning((number, token.max(reached)))
         };
@@ -89,13 +97,19 @@ impl Numbering {
     /// run ahead because a log entry with several operations uses one index, but one token per
     /// operation, and because callbacks use tokens too.
     pub(super) const fn token_surplus(&self, applied: LogIndex, of_settings: Timeline) -> u64 {
-        self.timeline.token(self.last).saturating_sub(of_settings.token(applied)) + self.token_offset
+        self.timeline
+            .token(self.last)
+            .saturating_sub(of_settings.token(applied))
+            + self.token_offset
     }
 
     /// Returns this numbering's part of the state hash, which is 0 while tokens follow the log
     /// index.
     pub(super) const fn hash(&self, applied: LogIndex, of_settings: Timeline) -> u64 {
-        self.timeline.token(self.last).wrapping_sub(of_settings.token(applied)).wrapping_add(self.token_offset)
+        self.timeline
+            .token(self.last)
+            .wrapping_sub(of_settings.token(applied))
+            .wrapping_add(self.token_offset)
     }
 
     /// Returns the values that a snapshot stores: the number of the last operation, and the number
@@ -112,14 +126,21 @@ impl Numbering {
     }
 
     /// Reverses [`to_numbers`](Self::to_numbers). Returns `None` if the values are invalid.
-    pub(super) fn from_numbers(numbers: &[u64], of_settings: Timeline) -> Option<(Self, PartitionTokens)> {
+    pub(super) fn from_numbers(
+        numbers: &[u64],
+        of_settings: Timeline,
+    ) -> Option<(Self, PartitionTokens)> {
         let (&[last, first, token], offsets) = numbers.split_first_chunk()?;
         if last >= NUMBER_MAX || offsets.iter().any(|offset| *offset >= NUMBER_MAX) {
             return None;
         }
         let (&token_offset, of_partitions) = offsets.split_first().unwrap_or((&0, &[]));
 
-        let numbering = Self { last, timeline: of_settings.with_beginning((first, token)), token_offset };
+        let numbering = Self {
+            last,
+            timeline: of_settings.with_beginning((first, token)),
+            token_offset,
+        };
         Some((numbering, PartitionTokens::from_numbers(of_partitions)?))
     }
 }
@@ -141,16 +162,34 @@ mod tests {
         numbering.follow(0, Timeline::default(), first);
         // Entry 1, and a bundle of 30 operations.
         (0..31).for_each(|_| numbering.advance());
-        assert_eq!((numbering.timeline().token(31), numbering.token_surplus(2, first)), (130, 29));
+        assert_eq!(
+            (
+                numbering.timeline().token(31),
+                numbering.token_surplus(2, first)
+            ),
+            (130, 29)
+        );
         for (clock, token) in [(110, 131), (500, 500)] {
-            let (mut numbering, second) = (numbering, begin(first, 3, clock));
+            let mut numbering = numbering;
+            let second = begin(first, 3, clock);
             numbering.follow(2, first, second);
             assert!(numbering.timeline().begins_at(32) && numbering.timeline().token(32) == token);
             numbering.follow(2, second, second.with_lease_wait_s(7));
-            assert_eq!((numbering.timeline().token(32), numbering.timeline().lease_wait_s()), (token, 7));
+            assert_eq!(
+                (
+                    numbering.timeline().token(32),
+                    numbering.timeline().lease_wait_s()
+                ),
+                (token, 7)
+            );
             numbering.take_token();
             let numbers = numbering.to_numbers(&PartitionTokens::default());
-            assert_eq!(Numbering::from_numbers(&numbers, second.with_lease_wait_s(7)).unwrap().0, numbering);
+            assert_eq!(
+                Numbering::from_numbers(&numbers, second.with_lease_wait_s(7))
+                    .unwrap()
+                    .0,
+                numbering
+            );
         }
     }
 }

@@ -34,7 +34,11 @@ pub(super) struct Pipeline {
 
 impl Pipeline {
     pub(super) fn new(me: NodeId, depth: usize) -> Self {
-        Self { me, depth, begun: 0 }
+        Self {
+            me,
+            depth,
+            begun: 0,
+        }
     }
 
     /// Whether the service ever begins a request before the preceding log entries are applied.
@@ -62,7 +66,10 @@ impl Pipeline {
     /// the violated invariant.
     pub(super) fn check(&self, executed: u64) -> Result<(), String> {
         let fits = self.begun <= executed + self.depth as u64;
-        invariant!(fits, "at most IN_FLIGHT_MAX requests have begun and are not complete");
+        invariant!(
+            fits,
+            "at most IN_FLIGHT_MAX requests have begun and are not complete"
+        );
         Ok(())
     }
 
@@ -77,16 +84,41 @@ impl Pipeline {
         let due = replicated.next_due();
         let mut time = replicated.sessions().time();
         let mut earlier: Vec<Session> = Vec::new();
-        let entries = upcoming.map_while(|work| if let Work::Apply(entry) = work { Some(entry) } else { None });
-        for (operation, number) in entries.flat_map(Committed::split).take(self.depth).zip(replicated.number() + 1..) {
-            let Committed { index, ref entry, ref body, replayed, .. } = operation;
+        let entries = upcoming.map_while(|work| {
+            if let Work::Apply(entry) = work {
+                Some(entry)
+            } else {
+                None
+            }
+        });
+        for (operation, number) in entries
+            .flat_map(Committed::split)
+            .take(self.depth)
+            .zip(replicated.number() + 1..)
+        {
+            let Committed {
+                index,
+                ref entry,
+                ref body,
+                replayed,
+                ..
+            } = operation;
             time = time.max(entry.time);
-            if entry.kind != EntryKind::Request || entry.is_refused() || health.skips(index) || time >= due {
+            if entry.kind != EntryKind::Request
+                || entry.is_refused()
+                || health.skips(index)
+                || time >= due
+            {
                 return;
             }
             if let Some(session) = entry.request.session {
-                let is_excluded = earlier.iter().any(|other| excludes(other, &session)) && !mutated!(CopiesBegun);
-                if is_excluded || !replicated.sessions().would_admit(session, entry.request.key) {
+                let is_excluded =
+                    earlier.iter().any(|other| excludes(other, &session)) && !mutated!(CopiesBegun);
+                if is_excluded
+                    || !replicated
+                        .sessions()
+                        .would_admit(session, entry.request.key)
+                {
                     return;
                 }
                 earlier.push(session);

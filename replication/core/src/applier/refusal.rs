@@ -10,8 +10,8 @@ use crate::session::Compatibility;
 
 /// Error text for a request that made the service panic on the leader, while it was decoded or
 /// classified as a read or write.
-pub(super) const OF_PANIC: &str =
-    "the service has panicked when it decoded or classified this request; the log of the leader has the message";
+pub(super) const OF_PANIC: &str = "the service has panicked when it decoded or classified this \
+                                   request; the log of the leader has the message";
 
 /// Maximum length in bytes of the rejection text in the reply to a ClientHello (the request that
 /// opens a session).
@@ -30,20 +30,26 @@ pub(super) fn of_reader(compatibility: Compatibility, in_force: &Descriptor) -> 
         return format!("{ONLY_READS}, and the service does not take this request for a read");
     }
     format!(
-        "{}, which does not know this request as a read; if it is a newer read, repeat it after the upgrade, and if \
-         it is a write, use a key that permits more than reads",
+        "{}, which does not know this request as a read; if it is a newer read, repeat it after \
+         the upgrade, and if it is a write, use a key that permits more than reads",
         cluster_runs(in_force)
     )
 }
 
 pub(super) fn of_quota(bytes: u64) -> String {
-    format!("{OVER_QUOTA} of {bytes} bytes; delete data, or raise the quota with larger disks or `cluster quota`")
+    format!(
+        "{OVER_QUOTA} of {bytes} bytes; delete data, or raise the quota with larger disks or \
+         `cluster quota`"
+    )
 }
 
 /// Returns the error text with which a node refuses the requests of an incompatible client. The
 /// text names `in_force`, the service version that the cluster runs.
 pub(super) fn of_incompatibility(in_force: &Descriptor) -> String {
-    format!("{}; use a client that was built for that", cluster_runs(in_force))
+    format!(
+        "{}; use a client that was built for that",
+        cluster_runs(in_force)
+    )
 }
 
 /// Returns the text that tells a client why it is incompatible with the running service version
@@ -53,9 +59,16 @@ pub(super) fn of_incompatibility(in_force: &Descriptor) -> String {
 /// It is truncated to a limit that depends on `len`, the length of the client's handshake message
 /// (ClientHello).
 pub(super) fn of_client_hello(len: usize, difference: &str, in_force: &Descriptor) -> String {
-    let mut reason = format!("{}. The difference: {difference}", of_incompatibility(in_force));
+    let mut reason = format!(
+        "{}. The difference: {difference}",
+        of_incompatibility(in_force)
+    );
     let len_max = (len + REJECTION_EXCESS_MAX).min(REJECTION_LEN_MAX);
-    reason.truncate((0..=len_max).rfind(|at| reason.is_char_boundary(*at)).unwrap_or(0));
+    reason.truncate(
+        (0..=len_max)
+            .rfind(|at| reason.is_char_boundary(*at))
+            .unwrap_or(0),
+    );
     reason
 }
 
@@ -63,6 +76,9 @@ fn cluster_runs(in_force: &Descriptor) -> String {
     match in_force.version() {
         // Mode `unreplicated` has no log that states a version.
         0 => format!("the node runs the service `{}`", in_force.name()),
-        version => format!("the cluster runs version {version} of the service `{}`", in_force.name()),
+        version => format!(
+            "the cluster runs version {version} of the service `{}`",
+            in_force.name()
+        ),
     }
 }

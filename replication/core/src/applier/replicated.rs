@@ -25,8 +25,9 @@ use crate::panics::catch;
 use crate::restore::RestoreError;
 use crate::service::table::scope;
 use crate::service::{
-    AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, PartitionScope, PartitionSet,
-    PartitionTokens, Partitions, QueryContext, Reply, Seed, Timeline, Timers, UnixTime,
+    AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, PartitionScope,
+    PartitionSet, PartitionTokens, Partitions, QueryContext, Reply, Seed, Timeline, Timers,
+    UnixTime,
 };
 use crate::session::{Admission, Compatibility, SessionTable};
 use crate::table::{ByteTable, Summary};
@@ -227,7 +228,12 @@ impl Replicated {
     /// sessions. The sessions decide whether a request may start before the preceding log entries
     /// are applied.
     pub(super) fn partitions_and_sessions(&mut self) -> (&mut dyn Partitions, &mut SessionTable) {
-        (self.service.partitions().expect("only a service with partitions has workers"), &mut self.sessions)
+        (
+            self.service
+                .partitions()
+                .expect("only a service with partitions has workers"),
+            &mut self.sessions,
+        )
     }
 
     /// Returns what the node needs to know about this state, such as when the next timer or session
@@ -238,7 +244,9 @@ impl Replicated {
             clock: self.clock,
             has_messages: self.unacknowledged.is_awaiting(),
             has_timers: !self.effects.timers.is_empty(),
-            token_surplus: self.numbering.token_surplus(self.applied, self.settings.timeline)
+            token_surplus: self
+                .numbering
+                .token_surplus(self.applied, self.settings.timeline)
                 + self.effects.tokens.highest(),
             is_cold: false,
             table_growth: 0,
@@ -248,7 +256,12 @@ impl Replicated {
 
     /// The log time at which the next timer fires or the next session expires.
     pub(super) fn next_due(&mut self) -> Instant {
-        let due = self.sessions.next_expiry().into_iter().chain(self.effects.timers.next()).min();
+        let due = self
+            .sessions
+            .next_expiry()
+            .into_iter()
+            .chain(self.effects.timers.next())
+            .min();
         due.unwrap_or(Instant::FAR_FUTURE)
     }
 
@@ -257,7 +270,11 @@ impl Replicated {
     /// timestamp of its log entry.
     pub(super) fn context(&self, number: u64, now: Instant, caller: Caller) -> QueryContext {
         // Without a log (mode `unreplicated`) the version of the program is in force.
-        let version = if self.has_log() { self.settings.service_version() } else { self.program };
+        let version = if self.has_log() {
+            self.settings.service_version()
+        } else {
+            self.program
+        };
         QueryContext {
             index: number,
             now,
@@ -291,7 +308,11 @@ impl Replicated {
     /// Returns the time on that clock, which never decreases and so may be later than `time`. The
     /// first entry of a term may have time 0, and a damaged message may name any earlier time.
     pub(super) fn begin_entry(&mut self, index: LogIndex, time: Instant) -> Instant {
-        assert_eq!(index, self.applied + 1, "entries are applied in the order of the log");
+        assert_eq!(
+            index,
+            self.applied + 1,
+            "entries are applied in the order of the log"
+        );
         self.sessions.advance(time)
     }
 
@@ -311,7 +332,11 @@ impl Replicated {
     /// docs/internals/protocol/services.md#session-updates). It first tells the service which
     /// client sessions have ended, and then fires the due timers.
     #[inline]
-    pub(super) fn call_back(&mut self, turn: Turn, counters: &mut ApplierCounters) -> Result<(), Panic> {
+    pub(super) fn call_back(
+        &mut self,
+        turn: Turn,
+        counters: &mut ApplierCounters,
+    ) -> Result<(), Panic> {
         if self.sessions.has_ended() {
             self.close_sessions(turn, counters)?;
         }
@@ -331,9 +356,10 @@ impl Replicated {
                 warn_at = u64::MAX;
                 tracing::warn!(
                     index = turn.index,
-                    "timers that are due together have written over {} MiB to tables, and all of it stays in memory \
-                     until the last one has fired. If the node runs out of memory, give it more to get past this \
-                     entry. To prevent that, let one timer handle the deadlines in small batches",
+                    "timers that are due together have written over {} MiB to tables, and all of \
+                     it stays in memory until the last one has fired. If the node runs out of \
+                     memory, give it more to get past this entry. To prevent that, let one timer \
+                     handle the deadlines in small batches",
                     BURST_BYTES >> 20
                 );
             }
@@ -343,14 +369,20 @@ impl Replicated {
             {
                 partitions.drop_timer(id, &mut self.effects.timers);
             }
-            self.run(turn, Cause::Timer, |service, context| service.timer(id, context))?;
+            self.run(turn, Cause::Timer, |service, context| {
+                service.timer(id, context)
+            })?;
         }
         Ok(())
     }
 
     /// For each client session that has ended, drops the messages that its client has not
     /// acknowledged, and notifies the service.
-    pub(super) fn close_sessions(&mut self, turn: Turn, counters: &mut ApplierCounters) -> Result<(), Panic> {
+    pub(super) fn close_sessions(
+        &mut self,
+        turn: Turn,
+        counters: &mut ApplierCounters,
+    ) -> Result<(), Panic> {
         while let Some((client, reason)) = self.sessions.take_ended() {
             self.unacknowledged.forget(client);
             counters.sessions_ended += 1;
@@ -363,9 +395,24 @@ impl Replicated {
 
     /// Opens the session that the entry at `index` requests, and returns its id. That may evict
     /// another session.
-    pub(super) fn open_session(&mut self, index: LogIndex, entry: &Entry, compatibility: Compatibility) -> u64 {
-        let RequestHead { client, key, session, .. } = entry.request;
-        let id = self.sessions.open_with_terms(index, entry.time, (client, key), SessionTerms::of(session));
+    pub(super) fn open_session(
+        &mut self,
+        index: LogIndex,
+        entry: &Entry,
+        compatibility: Compatibility,
+    ) -> u64 {
+        let RequestHead {
+            client,
+            key,
+            session,
+            ..
+        } = entry.request;
+        let id = self.sessions.open_with_terms(
+            index,
+            entry.time,
+            (client, key),
+            SessionTerms::of(session),
+        );
         self.sessions.set_compatibility(id, compatibility);
         id
     }
@@ -376,7 +423,9 @@ impl Replicated {
         if self.sessions.is_hidden(client) {
             return Ok(());
         }
-        self.run(turn, Cause::SessionStart, |service, context| service.session_opened(ClientId(client), context))
+        self.run(turn, Cause::SessionStart, |service, context| {
+            service.session_opened(ClientId(client), context)
+        })
     }
 
     /// After an upgrade from the service version `former`, checks again whether each session's
@@ -387,7 +436,9 @@ impl Replicated {
             return Ok(());
         }
         let fit_at_last = self.sessions.change_version(former, &self.settings.service);
-        fit_at_last.into_iter().try_for_each(|client| self.announce_session(turn, client))
+        fit_at_last
+            .into_iter()
+            .try_for_each(|client| self.announce_session(turn, client))
     }
 
     /// Runs `callback`, which notifies the service of a timer or of the start or end of a session.
@@ -409,16 +460,21 @@ impl Replicated {
         }
 
         let mut context = Context::new(at, &mut self.effects);
-        catch(|| callback(&mut *self.service, &mut context)).map_err(|message| Panic { cause, message })
+        catch(|| callback(&mut *self.service, &mut context))
+            .map_err(|message| Panic { cause, message })
     }
 
     /// Executes a client's update of its session: keeps the session alive, drops the acknowledged
     /// messages, and ends it if the client asks for that. Returns whether the session was open.
     pub(super) fn update_session(&mut self, index: LogIndex, update: &SessionUpdate) -> bool {
-        if !self.sessions.keep_alive((update.client, update.key), index, update.address) {
+        if !self
+            .sessions
+            .keep_alive((update.client, update.key), index, update.address)
+        {
             return false;
         }
-        self.unacknowledged.acknowledge(update.client, update.acknowledged);
+        self.unacknowledged
+            .acknowledge(update.client, update.acknowledged);
         if let Some(end) = update.end {
             self.sessions.close(update.client, end);
         }
@@ -452,57 +508,84 @@ impl Replicated {
 
     fn begin_timeline(&mut self, next: Timeline) {
         self.numbering.absorb(&mut self.effects.tokens);
-        self.numbering.follow(self.applied, self.settings.timeline, next);
+        self.numbering
+            .follow(self.applied, self.settings.timeline, next);
         self.settings.timeline = next;
     }
 
     /// Applies the log entry at `index`, which changes the cluster settings. Client sessions end if
     /// they exceed the new limits or belong to a revoked key. All sessions end if the entry marks
     /// the start of a new cluster, as after a restore or a recovery.
-    pub(super) fn change_settings(&mut self, index: LogIndex, settings: Settings) -> Result<(), Panic> {
-        self.change_version(&settings.service).map_err(|message| Panic { cause: Cause::Upgrade, message })?;
+    pub(super) fn change_settings(
+        &mut self,
+        index: LogIndex,
+        settings: Settings,
+    ) -> Result<(), Panic> {
+        self.change_version(&settings.service)
+            .map_err(|message| Panic {
+                cause: Cause::Upgrade,
+                message,
+            })?;
         // Only now does every build encode the initial state alike, in the layout of the cluster's
         // first version. The snapshots of a `StateMachine` may differ even if its states are equal.
         if !self.has_log() && settings.service.is_typed() {
-            self.replies_hash = self.replies_hash.wrapping_add(fingerprint(&*self.service).unwrap_or(0));
+            self.replies_hash = self
+                .replies_hash
+                .wrapping_add(fingerprint(&*self.service).unwrap_or(0));
         }
 
         if !mutated!(SettingsOfConfig) {
             self.sessions.set_limits(settings.sessions);
         }
-        settings.revoked.iter().for_each(|key| self.sessions.revoke(*key));
+        settings
+            .revoked
+            .iter()
+            .for_each(|key| self.sessions.revoke(*key));
         if settings.timeline.begins_at(index) && !mutated!(SessionsOutliveTimeline) {
             guard!("sessions-outlive-restore", !self.sessions.is_empty());
             self.sessions.end_all();
         }
-        self.numbering.follow(self.applied, self.settings.timeline, settings.timeline);
+        self.numbering
+            .follow(self.applied, self.settings.timeline, settings.timeline);
         self.adopt(settings);
         Ok(())
     }
 
     pub(super) fn set_quota(&mut self, quota: Quota) {
-        verify!(!self.has_log(), "only an entry changes the settings of a group");
+        verify!(
+            !self.has_log(),
+            "only an entry changes the settings of a group"
+        );
         self.settings.quota = quota;
     }
 
     /// Checks that this program supports the service version and the data format that a snapshot
     /// names in `in_force`.
     pub(super) fn check_fit(&self, in_force: &Descriptor) -> Result<(), RestoreError> {
-        let versions = self.service.versions(in_force.name()).map_err(RestoreError::Service)?;
+        let versions = self
+            .service
+            .versions(in_force.name())
+            .map_err(RestoreError::Service)?;
         Ok(versions.with_format(self.format).check(in_force)?)
     }
 
     /// Switches the service to the version `to`, which a log entry has made the cluster's active
     /// version. Returns an error if migrating the service's state to that version fails.
     pub(super) fn change_version(&mut self, to: &Descriptor) -> Result<(), String> {
-        assert!(to.version() <= self.program, "the node core stops before a version that this program does not have");
+        assert!(
+            to.version() <= self.program,
+            "the node core stops before a version that this program does not have"
+        );
         match self.settings.service_version() {
             0 => catch(|| self.service.follow(to)),
             from if from < to.version() => {
                 self.numbering.absorb(&mut self.effects.tokens);
                 let context = self.context(self.number() + 1, self.sessions.time(), Caller::NONE);
                 self.numbering.take_token();
-                catch(|| self.service.upgrade(to, &context.with_version(to.version())))?
+                catch(|| {
+                    self.service
+                        .upgrade(to, &context.with_version(to.version()))
+                })?
             }
             _ => Ok(()),
         }
@@ -513,13 +596,18 @@ impl Replicated {
     fn adopt(&mut self, settings: Settings) {
         self.seed = seed_of(&settings);
         self.settings = settings;
-        self.settings_hash = if self.has_log() { mix_bytes(&self.settings.emit()) } else { 0 };
+        self.settings_hash = if self.has_log() {
+            mix_bytes(&self.settings.emit())
+        } else {
+            0
+        };
     }
 
     /// Marks the session of a request as used by the entry at `index`, and returns its handle.
     /// `None` if the request has no session, or the session is unknown.
     pub(super) fn enter(&mut self, index: LogIndex, request: &RequestHead) -> Option<Handle> {
-        self.sessions.enter(request.session?, index, (request.client, request.key))
+        self.sessions
+            .enter(request.session?, index, (request.client, request.key))
     }
 
     /// Decides whether to execute the operation in `entry`, and records its sequence number in the
@@ -528,7 +616,9 @@ impl Replicated {
     #[inline(always)]
     pub(super) fn admit(&mut self, entered: Option<Handle>, entry: &Entry) -> Admission {
         match (entry.request.session, entered) {
-            (Some(Session { seq, .. }), Some(session)) => self.sessions.admit_in(session, seq, entry.read_only),
+            (Some(Session { seq, .. }), Some(session)) => {
+                self.sessions.admit_in(session, seq, entry.read_only)
+            }
             (Some(_), None) => {
                 guard!("request-of-ended-session");
                 Admission::Expired
@@ -539,41 +629,82 @@ impl Replicated {
 
     /// Lets the service begin an operation early, before the preceding entries are applied. Returns
     /// whether the service has begun it.
-    pub(super) fn begin(&mut self, number: u64, time: Instant, entry: &Entry, body: &Bytes) -> bool {
-        let class = if entry.read_only { Class::Read } else { Class::Write };
+    pub(super) fn begin(
+        &mut self,
+        number: u64,
+        time: Instant,
+        entry: &Entry,
+        body: &Bytes,
+    ) -> bool {
+        let class = if entry.read_only {
+            Class::Read
+        } else {
+            Class::Write
+        };
         let context = self.context(number, time, self.sessions.caller(&entry.request));
         catch(|| self.service.begin(body, &context, class)).unwrap_or(false)
     }
 
     /// Lets the service execute a write.
     #[inline(always)]
-    pub(super) fn write(&mut self, context: QueryContext, body: &Bytes, reply: &mut Reply) -> Result<(), Panic> {
-        catch(|| self.service.apply(body, &mut Context::new(context, &mut self.effects), reply))
-            .map_err(|message| Panic { cause: Cause::Write, message })
+    pub(super) fn write(
+        &mut self,
+        context: QueryContext,
+        body: &Bytes,
+        reply: &mut Reply,
+    ) -> Result<(), Panic> {
+        catch(|| {
+            self.service
+                .apply(body, &mut Context::new(context, &mut self.effects), reply)
+        })
+        .map_err(|message| Panic {
+            cause: Cause::Write,
+            message,
+        })
     }
 
     /// Writes the reply that is stored under the request's idempotency key, and returns whether
     /// there is one. The leader may have refused the request because decoding it panics.
-    pub(super) fn repeat_reply(&self, body: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
+    pub(super) fn repeat_reply(
+        &self,
+        body: &[u8],
+        context: &QueryContext,
+        reply: &mut Reply,
+    ) -> bool {
         catch(|| self.service.repeat_reply(body, context, reply)).unwrap_or(false)
     }
 
     /// Merges `effects`, the timers and the messages to clients that a write has produced, into the
     /// replicated state. A worker thread has executed that write on these `partitions` of the
     /// service's state. Of the timers, `effects` contains only the earliest of each partition.
-    pub(super) fn take_effects(&mut self, partitions: impl Iterator<Item = u64>, effects: &mut Effects) {
+    pub(super) fn take_effects(
+        &mut self,
+        partitions: impl Iterator<Item = u64>,
+        effects: &mut Effects,
+    ) {
         for partition in partitions {
-            self.effects.timers.follow(partition, effects.timers.get(partition));
+            self.effects
+                .timers
+                .follow(partition, effects.timers.get(partition));
         }
         self.effects.messages.append(&mut effects.messages);
     }
 
     /// Caches the reply to a write for retransmissions, and adds it to the state hash.
     #[inline(always)]
-    pub(super) fn record_reply(&mut self, entered: Option<Handle>, operation: &Committed, reply: &Reply) {
-        let (index, status, body) = (operation.index, status_of(reply), reply.as_bytes());
+    pub(super) fn record_reply(
+        &mut self,
+        entered: Option<Handle>,
+        operation: &Committed,
+        reply: &Reply,
+    ) {
+        let index = operation.index;
+        let status = status_of(reply);
+        let body = reply.as_bytes();
         let cached = match (entered, operation.entry.request.session) {
-            (Some(session), Some(Session { seq, .. })) => self.sessions.record_in(session, (seq, index), status, body),
+            (Some(session), Some(Session { seq, .. })) => {
+                self.sessions.record_in(session, (seq, index), status, body)
+            }
             _ => None,
         };
         let hash = cached.unwrap_or_else(|| uncached_hash(index, body));
@@ -600,14 +731,23 @@ impl Replicated {
     ) {
         for (ClientId(client), body) in std::mem::take(&mut self.effects.messages) {
             // The end of a hidden session is not reported, so its messages would stay for ever.
-            let Some(receiver) = self.sessions.owner(client).filter(|_| !self.sessions.is_hidden(client)) else {
+            let Some(receiver) = self
+                .sessions
+                .owner(client)
+                .filter(|_| !self.sessions.is_hidden(client))
+            else {
                 counters.messages_without_session += 1;
                 continue;
             };
             let body = Some(body).filter(|body| body.len() <= self.settings.reply_max);
             counters.messages_too_long += u64::from(body.is_none());
             // A client of an earlier version might misread the message, so it misses it instead.
-            let body = body.filter(|_| !guard!("message-to-unfit-client", !self.sessions.compatibility(client).fits()));
+            let body = body.filter(|_| {
+                !guard!(
+                    "message-to-unfit-client",
+                    !self.sessions.compatibility(client).fits()
+                )
+            });
             let bytes_max = super::message_bytes_max(self.settings.reply_max);
             counters.messages_dropped += self.unacknowledged.push(client, index, body, bytes_max);
             // The client may acknowledge the message before the next digest.
@@ -624,13 +764,20 @@ impl Replicated {
     /// Asks clients which of the service's unacknowledged messages they have received. Only clients
     /// whose probe is due at the local time `now` are asked. With `all`, a probe is due for every
     /// client with unacknowledged messages.
-    pub(super) fn probe(&mut self, now: Instant, all: bool, counters: &mut ApplierCounters, deliver: &mut Deliver<'_>) {
-        self.unacknowledged.probe(now, all, PROBES_MAX, &mut |probe| {
-            if let Some(receiver) = self.sessions.owner(probe.client) {
-                deliver(probe, receiver);
-                counters.message_probes_sent += 1;
-            }
-        });
+    pub(super) fn probe(
+        &mut self,
+        now: Instant,
+        all: bool,
+        counters: &mut ApplierCounters,
+        deliver: &mut Deliver<'_>,
+    ) {
+        self.unacknowledged
+            .probe(now, all, PROBES_MAX, &mut |probe| {
+                if let Some(receiver) = self.sessions.owner(probe.client) {
+                    deliver(probe, receiver);
+                    counters.message_probes_sent += 1;
+                }
+            });
     }
 
     /// Retransmits the service's messages that a client's SACK reports as missing. Does nothing
@@ -644,13 +791,23 @@ impl Replicated {
         rounds_after: Option<u64>,
         deliver: &mut Deliver<'_>,
     ) {
-        let Some(receiver) = self.sessions.owner(client).filter(|(_, owner)| *owner == key) else { return };
-        self.unacknowledged.retransmit(now, client, sack, rounds_after, &mut |message| deliver(message, receiver));
+        let Some(receiver) = self
+            .sessions
+            .owner(client)
+            .filter(|(_, owner)| *owner == key)
+        else {
+            return;
+        };
+        self.unacknowledged
+            .retransmit(now, client, sack, rounds_after, &mut |message| {
+                deliver(message, receiver)
+            });
     }
 
     /// Hash of the whole state; `None` if the service has no state hash.
     pub(super) fn state_hash(&self) -> Option<u64> {
-        self.hash_of_service().map(|service| mix(&[service, self.hash_without_service()]))
+        self.hash_of_service()
+            .map(|service| mix(&[service, self.hash_without_service()]))
     }
 
     /// Returns the service's own state hash. `None` if it has none, or panics while computing it.
@@ -690,7 +847,10 @@ impl Replicated {
             index: self.applied,
             version: self.settings.service_version(),
             replies: self.hash_without_service(),
-            state: tables.as_ref().map(|tables| tables.hash).or_else(|| self.hash_of_service()),
+            state: tables
+                .as_ref()
+                .map(|tables| tables.hash)
+                .or_else(|| self.hash_of_service()),
             is_of_tables: tables.is_some(),
         };
         (digest, tables.and_then(|tables| tables.premature))
@@ -698,9 +858,23 @@ impl Replicated {
 
     fn hash_without_service(&self) -> u64 {
         let clock = [self.clock.zero, self.clock.floor].map(UnixTime::as_nanos);
-        let pending = mix(&[self.effects.timers.hash(), self.unacknowledged.hash(), clock[0], clock[1]]);
-        let tokens = self.numbering.hash(self.applied, self.settings.timeline).wrapping_add(self.effects.tokens.hash());
-        mix(&[self.sessions.hash(), self.number(), self.settings_hash.wrapping_add(tokens), pending, self.replies_hash])
+        let pending = mix(&[
+            self.effects.timers.hash(),
+            self.unacknowledged.hash(),
+            clock[0],
+            clock[1],
+        ]);
+        let tokens = self
+            .numbering
+            .hash(self.applied, self.settings.timeline)
+            .wrapping_add(self.effects.tokens.hash());
+        mix(&[
+            self.sessions.hash(),
+            self.number(),
+            self.settings_hash.wrapping_add(tokens),
+            pending,
+            self.replies_hash,
+        ])
     }
 
     /// Returns a copy of the whole replicated state, which another thread can write as a snapshot.
@@ -720,19 +894,37 @@ impl Replicated {
             unacknowledged: self.unacknowledged.clone(),
             replies_hash: self.replies_hash,
         };
-        Frozen::new(Head { sections, hash: self.state_hash(), program: self.program }, &*self.service, origin)
+        Frozen::new(
+            Head {
+                sections,
+                hash: self.state_hash(),
+                program: self.program,
+            },
+            &*self.service,
+            origin,
+        )
     }
 
     /// Replaces the replicated state with the contents of a snapshot. `head` is the start of the
     /// snapshot, which the caller has already read. `from` supplies the rest: the service's tables,
     /// and a reader of its serialized state. After an error the state is unspecified.
-    pub(super) fn restore(&mut self, head: Head, from: (Vec<ByteTable>, &mut dyn Read)) -> Result<(), RestoreError> {
-        catch(|| self.service.follow(&head.sections.settings.service)).map_err(RestoreError::Service)?;
+    pub(super) fn restore(
+        &mut self,
+        head: Head,
+        from: (Vec<ByteTable>, &mut dyn Read),
+    ) -> Result<(), RestoreError> {
+        catch(|| self.service.follow(&head.sections.settings.service))
+            .map_err(RestoreError::Service)?;
         frozen::read_service(from, &mut *self.service)?;
         self.install(head.sections);
         // Another version of the service may compute another hash for the same state.
-        match (self.state_hash(), head.hash.filter(|_| head.program == self.program)) {
-            (Some(found), Some(expected)) if found != expected => Err(RestoreError::StateHash { found, expected }),
+        match (
+            self.state_hash(),
+            head.hash.filter(|_| head.program == self.program),
+        ) {
+            (Some(found), Some(expected)) if found != expected => {
+                Err(RestoreError::StateHash { found, expected })
+            }
             _ => Ok(()),
         }
     }
@@ -744,7 +936,11 @@ impl Replicated {
 
     /// Returns to the state before the first entry. The error says why the service cannot.
     pub(super) fn reset(&mut self) -> Result<(), String> {
-        let state = self.initial.0.as_ref().ok_or("it could not write that state")?;
+        let state = self
+            .initial
+            .0
+            .as_ref()
+            .ok_or("it could not write that state")?;
         catch(|| self.service.follow(&self.initial.1.service))?;
         catch(|| self.service.restore_from(&mut &state[..]))??;
         self.install(Sections::empty(self.initial.1.clone()));
@@ -752,8 +948,17 @@ impl Replicated {
     }
 
     fn install(&mut self, sections: Sections) {
-        let Sections { applied, numbering, tokens, settings, sessions, clock, timers, unacknowledged, replies_hash } =
-            sections;
+        let Sections {
+            applied,
+            numbering,
+            tokens,
+            settings,
+            sessions,
+            clock,
+            timers,
+            unacknowledged,
+            replies_hash,
+        } = sections;
         (self.applied, self.sessions, self.clock) = (applied, sessions, clock);
         (self.numbering, self.is_in_bundle) = (numbering, false);
         (self.unacknowledged, self.replies_hash) = (unacknowledged, replies_hash);
@@ -768,9 +973,18 @@ impl Replicated {
         self.sessions.check()?;
         self.effects.timers.check()?;
         self.unacknowledged.check()?;
-        invariant!(!self.has_new_messages(), "the messages of an entry are posted with that entry");
-        invariant!(!self.sessions.has_ended(), "the service learns of an ended session with the same entry");
-        let are_open = self.unacknowledged.clients().all(|client| self.sessions.owner(client).is_some());
+        invariant!(
+            !self.has_new_messages(),
+            "the messages of an entry are posted with that entry"
+        );
+        invariant!(
+            !self.sessions.has_ended(),
+            "the service learns of an ended session with the same entry"
+        );
+        let are_open = self
+            .unacknowledged
+            .clients()
+            .all(|client| self.sessions.owner(client).is_some());
         invariant!(are_open, "only open sessions have unacknowledged messages");
         Ok(())
     }
@@ -815,14 +1029,29 @@ mod tests {
     const DUE: Instant = Instant::from_nanos(500);
 
     fn new() -> Replicated {
-        Replicated::new(Greeter.into_state_machine().into(), Settings::default(), Format::NEWEST)
+        Replicated::new(
+            Greeter.into_state_machine().into(),
+            Settings::default(),
+            Format::NEWEST,
+        )
     }
 
     /// The state after one entry, which has opened a session.
     fn greeted() -> Replicated {
         let mut state = new();
-        let turn = Turn { index: 1, time: state.begin_entry(1, Instant::ZERO), is_skipped: false };
-        state.open_session(1, &Entry { kind: EntryKind::SessionOpen, ..Entry::term_start() }, Compatibility::default());
+        let turn = Turn {
+            index: 1,
+            time: state.begin_entry(1, Instant::ZERO),
+            is_skipped: false,
+        };
+        state.open_session(
+            1,
+            &Entry {
+                kind: EntryKind::SessionOpen,
+                ..Entry::term_start()
+            },
+            Compatibility::default(),
+        );
         state.announce_session(turn, 1).unwrap();
         assert!(state.check().is_err(), "the greeting is not posted yet");
         state.post(1, &mut ApplierCounters::default(), None);
@@ -833,16 +1062,28 @@ mod tests {
 
     #[test]
     fn a_snapshot_carries_the_whole_state_and_a_reset_drops_it() {
-        let (mut original, mut restored, mut bytes) = (greeted(), new(), Vec::new());
+        let mut original = greeted();
+        let mut restored = new();
+        let mut bytes = Vec::new();
         Box::new(original.freeze((0, 0))).write(&mut bytes).unwrap();
         let from = &mut &bytes[..];
         let (tables, version) = frozen::read_tables(from, &Default::default()).unwrap();
         let head = Head::read((version, from), 0, |service| original.check_fit(service)).unwrap();
         restored.restore(head, (tables, from)).unwrap();
-        assert_eq!((restored.digest(), restored.apply_report()), (original.digest(), original.apply_report()));
-        assert!(restored.apply_report().has_messages && restored.apply_report().due == DUE && restored.check().is_ok());
+        assert_eq!(
+            (restored.digest(), restored.apply_report()),
+            (original.digest(), original.apply_report())
+        );
+        assert!(
+            restored.apply_report().has_messages
+                && restored.apply_report().due == DUE
+                && restored.check().is_ok()
+        );
         restored.reset().unwrap();
-        assert_eq!((restored.digest(), restored.apply_report()), (new().digest(), ApplyReport::default()));
+        assert_eq!(
+            (restored.digest(), restored.apply_report()),
+            (new().digest(), ApplyReport::default())
+        );
     }
 
     /// A set of seats. It cannot be serialized while it contains [`UNLUCKY`].
@@ -870,7 +1111,15 @@ mod tests {
     /// Applies the settings of a new cluster, and returns the hash that all builds compare.
     fn found_cluster(state: &mut Replicated) -> u64 {
         let service = Arc::clone(state.service.versions("seats").unwrap().own());
-        state.change_settings(1, Settings { service, ..Settings::default() }).unwrap();
+        state
+            .change_settings(
+                1,
+                Settings {
+                    service,
+                    ..Settings::default()
+                },
+            )
+            .unwrap();
         state.digest().0.replies
     }
 
@@ -885,7 +1134,11 @@ mod tests {
     fn the_initial_state_counts_once_also_after_a_reset() {
         let mut state = with_seats(0..200);
         let hash = found_cluster(&mut state);
-        assert_eq!(found_cluster(&mut state), hash, "later settings add nothing");
+        assert_eq!(
+            found_cluster(&mut state),
+            hash,
+            "later settings add nothing"
+        );
 
         state.reset().unwrap();
         assert_eq!(found_cluster(&mut state), hash);
@@ -902,21 +1155,43 @@ mod tests {
     fn a_due_timer_runs_unless_its_entry_is_skipped() {
         for is_skipped in [false, true] {
             let mut state = greeted();
-            let turn = Turn { index: 2, time: state.begin_entry(2, DUE), is_skipped };
-            let cause = state.call_back(turn, &mut ApplierCounters::default()).err().map(|panic| panic.cause);
-            assert_eq!((cause, state.timers().len()), ((!is_skipped).then_some(Cause::Timer), 0));
+            let turn = Turn {
+                index: 2,
+                time: state.begin_entry(2, DUE),
+                is_skipped,
+            };
+            let cause = state
+                .call_back(turn, &mut ApplierCounters::default())
+                .err()
+                .map(|panic| panic.cause);
+            assert_eq!(
+                (cause, state.timers().len()),
+                ((!is_skipped).then_some(Cause::Timer), 0)
+            );
         }
     }
 
     /// The service is never told the id of such a session, but a request can name it.
     #[test]
     fn an_anonymous_session_gets_no_messages() {
-        let (mut state, mut counters) = (new(), ApplierCounters::default());
-        let terms = SessionTerms { is_anonymous: true, ..SessionTerms::of(None) };
-        state.sessions.open_with_terms(1, Instant::ZERO, (Address::NONE, 0), terms);
+        let mut state = new();
+        let mut counters = ApplierCounters::default();
+        let terms = SessionTerms {
+            is_anonymous: true,
+            ..SessionTerms::of(None)
+        };
+        state
+            .sessions
+            .open_with_terms(1, Instant::ZERO, (Address::NONE, 0), terms);
         state.effects.messages.push((ClientId(1), Bytes::new()));
         state.post(2, &mut counters, None);
-        assert_eq!((counters.messages_without_session, state.unacknowledged().fill()), (1, (0, 0)));
+        assert_eq!(
+            (
+                counters.messages_without_session,
+                state.unacknowledged().fill()
+            ),
+            (1, (0, 0))
+        );
     }
 
     #[test]
@@ -924,8 +1199,17 @@ mod tests {
         let mut state = greeted();
         state.sessions.close(1, SessionEnd::Closed);
         assert!(state.check().is_err());
-        let turn = Turn { index: 2, time: Instant::ZERO, is_skipped: false };
-        state.close_sessions(turn, &mut ApplierCounters::default()).unwrap();
-        assert_eq!((state.check(), state.unacknowledged().fill()), (Ok(()), (0, 0)));
+        let turn = Turn {
+            index: 2,
+            time: Instant::ZERO,
+            is_skipped: false,
+        };
+        state
+            .close_sessions(turn, &mut ApplierCounters::default())
+            .unwrap();
+        assert_eq!(
+            (state.check(), state.unacknowledged().fill()),
+            (Ok(()), (0, 0))
+        );
     }
 }

@@ -5,7 +5,8 @@ use r2p2::feedback::Outbox;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::server::{Responses, SharedResponse};
 use r2p2::wire::{
-    ClientKey, Extensions, Feedback, MessageType, Policy, Pull, ReplyStatus, SEAL_LEN, Session, Timing, write_drop_for,
+    ClientKey, Extensions, Feedback, MessageType, Policy, Pull, ReplyStatus, SEAL_LEN, Session,
+    Timing, write_drop_for,
 };
 
 use super::unacknowledged::Outgoing;
@@ -58,7 +59,9 @@ struct Responder {
 impl Responder {
     #[inline]
     fn route(&self, to: Address) -> Address {
-        self.detour.filter(|(stated, _)| *stated == to).map_or(to, |(_, seen)| seen)
+        self.detour
+            .filter(|(stated, _)| *stated == to)
+            .map_or(to, |(_, seen)| seen)
     }
 }
 
@@ -90,20 +93,32 @@ pub(super) struct Response<'a> {
 impl<'a> Response<'a> {
     /// A reply without a body. The status `None` means success.
     pub(super) const fn empty(index: Option<LogIndex>, status: Option<ReplyStatus>) -> Self {
-        Self { index, status, body: &[] }
+        Self {
+            index,
+            status,
+            body: &[],
+        }
     }
 
     /// Creates the response to a request that has opened a session. `index` is the entry's log
     /// index, which is the session's id. `rejection` is empty, or says why the operations of that
     /// session will be refused.
     pub(super) const fn of_opening(index: LogIndex, rejection: &'a [u8]) -> Self {
-        Self { index: Some(index), status: None, body: rejection }
+        Self {
+            index: Some(index),
+            status: None,
+            body: rejection,
+        }
     }
 
     /// Creates the response for the service's `reply` to the entry at `index`. The reply must have
     /// passed [`finish_reply`].
     pub(super) fn of_reply(index: LogIndex, reply: &'a Reply) -> Self {
-        Self { index: Some(index), status: status_of(reply), body: reply.as_bytes() }
+        Self {
+            index: Some(index),
+            status: status_of(reply),
+            body: reply.as_bytes(),
+        }
     }
 
     /// Creates the response to a duplicate of an executed write, from the result that its session
@@ -112,14 +127,26 @@ impl<'a> Response<'a> {
     /// An evicted reply has lost its index, so the response names `latest`, an entry that is not
     /// older than the write. The client's position must cover every write that it knows to be
     /// executed.
-    pub(super) fn of_duplicate(remembered: &'a Remembered, latest: LogIndex, counters: &mut ApplierCounters) -> Self {
+    pub(super) fn of_duplicate(
+        remembered: &'a Remembered,
+        latest: LogIndex,
+        counters: &mut ApplierCounters,
+    ) -> Self {
         match remembered {
-            Remembered::Reply(CachedReply { index, status, body }) => {
-                Self { index: Some(*index), status: *status, body }
-            }
-            Remembered::Refused => {
-                Self { index: None, status: Some(ReplyStatus::Refused), body: REASON_EVICTED.as_bytes() }
-            }
+            Remembered::Reply(CachedReply {
+                index,
+                status,
+                body,
+            }) => Self {
+                index: Some(*index),
+                status: *status,
+                body,
+            },
+            Remembered::Refused => Self {
+                index: None,
+                status: Some(ReplyStatus::Refused),
+                body: REASON_EVICTED.as_bytes(),
+            },
             Remembered::Gone => {
                 counters.replies_gone += 1;
                 Self::empty(Some(latest), Some(ReplyStatus::ReplyGone))
@@ -134,12 +161,26 @@ impl ReplyWriter {
     /// # Panics
     /// If a reply of `reply_max` bytes does not fit into the 65 535 packets of one message.
     pub(super) fn new(config: &ApplierConfig) -> Self {
-        let ApplierConfig { packet_max, epoch, ref settings, .. } = *config;
-        let limit = packet_max.saturating_sub(Extensions::HEADER_LEN_MAX + SEAL_LEN).saturating_mul(u16::MAX.into());
-        assert!(settings.reply_max <= limit, "reply_max exceeds the {limit} bytes of a message");
+        let ApplierConfig {
+            packet_max,
+            epoch,
+            ref settings,
+            ..
+        } = *config;
+        let limit = packet_max
+            .saturating_sub(Extensions::HEADER_LEN_MAX + SEAL_LEN)
+            .saturating_mul(u16::MAX.into());
+        assert!(
+            settings.reply_max <= limit,
+            "reply_max exceeds the {limit} bytes of a message"
+        );
         Self {
             packet_max,
-            origin: Origin { cluster: settings.cluster, epoch, timing: None },
+            origin: Origin {
+                cluster: settings.cluster,
+                epoch,
+                timing: None,
+            },
             responses: Responder {
                 alone: Responses::new(packet_max).with_limit(config.response_bytes_max),
                 shared: SharedResponse::new(packet_max),
@@ -213,8 +254,16 @@ impl ReplyWriter {
     }
 
     /// Sends a DROP, which tells the client of `request` that the request is not accepted now.
-    pub(super) fn drop_request(&self, request: &RequestHead, counters: &mut ApplierCounters, send: &mut Transmit<'_>) {
-        send(self.responses.route(request.client), write_drop_for(request.rid, &request.name()));
+    pub(super) fn drop_request(
+        &self,
+        request: &RequestHead,
+        counters: &mut ApplierCounters,
+        send: &mut Transmit<'_>,
+    ) {
+        send(
+            self.responses.route(request.client),
+            write_drop_for(request.rid, &request.name()),
+        );
         counters.drops_sent += 1;
     }
 
@@ -239,14 +288,18 @@ impl ReplyWriter {
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        let (reply, responses) = (Response::of_reply(index, &self.reply), &mut self.responses);
+        let reply = Response::of_reply(index, &self.reply);
+        let responses = &mut self.responses;
         if responses.is_continued
             && let Some(session) = request.session
-            && responses.shared.push_alike((request.rid, session.seq), reply.status, reply.body)
+            && responses
+                .shared
+                .push_alike((request.rid, session.seq), reply.status, reply.body)
         {
             counters.replies_sent += 1;
         } else {
-            responses.is_continued = respond(responses, self.origin, request, &reply, counters, send);
+            responses.is_continued =
+                respond(responses, self.origin, request, &reply, counters, send);
         }
     }
 
@@ -284,25 +337,53 @@ impl ReplyWriter {
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        let (session, key) = (request.session, ClientKey::of_reply(request.key));
-        let name = Extensions { session, entry_index: Some(index), key, ..Extensions::default() };
-        let is_kept = self.responses.alone.pull(&name, pull, &mut |packet| send(request.client, packet));
-        *if is_kept { &mut counters.pulls_answered } else { &mut counters.pulls_unanswered } += 1;
+        let session = request.session;
+        let key = ClientKey::of_reply(request.key);
+        let name = Extensions {
+            session,
+            entry_index: Some(index),
+            key,
+            ..Extensions::default()
+        };
+        let is_kept = self
+            .responses
+            .alone
+            .pull(&name, pull, &mut |packet| send(request.client, packet));
+        *if is_kept {
+            &mut counters.pulls_answered
+        } else {
+            &mut counters.pulls_unanswered
+        } += 1;
     }
 
     /// Sends a message that the service pushes to a client. `to` is the client's address, and `key`
     /// identifies the credential with which the client has authenticated.
-    pub(super) fn send_message(&self, message: &Outgoing<'_>, (to, key): (Address, u32), send: &mut Transmit<'_>) {
-        let (cluster, to) = (self.origin.cluster, self.responses.route(to));
+    pub(super) fn send_message(
+        &self,
+        message: &Outgoing<'_>,
+        (to, key): (Address, u32),
+        send: &mut Transmit<'_>,
+    ) {
+        let cluster = self.origin.cluster;
+        let to = self.responses.route(to);
         let extensions = Extensions {
-            session: Some(Session { client: message.client, seq: message.number, first_unacked: message.first }),
+            session: Some(Session {
+                client: message.client,
+                seq: message.number,
+                first_unacked: message.first,
+            }),
             entry_index: Some(message.index),
             status: message.body.is_none().then_some(ReplyStatus::ReplyGone),
             cluster: cluster.is_complete().then_some(cluster.0),
             key: ClientKey::of_reply(key),
             ..Extensions::default()
         };
-        let head = MessageHead { kind: MessageType::Event, policy: Policy::Fixed, rid: message.label, extensions };
+        let head = MessageHead {
+            kind: MessageType::Event,
+            policy: Policy::Fixed,
+            rid: message.label,
+            extensions,
+        };
         let body = message.body.unwrap_or_default();
         let head = head.with_digest(body, self.packet_max);
         write_packets(&head, body, self.packet_max, &mut |packet| send(to, packet)).expect(FITS);
@@ -314,7 +395,10 @@ impl ReplyWriter {
     #[inline]
     pub(super) fn finished(&mut self, request: &RequestHead) {
         if !self.forwarders.is_empty() {
-            self.feedback.answered(Feedback { rid: request.rid, client: request.client });
+            self.feedback.answered(Feedback {
+                rid: request.rid,
+                client: request.client,
+            });
         }
     }
 
@@ -334,16 +418,26 @@ impl ReplyWriter {
     /// Tells all gateways and routers about the requests that were finished since the last call.
     pub(super) fn flush_feedback(&mut self, send: &mut Transmit<'_>) {
         if self.feedback.is_fresh() {
-            self.feedback.flush(&mut |packet| self.forwarders.iter().for_each(|to| send(*to, packet.clone())));
+            self.feedback.flush(&mut |packet| {
+                self.forwarders
+                    .iter()
+                    .for_each(|to| send(*to, packet.clone()))
+            });
         }
     }
 
     /// Checks that responses carry the cluster id from `settings`, and that the reply buffer has
     /// the maximum length from `settings`. The error names the violated invariant.
     pub(super) fn check(&self, settings: &Settings) -> Result<(), String> {
-        invariant!(self.origin.cluster == settings.cluster, "answers name the cluster of the settings in force");
+        invariant!(
+            self.origin.cluster == settings.cluster,
+            "answers name the cluster of the settings in force"
+        );
         let reply_max = self.reply.as_bytes().len() + self.reply.remaining();
-        invariant!(reply_max == settings.reply_max, "replies have the maximum length of the settings in force");
+        invariant!(
+            reply_max == settings.reply_max,
+            "replies have the maximum length of the settings in force"
+        );
         self.responses.alone.check()
     }
 }
@@ -357,7 +451,11 @@ impl ReplyWriter {
 /// (docs/internals/protocol/flow-control.md).
 fn respond(
     responses: &mut Responder,
-    Origin { cluster, epoch, timing }: Origin,
+    Origin {
+        cluster,
+        epoch,
+        timing,
+    }: Origin,
     request: &RequestHead,
     reply: &Response<'_>,
     counters: &mut ApplierCounters,
@@ -381,11 +479,19 @@ fn respond(
         },
     };
     counters.replies_sent += 1;
-    let (to, rid) = (responses.route(request.client), request.rid);
-    if request.bundling == Bundling::Member && responses.shared.push((to, rid), &extensions, reply.body, send) {
+    let to = responses.route(request.client);
+    let rid = request.rid;
+    if request.bundling == Bundling::Member
+        && responses
+            .shared
+            .push((to, rid), &extensions, reply.body, send)
+    {
         return true;
     }
-    responses.alone.send(rid, extensions, reply.body, &mut |packet| send(to, packet)).expect(FITS);
+    responses
+        .alone
+        .send(rid, extensions, reply.body, &mut |packet| send(to, packet))
+        .expect(FITS);
     counters.replies_evicted = responses.alone.evicted();
     false
 }
@@ -404,16 +510,28 @@ pub(super) fn finish_reply(reply: &mut Reply, counters: &mut ApplierCounters) {
 fn fail_too_long(reply: &mut Reply, counters: &mut ApplierCounters) {
     // Not the status TOO LARGE, which says that the request was not executed.
     counters.replies_too_long += 1;
-    reply.fail(&format!("{REPLY_TOO_LARGE}is longer than the limit of {} bytes", reply.remaining()));
+    reply.fail(&format!(
+        "{REPLY_TOO_LARGE}is longer than the limit of {} bytes",
+        reply.remaining()
+    ));
 }
 
 /// The status with which a reply is sent and cached; `None` for success.
 pub(super) fn status_of(reply: &Reply) -> Option<ReplyStatus> {
-    if reply.refused() { Some(ReplyStatus::Refused) } else { reply.failed().then_some(ReplyStatus::ServiceError) }
+    if reply.refused() {
+        Some(ReplyStatus::Refused)
+    } else {
+        reply.failed().then_some(ReplyStatus::ServiceError)
+    }
 }
 
 /// Replaces the reply to a read by the message of the service's panic.
-pub(super) fn fail_read(index: LogIndex, message: &str, reply: &mut Reply, counters: &mut ApplierCounters) {
+pub(super) fn fail_read(
+    index: LogIndex,
+    message: &str,
+    reply: &mut Reply,
+    counters: &mut ApplierCounters,
+) {
     tracing::warn!(index, message, "the service panicked in a query");
     counters.reads_panicked += 1;
     reply.fail_by_panic(message);
@@ -433,25 +551,51 @@ mod tests {
     #[test]
     fn answers_follow_new_settings_and_the_latest_epoch() {
         let mut reply_writer = reply_writer();
-        let settings = Settings { cluster: ClusterId::UNKNOWN.drawn(1), reply_max: 3, ..Settings::default() };
+        let settings = Settings {
+            cluster: ClusterId::UNKNOWN.drawn(1),
+            reply_max: 3,
+            ..Settings::default()
+        };
         assert!(reply_writer.check(&settings).is_err());
         reply_writer.follow(&settings);
-        assert_eq!((reply_writer.check(&settings), reply_writer.new_reply().remaining()), (Ok(()), 3));
-        [5, 4].into_iter().for_each(|epoch| reply_writer.raise_epoch(epoch));
+        assert_eq!(
+            (
+                reply_writer.check(&settings),
+                reply_writer.new_reply().remaining()
+            ),
+            (Ok(()), 3)
+        );
+        [5, 4]
+            .into_iter()
+            .for_each(|epoch| reply_writer.raise_epoch(epoch));
 
-        let request =
-            RequestHead { session: Some(Session { client: 1, seq: 1, first_unacked: 1 }), ..RequestHead::NONE };
+        let request = RequestHead {
+            session: Some(Session {
+                client: 1,
+                seq: 1,
+                first_unacked: 1,
+            }),
+            ..RequestHead::NONE
+        };
         let mut named = Vec::new();
-        reply_writer.send_reply(&request, 7, &mut ApplierCounters::default(), &mut |_, packet| {
-            let extensions = Header::parse(&Packet::new_checked(&packet[..]).unwrap()).unwrap().extensions;
-            named.push((extensions.cluster, extensions.epoch, extensions.entry_index));
-        });
+        reply_writer.send_reply(
+            &request,
+            7,
+            &mut ApplierCounters::default(),
+            &mut |_, packet| {
+                let extensions = Header::parse(&Packet::new_checked(&packet[..]).unwrap())
+                    .unwrap()
+                    .extensions;
+                named.push((extensions.cluster, extensions.epoch, extensions.entry_index));
+            },
+        );
         assert_eq!(named, [(Some(settings.cluster.0), Some(5), Some(7))]);
     }
 
     #[test]
     fn feedback_goes_to_each_forwarder_once() {
-        let (mut reply_writer, mut receivers) = (reply_writer(), Vec::new());
+        let mut reply_writer = reply_writer();
+        let mut receivers = Vec::new();
         let forwarders = [1, 2].map(|port| Address::new([10, 0, 0, 1], port));
         reply_writer.set_forwarders(forwarders.to_vec());
         reply_writer.finished(&RequestHead::NONE);
@@ -463,8 +607,12 @@ mod tests {
 
     #[test]
     fn a_translated_address_is_for_one_entry() {
-        let (mut reply_writer, address) = (reply_writer(), Address::new([10, 0, 0, 1], 9));
+        let mut reply_writer = reply_writer();
+        let address = Address::new([10, 0, 0, 1], 9);
         reply_writer.translate(4, address);
-        assert_eq!([3, 4, 5].map(|index| reply_writer.translation(index)), [None, Some(address), None]);
+        assert_eq!(
+            [3, 4, 5].map(|index| reply_writer.translation(index)),
+            [None, Some(address), None]
+        );
     }
 }

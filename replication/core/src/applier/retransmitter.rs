@@ -23,7 +23,12 @@ use crate::flow::Queueing;
 /// Parameters of the congestion window for retransmissions to a client, in bytes. The window
 /// shrinks by one message for each loss, and grows by `unit` in each round trip. So even at a loss
 /// rate of 5 %, its size is still 20 times `unit`.
-const WINDOW: WindowLimits = WindowLimits { unit: 8 << 10, initial: 16 << 10, min: 8 << 10, max: 4 << 20 };
+const WINDOW: WindowLimits = WindowLimits {
+    unit: 8 << 10,
+    initial: 16 << 10,
+    min: 8 << 10,
+    max: 4 << 20,
+};
 
 /// Minimum time from the last retransmission or probe to the next probe. A probe is an empty packet
 /// that the leader sends in response to a client's selective acknowledgement (SACK). It triggers
@@ -76,10 +81,20 @@ impl Budget {
     /// and to the size of the messages added since the last refill. `kept` has the numbers of the
     /// unacknowledged messages, and `bytes` is their total size. `cost_of` returns the size of a
     /// message, given its number. The budget is capped at [`RETRANSMISSIONS`] times `bytes`.
-    fn grow(&mut self, now: Instant, (kept, bytes): &(Range<u64>, usize), cost_of: impl Fn(u64) -> usize) {
+    fn grow(
+        &mut self,
+        now: Instant,
+        (kept, bytes): &(Range<u64>, usize),
+        cost_of: impl Fn(u64) -> usize,
+    ) {
         let new: usize = (self.next.max(kept.start)..kept.end).map(cost_of).sum();
-        let added = (RETRANSMISSIONS * new) as f64 + now.since(self.at).as_secs_f64() * BYTES_PER_SECOND;
-        *self = Self { bytes: (self.bytes + added).min((RETRANSMISSIONS * bytes) as f64), next: kept.end, at: now };
+        let added =
+            (RETRANSMISSIONS * new) as f64 + now.since(self.at).as_secs_f64() * BYTES_PER_SECOND;
+        *self = Self {
+            bytes: (self.bytes + added).min((RETRANSMISSIONS * bytes) as f64),
+            next: kept.end,
+            at: now,
+        };
     }
 
     /// Deducts `cost` bytes and returns `true` if the budget is positive. Otherwise returns
@@ -161,7 +176,11 @@ impl Retransmitter {
             arrived: round,
             sack: None,
             period: (now, 0),
-            budget: Budget { bytes: 0.0, next: 0, at: now },
+            budget: Budget {
+                bytes: 0.0,
+                next: 0,
+                at: now,
+            },
         }
     }
 
@@ -202,21 +221,35 @@ impl Retransmitter {
         let chosen = self.choose(now, sack, &kept, cost_of);
         if chosen.is_empty() {
             // The probe shows whether the last rounds are lost, and which messages are dropped.
-            let is_unclear = sack.gaps.first().is_some_and(|gap| self.bytes > 0 || gap.start < kept.start);
+            let is_unclear = sack
+                .gaps
+                .first()
+                .is_some_and(|gap| self.bytes > 0 || gap.start < kept.start);
             let is_due = self.sent.is_none_or(|sent| now.since(sent) >= PROBE_AFTER);
             return (is_unclear && is_due).then(|| (self.begin_round(now), Round::Probe));
         }
         verify!(
-            chosen.iter().all(|(number, _)| kept.contains(number) && !self.numbers.contains(number)),
+            chosen
+                .iter()
+                .all(|(number, _)| kept.contains(number) && !self.numbers.contains(number)),
             "the leader retransmits only kept messages that are not in flight"
         );
-        let (label, round) = (self.begin_round(now), self.round);
+        let label = self.begin_round(now);
+        let round = self.round;
         for &(number, cost) in &chosen {
-            self.flights.push_back(Flight { round, number, sent: now, cost });
+            self.flights.push_back(Flight {
+                round,
+                number,
+                sent: now,
+                cost,
+            });
             self.numbers.insert(number);
             self.bytes += cost;
         }
-        Some((label, Round::Messages(chosen.into_iter().map(|(number, _)| number).collect())))
+        Some((
+            label,
+            Round::Messages(chosen.into_iter().map(|(number, _)| number).collect()),
+        ))
     }
 
     /// Begins a round of retransmissions of the service's messages to this client, and returns a
@@ -234,28 +267,49 @@ impl Retransmitter {
         let mut queue = Queueing::None;
         if sack.label != 0 && age < self.round - self.arrived {
             self.arrived = self.round - age;
-            let first = self.flights.get(self.flights.partition_point(|flight| flight.round < self.arrived));
-            let sent = first.filter(|flight| flight.round == self.arrived).map(|flight| flight.sent);
-            queue = sent.map_or(queue, |sent| Queueing::observe(&mut self.path, now, now.since(sent)));
+            let first = self.flights.get(
+                self.flights
+                    .partition_point(|flight| flight.round < self.arrived),
+            );
+            let sent = first
+                .filter(|flight| flight.round == self.arrived)
+                .map(|flight| flight.sent);
+            queue = sent.map_or(queue, |sent| {
+                Queueing::observe(&mut self.path, now, now.since(sent))
+            });
         }
-        let (total, mut arriving) = (self.bytes, Vec::new());
-        while let Some(&flight) = self.flights.front().filter(|flight| flight.round <= self.arrived) {
+        let total = self.bytes;
+        let mut arriving = Vec::new();
+        while let Some(&flight) = self
+            .flights
+            .front()
+            .filter(|flight| flight.round <= self.arrived)
+        {
             self.flights.pop_front();
-            let message = InFlight { sent: flight.sent, cost: flight.cost, total };
+            let message = InFlight {
+                sent: flight.sent,
+                cost: flight.cost,
+                total,
+            };
             match sack.lacks(flight.number) {
                 true if flight.round == self.arrived => {
                     arriving.push(flight);
                     continue;
                 }
                 true => self.window.lost(now, message),
-                false if flight.number <= sack.newest => queue.adapt(&mut self.window, now, message),
+                false if flight.number <= sack.newest => {
+                    queue.adapt(&mut self.window, now, message)
+                }
                 // The SACK is cut before this message. A later one names it if it is missing.
                 false => {}
             }
             self.numbers.remove(&flight.number);
             self.bytes -= flight.cost;
         }
-        arriving.into_iter().rev().for_each(|flight| self.flights.push_front(flight));
+        arriving
+            .into_iter()
+            .rev()
+            .for_each(|flight| self.flights.push_front(flight));
     }
 
     /// Chooses which of the service's messages to retransmit to a client: the oldest ones that
@@ -269,8 +323,14 @@ impl Retransmitter {
         kept: &Range<u64>,
         cost_of: impl Fn(u64) -> usize,
     ) -> Vec<(u64, usize)> {
-        let (mut chosen, mut bytes, mut in_flight) = (Vec::new(), self.bytes, self.numbers.iter().peekable());
-        for number in sack.gaps.iter().flat_map(|gap| gap.start.max(kept.start)..gap.end.min(kept.end)) {
+        let mut chosen = Vec::new();
+        let mut bytes = self.bytes;
+        let mut in_flight = self.numbers.iter().peekable();
+        for number in sack
+            .gaps
+            .iter()
+            .flat_map(|gap| gap.start.max(kept.start)..gap.end.min(kept.end))
+        {
             while in_flight.next_if(|other| **other < number).is_some() {}
             if in_flight.peek() == Some(&&number) {
                 continue;
@@ -295,13 +355,25 @@ impl Retransmitter {
     /// retransmissions in flight. The error names the violated invariant.
     pub(super) fn check(&self) -> Result<(), String> {
         let bytes: usize = self.flights.iter().map(|flight| flight.cost).sum();
-        invariant!(bytes == self.bytes && self.flights.len() == self.numbers.len(), "each retransmission counts once");
         invariant!(
-            self.flights.iter().all(|of| self.numbers.contains(&of.number)),
+            bytes == self.bytes && self.flights.len() == self.numbers.len(),
+            "each retransmission counts once"
+        );
+        invariant!(
+            self.flights
+                .iter()
+                .all(|of| self.numbers.contains(&of.number)),
             "each flight is found by its number"
         );
-        let rounds = self.flights.iter().map(|flight| flight.round).chain([self.round]);
-        invariant!(rounds.is_sorted() && self.arrived <= self.round, "the flights are in the order of their rounds");
+        let rounds = self
+            .flights
+            .iter()
+            .map(|flight| flight.round)
+            .chain([self.round]);
+        invariant!(
+            rounds.is_sorted() && self.arrived <= self.round,
+            "the flights are in the order of their rounds"
+        );
         Ok(())
     }
 }
@@ -321,7 +393,13 @@ mod tests {
         gap: Range<u64>,
         room: usize,
     ) -> (u16, Round) {
-        let sack = Sack { taken: 0, newest: 99, room: (room * COST) as u64, label, gaps: vec![gap] };
+        let sack = Sack {
+            taken: 0,
+            newest: 99,
+            room: (room * COST) as u64,
+            label,
+            gaps: vec![gap],
+        };
         let now = Instant::ZERO + Duration::from_millis(millis.into());
         let round = retransmitter.follow(now, (millis, &sack), (1..90, 89 * COST), |_| COST);
         assert_eq!(retransmitter.check(), Ok(()));
@@ -334,8 +412,15 @@ mod tests {
 
     #[test]
     fn the_window_doubles_with_each_round_that_arrives() {
-        let (mut retransmitter, mut label) = (Retransmitter::new(Instant::ZERO), 0);
-        for (millis, numbers) in [(0, 1..5), (60, 5..13), (120, 13..29), (180, 29..61), (240, 61..90)] {
+        let mut retransmitter = Retransmitter::new(Instant::ZERO);
+        let mut label = 0;
+        for (millis, numbers) in [
+            (0, 1..5),
+            (60, 5..13),
+            (120, 13..29),
+            (180, 29..61),
+            (240, 61..90),
+        ] {
             let round;
             (label, round) = follow(&mut retransmitter, millis, label, numbers.start..100, 100);
             assert_eq!(round, messages(numbers));
@@ -346,35 +431,67 @@ mod tests {
     fn a_message_is_retransmitted_again_only_after_a_later_round_has_arrived() {
         let mut retransmitter = Retransmitter::new(Instant::ZERO);
         let (first, round) = follow(&mut retransmitter, 10, 0, 1..3, 100);
-        assert_eq!((round, follow(&mut retransmitter, 14, first, 1..2, 100).1), (messages(1..3), messages(0..0)));
+        assert_eq!(
+            (round, follow(&mut retransmitter, 14, first, 1..2, 100).1),
+            (messages(1..3), messages(0..0))
+        );
         let (probe, round) = follow(&mut retransmitter, 9000, first, 1..2, 100);
-        assert_eq!((round, follow(&mut retransmitter, 9001, probe, 1..2, 100).1), (Round::Probe, messages(1..2)));
-        assert_eq!(follow(&mut retransmitter, 8999, probe, 1..3, 100).1, messages(0..0), "the SACK is overtaken");
+        assert_eq!(
+            (round, follow(&mut retransmitter, 9001, probe, 1..2, 100).1),
+            (Round::Probe, messages(1..2))
+        );
+        assert_eq!(
+            follow(&mut retransmitter, 8999, probe, 1..3, 100).1,
+            messages(0..0),
+            "the SACK is overtaken"
+        );
     }
 
     /// The client confirms each round. It asks for the lower and the upper half of its messages in
     /// turn, so its window only grows.
     #[test]
     fn false_sacks_cause_a_bounded_number_of_retransmissions() {
-        let (count, cost, mut retransmitter) = (4000, 128, Retransmitter::new(Instant::ZERO));
-        let (mut label, mut retransmitted) = (0, Vec::new());
+        let count = 4000;
+        let cost = 128;
+        let mut retransmitter = Retransmitter::new(Instant::ZERO);
+        let mut label = 0;
+        let mut retransmitted = Vec::new();
         for millis in 0..500 {
             let start = 1 + u64::from(millis % 2) * count / 2;
             let gap = start..start + count / 2;
-            let sack = Sack { taken: 0, newest: count, room: u64::MAX, label, gaps: vec![gap] };
-            let (now, kept) = (Instant::ZERO + Duration::from_millis(millis.into()), 1..count + 1);
+            let sack = Sack {
+                taken: 0,
+                newest: count,
+                room: u64::MAX,
+                label,
+                gaps: vec![gap],
+            };
+            let now = Instant::ZERO + Duration::from_millis(millis.into());
+            let kept = 1..count + 1;
             let mut sent = 0;
             if let Some((next, round)) =
-                retransmitter.follow(now, (millis, &sack), (kept, count as usize * cost), |_| cost)
+                retransmitter.follow(now, (millis, &sack), (kept, count as usize * cost), |_| {
+                    cost
+                })
             {
                 label = next;
-                sent = if let Round::Messages(numbers) = round { numbers.len() } else { 0 };
+                sent = if let Round::Messages(numbers) = round {
+                    numbers.len()
+                } else {
+                    0
+                };
             }
             retransmitted.push(sent);
         }
         assert_eq!(retransmitted.iter().max(), Some(&ROUND_MAX));
-        assert!(retransmitted.iter().sum::<usize>() <= RETRANSMISSIONS * count as usize + 501, "{retransmitted:?}");
-        assert!(retransmitted[490..].iter().sum::<usize>() > 0, "the repair goes on slowly");
+        assert!(
+            retransmitted.iter().sum::<usize>() <= RETRANSMISSIONS * count as usize + 501,
+            "{retransmitted:?}"
+        );
+        assert!(
+            retransmitted[490..].iter().sum::<usize>() > 0,
+            "the repair goes on slowly"
+        );
     }
 
     #[test]
@@ -382,11 +499,23 @@ mod tests {
         let mut retransmitter = Retransmitter::new(Instant::ZERO);
         let mut is_followed = |now, number: u32, lacking: u64| {
             let gap = lacking..lacking + 1;
-            let sack = Sack { newest: 99, room: 1 << 20, gaps: vec![gap], ..Sack::default() };
-            retransmitter.follow(now, (number, &sack), (1..100, 99 * 128), |_| 128).is_some()
+            let sack = Sack {
+                newest: 99,
+                room: 1 << 20,
+                gaps: vec![gap],
+                ..Sack::default()
+            };
+            retransmitter
+                .follow(now, (number, &sack), (1..100, 99 * 128), |_| 128)
+                .is_some()
         };
-        assert!(is_followed(Instant::ZERO, 1, 1) && !is_followed(Instant::ZERO, 1, 2), "the second is a copy");
-        let followed = (2..50).filter(|number| is_followed(Instant::ZERO, *number, (*number).into())).count();
+        assert!(
+            is_followed(Instant::ZERO, 1, 1) && !is_followed(Instant::ZERO, 1, 2),
+            "the second is a copy"
+        );
+        let followed = (2..50)
+            .filter(|number| is_followed(Instant::ZERO, *number, (*number).into()))
+            .count();
         assert_eq!(followed as u32, SACKS_MAX - 1);
         assert!(is_followed(Instant::ZERO + PERIOD, 50, 50));
     }
@@ -394,6 +523,9 @@ mod tests {
     #[test]
     fn a_client_without_room_gets_only_the_message_for_which_its_application_waits() {
         let round = |gap, room| follow(&mut Retransmitter::new(Instant::ZERO), 0, 0, gap, room).1;
-        assert_eq!([round(1..9, 0), round(2..9, 0), round(2..9, 2)], [1..2, 0..0, 2..4].map(messages));
+        assert_eq!(
+            [round(1..9, 0), round(2..9, 0), round(2..9, 2)],
+            [1..2, 0..0, 2..4].map(messages)
+        );
     }
 }

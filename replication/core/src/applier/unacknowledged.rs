@@ -124,7 +124,14 @@ pub(super) struct Outgoing<'a> {
 
 impl Queue {
     fn new(acknowledged: u64, next: u64) -> Self {
-        Self { acknowledged, next, kept: VecDeque::new(), bytes: 0, probe: Default::default(), retransmitter: None }
+        Self {
+            acknowledged,
+            next,
+            kept: VecDeque::new(),
+            bytes: 0,
+            probe: Default::default(),
+            retransmitter: None,
+        }
     }
 
     /// Returns this client's unacknowledged message with the sequence number `number`. `messages`
@@ -137,7 +144,14 @@ impl Queue {
     /// kept for this client. It lets the client detect lost messages.
     fn send_probe(&self, client: u64, label: u16, send: &mut dyn FnMut(&Outgoing<'_>)) {
         let newest = (self.next - 1).to_be_bytes();
-        send(&Outgoing { client, label, number: 0, first: self.first(), index: 0, body: Some(&newest) });
+        send(&Outgoing {
+            client,
+            label,
+            number: 0,
+            first: self.first(),
+            index: 0,
+            body: Some(&newest),
+        });
     }
 
     /// Sequence number of the oldest message to this session's client that is still kept for
@@ -154,7 +168,13 @@ impl Queue {
 impl Message {
     fn new(client: u64, number: u64, index: LogIndex, body: Option<Bytes>) -> Self {
         let contents = body.as_ref().map_or(0, |body| mix_bytes(body));
-        Self { client, number, index, body, hash: mix(&[6, client, number, index, contents]) }
+        Self {
+            client,
+            number,
+            index,
+            body,
+            hash: mix(&[6, client, number, index, contents]),
+        }
     }
 
     fn cost(&self) -> usize {
@@ -164,8 +184,20 @@ impl Message {
     /// Prepares this message for sending. `first` is the number of the oldest message kept for its
     /// client, and `label` names the round of retransmissions, or is 0.
     fn outgoing(&self, first: u64, label: u16) -> Outgoing<'_> {
-        let Self { client, number, index, .. } = *self;
-        Outgoing { client, label, number, first, index, body: self.body.as_deref() }
+        let Self {
+            client,
+            number,
+            index,
+            ..
+        } = *self;
+        Outgoing {
+            client,
+            label,
+            number,
+            first,
+            index,
+            body: self.body.as_deref(),
+        }
     }
 }
 
@@ -173,8 +205,17 @@ impl Unacknowledged {
     /// Stores a message from the service for the open session `client`, until the client
     /// acknowledges it. `index` is the log entry that produced the message. Returns how many older
     /// messages were dropped to stay within `bytes_max`.
-    pub(super) fn push(&mut self, client: u64, index: LogIndex, body: Option<Bytes>, bytes_max: usize) -> u64 {
-        let queue = self.queues.entry(client).or_insert_with(|| Queue::new(0, 1));
+    pub(super) fn push(
+        &mut self,
+        client: u64,
+        index: LogIndex,
+        body: Option<Bytes>,
+        bytes_max: usize,
+    ) -> u64 {
+        let queue = self
+            .queues
+            .entry(client)
+            .or_insert_with(|| Queue::new(0, 1));
         if queue.acknowledged + 1 == queue.next {
             self.probes.fresh.insert(client);
         }
@@ -183,7 +224,10 @@ impl Unacknowledged {
             self.sum = self.sum.wrapping_sub(queue.hash(client));
         }
         queue.next += 1;
-        self.sum = self.sum.wrapping_add(queue.hash(client)).wrapping_add(message.hash);
+        self.sum = self
+            .sum
+            .wrapping_add(queue.hash(client))
+            .wrapping_add(message.hash);
         (self.bytes, queue.bytes) = (self.bytes + message.cost(), queue.bytes + message.cost());
         queue.kept.push_back(self.messages.push_back(message));
         let mut dropped = 0;
@@ -192,7 +236,9 @@ impl Unacknowledged {
         {
             let client = self.messages.get(oldest).client;
             // The oldest message of all is also the oldest of its session.
-            self.queues.get_mut(&client).and_then(|queue| queue.kept.pop_front());
+            self.queues
+                .get_mut(&client)
+                .and_then(|queue| queue.kept.pop_front());
             self.remove(oldest);
             dropped += 1;
         }
@@ -207,13 +253,19 @@ impl Unacknowledged {
         // Dropped messages are missing from `bytes`, but may still fill the client's room.
         let is_counted = queue.first() == queue.acknowledged + 1;
         let has_room = is_counted && (queue.bytes <= INBOX_BYTES || queue.kept.len() == 1);
-        queue.kept.back().filter(|_| has_room).map(|newest| self.messages.get(*newest).outgoing(queue.first(), 0))
+        queue
+            .kept
+            .back()
+            .filter(|_| has_room)
+            .map(|newest| self.messages.get(*newest).outgoing(queue.first(), 0))
     }
 
     /// Removes the messages of session `client` up to `number`, which the client has acknowledged
     /// as received or missed.
     pub(super) fn acknowledge(&mut self, client: u64, number: u64) {
-        let Some(queue) = self.queues.get_mut(&client) else { return };
+        let Some(queue) = self.queues.get_mut(&client) else {
+            return;
+        };
         let number = number.min(queue.next - 1);
         if number <= queue.acknowledged {
             return;
@@ -244,11 +296,16 @@ impl Unacknowledged {
 
     /// Removes everything about a session that has ended.
     pub(super) fn forget(&mut self, client: u64) {
-        let Some(queue) = self.queues.remove(&client) else { return };
+        let Some(queue) = self.queues.remove(&client) else {
+            return;
+        };
         self.sum = self.sum.wrapping_sub(queue.hash(client));
         self.probes.fresh.remove(&client);
         self.probes.due.remove(&(queue.probe.0, client));
-        queue.kept.into_iter().for_each(|handle| self.remove(handle));
+        queue
+            .kept
+            .into_iter()
+            .for_each(|handle| self.remove(handle));
     }
 
     /// Whether any client has messages to acknowledge.
@@ -272,19 +329,29 @@ impl Unacknowledged {
         rounds_after: Option<u64>,
         send: &mut dyn FnMut(&Outgoing<'_>),
     ) {
-        let Some(queue) = self.queues.get_mut(&client).filter(|queue| queue.acknowledged + 1 < queue.next) else {
+        let Some(queue) = self
+            .queues
+            .get_mut(&client)
+            .filter(|queue| queue.acknowledged + 1 < queue.next)
+        else {
             return;
         };
         let new = || {
-            Box::new(
-                rounds_after.map_or_else(|| Retransmitter::new(now), |round| Retransmitter::after_round(now, round)),
-            )
+            Box::new(rounds_after.map_or_else(
+                || Retransmitter::new(now),
+                |round| Retransmitter::after_round(now, round),
+            ))
         };
-        let (mut retransmitter, first) = (queue.retransmitter.take().unwrap_or_else(new), queue.first());
+        let mut retransmitter = queue.retransmitter.take().unwrap_or_else(new);
+        let first = queue.first();
         let kept = (first..queue.next, queue.bytes);
-        match retransmitter.follow(now, sack, kept, |number| queue.get(number, &self.messages).cost()) {
+        match retransmitter.follow(now, sack, kept, |number| {
+            queue.get(number, &self.messages).cost()
+        }) {
             Some((label, Round::Messages(numbers))) => {
-                numbers.into_iter().for_each(|number| send(&queue.get(number, &self.messages).outgoing(first, label)));
+                numbers.into_iter().for_each(|number| {
+                    send(&queue.get(number, &self.messages).outgoing(first, label))
+                });
             }
             Some((label, Round::Probe)) => queue.send_probe(client, label, send),
             None => {}
@@ -295,7 +362,13 @@ impl Unacknowledged {
     /// Passes at most `budget` of the probes that are due at `now` to `send`. A probe asks a client
     /// which of the service's pushed messages it has received. With `all`, a probe is due for every
     /// session with unacknowledged messages.
-    pub(super) fn probe(&mut self, now: Instant, all: bool, budget: usize, send: &mut dyn FnMut(&Outgoing<'_>)) {
+    pub(super) fn probe(
+        &mut self,
+        now: Instant,
+        all: bool,
+        budget: usize,
+        send: &mut dyn FnMut(&Outgoing<'_>),
+    ) {
         let wait = if all { Duration::ZERO } else { PROBE_AFTER_MIN };
         for client in std::mem::take(&mut self.probes.fresh) {
             if let Some(queue) = self.queues.get_mut(&client) {
@@ -318,10 +391,18 @@ impl Unacknowledged {
             && at <= now
         {
             self.probes.due.pop_first();
-            let Some(queue) = self.queues.get_mut(&client) else { continue };
-            queue.probe = (now + queue.probe.1, (queue.probe.1 * 2).min(PROBE_AFTER_MAX));
+            let Some(queue) = self.queues.get_mut(&client) else {
+                continue;
+            };
+            queue.probe = (
+                now + queue.probe.1,
+                (queue.probe.1 * 2).min(PROBE_AFTER_MAX),
+            );
             self.probes.due.insert((queue.probe.0, client));
-            let label = queue.retransmitter.as_mut().map_or(0, |retransmitter| retransmitter.begin_round(now));
+            let label = queue
+                .retransmitter
+                .as_mut()
+                .map_or(0, |retransmitter| retransmitter.begin_round(now));
             queue.send_probe(client, label, send);
             sent += 1;
         }
@@ -349,29 +430,67 @@ impl Unacknowledged {
     /// running hash, the byte counts and the schedule for probing the clients must agree with the
     /// stored messages. The error names the violated invariant.
     pub(super) fn check(&self) -> Result<(), String> {
-        let queues = self.queues.iter().map(|(client, queue)| queue.hash(*client));
-        let sum = queues.chain(self.messages.iter().map(|message| message.hash)).fold(0, u64::wrapping_add);
-        let is_counted = sum == self.sum && self.messages.iter().map(Message::cost).sum::<usize>() == self.bytes;
-        invariant!(is_counted, "the hash and the size of the unacknowledged messages are those of their contents");
+        let queues = self
+            .queues
+            .iter()
+            .map(|(client, queue)| queue.hash(*client));
+        let sum = queues
+            .chain(self.messages.iter().map(|message| message.hash))
+            .fold(0, u64::wrapping_add);
+        let is_counted =
+            sum == self.sum && self.messages.iter().map(Message::cost).sum::<usize>() == self.bytes;
+        invariant!(
+            is_counted,
+            "the hash and the size of the unacknowledged messages are those of their contents"
+        );
         let Probes { fresh, due } = &self.probes;
         for (client, queue) in &self.queues {
-            let bytes: usize = queue.kept.iter().map(|kept| self.messages.get(*kept).cost()).sum();
-            invariant!(bytes == queue.bytes, "session {client} counts {} of {bytes} bytes", queue.bytes);
-            let names = queue.kept.iter().map(|kept| self.messages.get(*kept)).map(|of| (of.client, of.number));
+            let bytes: usize = queue
+                .kept
+                .iter()
+                .map(|kept| self.messages.get(*kept).cost())
+                .sum();
+            invariant!(
+                bytes == queue.bytes,
+                "session {client} counts {} of {bytes} bytes",
+                queue.bytes
+            );
+            let names = queue
+                .kept
+                .iter()
+                .map(|kept| self.messages.get(*kept))
+                .map(|of| (of.client, of.number));
             let is_complete = names.eq((queue.first()..queue.next).map(|number| (*client, number)));
             invariant!(
                 is_complete && queue.first() > queue.acknowledged,
                 "a session keeps its newest unacknowledged messages"
             );
-            queue.retransmitter.as_deref().map_or(Ok(()), Retransmitter::check)?;
-            let schedules = usize::from(fresh.contains(client)) + usize::from(due.contains(&(queue.probe.0, *client)));
+            queue
+                .retransmitter
+                .as_deref()
+                .map_or(Ok(()), Retransmitter::check)?;
+            let schedules = usize::from(fresh.contains(client))
+                + usize::from(due.contains(&(queue.probe.0, *client)));
             let is_right = schedules == usize::from(queue.acknowledged + 1 < queue.next);
-            invariant!(is_right, "exactly the sessions with unacknowledged messages are scheduled for a probe");
+            invariant!(
+                is_right,
+                "exactly the sessions with unacknowledged messages are scheduled for a probe"
+            );
         }
-        let waiting = self.queues.values().filter(|queue| queue.acknowledged + 1 < queue.next).count();
-        invariant!(fresh.len() + due.len() == waiting, "no other probe is scheduled");
+        let waiting = self
+            .queues
+            .values()
+            .filter(|queue| queue.acknowledged + 1 < queue.next)
+            .count();
+        invariant!(
+            fresh.len() + due.len() == waiting,
+            "no other probe is scheduled"
+        );
         let kept: usize = self.queues.values().map(|queue| queue.kept.len()).sum();
-        invariant!(kept == self.messages.len(), "each message belongs to an open session");
+        invariant!(
+            kept == self.messages.len(),
+            "each message belongs to an open session"
+        );
         Ok(())
     }
 
@@ -427,17 +546,30 @@ impl Unacknowledged {
             let client = from.u64()?;
             let number = from.u64()?;
             let index = from.u64()?;
-            let body = if from.u8()? == 0 { None } else { Some(from.body()?.into()) };
-            let Some(queue) = table.queues.get_mut(&client) else { return Err(damaged) };
-            if expected.insert(client, number + 1).is_some_and(|expected| expected != number) {
+            let body = if from.u8()? == 0 {
+                None
+            } else {
+                Some(from.body()?.into())
+            };
+            let Some(queue) = table.queues.get_mut(&client) else {
+                return Err(damaged);
+            };
+            if expected
+                .insert(client, number + 1)
+                .is_some_and(|expected| expected != number)
+            {
                 return Err(damaged);
             }
             let message = Message::new(client, number, index, body);
             table.sum = table.sum.wrapping_add(message.hash);
-            (table.bytes, queue.bytes) = (table.bytes + message.cost(), queue.bytes + message.cost());
+            (table.bytes, queue.bytes) =
+                (table.bytes + message.cost(), queue.bytes + message.cost());
             queue.kept.push_back(table.messages.push_back(message));
         }
-        if expected.iter().any(|(client, expected)| table.queues[client].next != *expected) {
+        if expected
+            .iter()
+            .any(|(client, expected)| table.queues[client].next != *expected)
+        {
             return Err(damaged);
         }
         Ok(table)
@@ -469,15 +601,25 @@ mod tests {
     /// The probes that are due: their session, its newest message, and its oldest kept one.
     fn probes(table: &mut Unacknowledged, now: Instant, all: bool) -> Vec<(u64, u64, u64)> {
         let mut sent = Vec::new();
-        table.probe(now, all, 100, &mut |probe| sent.push((probe.client, probe.body.unwrap().get_u64(), probe.first)));
+        table.probe(now, all, 100, &mut |probe| {
+            sent.push((probe.client, probe.body.unwrap().get_u64(), probe.first))
+        });
         assert_eq!(table.check(), Ok(()));
         sent
     }
 
     /// The numbers that follow a SACK of session 7 with this gap. 0 is a probe.
     fn retransmitted(table: &mut Unacknowledged, gap: std::ops::Range<u64>) -> Vec<u64> {
-        let (sack, mut sent) = (Sack { newest: 99, room: 1 << 20, gaps: vec![gap], ..Sack::default() }, Vec::new());
-        table.retransmit(at(0), 7, (1, &sack), None, &mut |message| sent.push(message.number));
+        let sack = Sack {
+            newest: 99,
+            room: 1 << 20,
+            gaps: vec![gap],
+            ..Sack::default()
+        };
+        let mut sent = Vec::new();
+        table.retransmit(at(0), 7, (1, &sack), None, &mut |message| {
+            sent.push(message.number)
+        });
         sent
     }
 
@@ -487,14 +629,25 @@ mod tests {
         for (client, text) in [(7, "a"), (8, "b"), (7, "c")] {
             assert_eq!(push(&mut table, client, 5, bytes(text)), 0);
         }
-        assert_eq!(table.first_copy(7).map(|message| (message.number, message.body)), Some((2, Some(&b"c"[..]))));
+        assert_eq!(
+            table
+                .first_copy(7)
+                .map(|message| (message.number, message.body)),
+            Some((2, Some(&b"c"[..])))
+        );
         assert_eq!(probes(&mut table, at(0), false), []);
         assert_eq!(probes(&mut table, at(49), false), []);
         assert_eq!(probes(&mut table, at(50), false), [(7, 2, 1), (8, 1, 1)]);
         assert_eq!(probes(&mut table, at(99), false), []);
         table.acknowledge(7, 1);
         table.acknowledge(8, 9);
-        assert_eq!((probes(&mut table, at(99), true), retransmitted(&mut table, 1..9)), (vec![(7, 2, 2)], vec![2]));
+        assert_eq!(
+            (
+                probes(&mut table, at(99), true),
+                retransmitted(&mut table, 1..9)
+            ),
+            (vec![(7, 2, 2)], vec![2])
+        );
         table.acknowledge(7, 2);
         assert!(!table.is_awaiting() && probes(&mut table, at(9999), true).is_empty());
         assert_eq!(table.fill(), (0, 0));
@@ -506,27 +659,50 @@ mod tests {
     #[test]
     fn a_silent_client_learns_that_it_has_missed_the_oldest_messages() {
         let mut table = Unacknowledged::default();
-        let (body, count) = (Bytes::from(vec![0; (1 << 20) - MESSAGE_COST]), MESSAGE_BYTES_MAX as u64 >> 20);
+        let body = Bytes::from(vec![0; (1 << 20) - MESSAGE_COST]);
+        let count = MESSAGE_BYTES_MAX as u64 >> 20;
         for number in 1..=count {
             assert_eq!(push(&mut table, 7, 5, Some(body.clone())), 0);
-            assert_eq!(table.first_copy(7).is_some(), number <= INBOX_BYTES as u64 >> 20, "message {number}");
+            assert_eq!(
+                table.first_copy(7).is_some(),
+                number <= INBOX_BYTES as u64 >> 20,
+                "message {number}"
+            );
         }
-        assert_eq!((table.fill().1, push(&mut table, 7, 6, bytes("b"))), (MESSAGE_BYTES_MAX, 1));
         assert_eq!(
-            (retransmitted(&mut table, 1..2), probes(&mut table, at(0), true)),
+            (table.fill().1, push(&mut table, 7, 6, bytes("b"))),
+            (MESSAGE_BYTES_MAX, 1)
+        );
+        assert_eq!(
+            (
+                retransmitted(&mut table, 1..2),
+                probes(&mut table, at(0), true)
+            ),
             (vec![0], vec![(7, count + 1, 2)])
         );
         // Another client's message drops all of them.
-        assert_eq!(push(&mut table, 8, 7, Some(vec![0; MESSAGE_BYTES_MAX - MESSAGE_COST].into())), count);
+        assert_eq!(
+            push(
+                &mut table,
+                8,
+                7,
+                Some(vec![0; MESSAGE_BYTES_MAX - MESSAGE_COST].into())
+            ),
+            count
+        );
         assert!(table.first_copy(8).is_some(), "one message always has room");
-        assert_eq!(probes(&mut table, at(50), true), [(7, count + 1, count + 2), (8, 1, 1)]);
+        assert_eq!(
+            probes(&mut table, at(50), true),
+            [(7, count + 1, count + 2), (8, 1, 1)]
+        );
         table.acknowledge(7, count + 1);
         assert_eq!(probes(&mut table, at(50), true), [(8, 1, 1)]);
     }
 
     #[test]
     fn first_copies_end_although_many_silent_clients_share_the_room() {
-        let (mut table, body) = (Unacknowledged::default(), Bytes::from(vec![0; (1 << 20) - MESSAGE_COST]));
+        let mut table = Unacknowledged::default();
+        let body = Bytes::from(vec![0; (1 << 20) - MESSAGE_COST]);
         // 16 MiB more than the limit, so client 3 loses its first two messages.
         for _ in 0..((MESSAGE_BYTES_MAX >> 20) + 16) / 10 {
             (0..10).for_each(|client| _ = push(&mut table, client, 5, Some(body.clone())));
@@ -534,7 +710,10 @@ mod tests {
         assert!((0..10).all(|client| table.first_copy(client).is_none()));
         table.acknowledge(3, 2);
         push(&mut table, 3, 6, bytes("a"));
-        assert!(table.first_copy(3).is_some(), "the client has acknowledged what it has missed");
+        assert!(
+            table.first_copy(3).is_some(),
+            "the client has acknowledged what it has missed"
+        );
     }
 
     #[test]
@@ -548,8 +727,14 @@ mod tests {
         table.write(&mut snapshot).unwrap();
         let mut from = &snapshot[..];
         let mut restored = read(&mut from).unwrap();
-        assert_eq!((restored.hash(), restored.fill(), from), (table.hash(), table.fill(), &[][..]));
-        assert_eq!(probes(&mut restored, at(0), true), probes(&mut table, at(0), true));
+        assert_eq!(
+            (restored.hash(), restored.fill(), from),
+            (table.hash(), table.fill(), &[][..])
+        );
+        assert_eq!(
+            probes(&mut restored, at(0), true),
+            probes(&mut table, at(0), true)
+        );
         assert_eq!(retransmitted(&mut restored, 1..9), [2, 3]);
         for len in 0..snapshot.len() {
             assert!(read(&mut &snapshot[..len]).is_err(), "{len} bytes");

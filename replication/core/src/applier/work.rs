@@ -60,7 +60,10 @@ pub struct Part {
 
 impl Part {
     /// The part that covers all operations of a log entry, from the first to the last.
-    pub const WHOLE: Self = Self { position: 0, is_last: true };
+    pub const WHOLE: Self = Self {
+        position: 0,
+        is_last: true,
+    };
 }
 
 impl Committed {
@@ -68,7 +71,11 @@ impl Committed {
     /// entry is a bundle of several operations.
     #[inline]
     pub const fn count(&self) -> u8 {
-        if let Bundling::Bundle { count, .. } = self.entry.request.bundling { count - self.part.position } else { 1 }
+        if let Bundling::Bundle { count, .. } = self.entry.request.bundling {
+            count - self.part.position
+        } else {
+            1
+        }
     }
 
     /// Returns how many of this committed entry's remaining operations `node` has to execute. Every
@@ -79,9 +86,9 @@ impl Committed {
             _ if self.entry.kind != EntryKind::Request => 0,
             _ if self.entry.replier == node => self.count(),
             _ if self.entry.read_only => 0,
-            Bundling::Bundle { reads, .. } => {
-                self.count().saturating_sub((reads >> self.part.position).count_ones() as u8)
-            }
+            Bundling::Bundle { reads, .. } => self
+                .count()
+                .saturating_sub((reads >> self.part.position).count_ones() as u8),
             Bundling::Alone | Bundling::Member => 1,
         }
     }
@@ -89,19 +96,58 @@ impl Committed {
     /// Returns a cursor over the client operations in this entry that have not been executed yet.
     #[inline]
     pub fn operations(&self) -> Operations<'_> {
-        let (position, request) = (self.part.position, &self.entry.request);
-        let Bundling::Bundle { count, reads, refused } = request.bundling else {
-            return Operations { whole: self, position, bundle: None };
+        let position = self.part.position;
+        let request = &self.entry.request;
+        let Bundling::Bundle {
+            count,
+            reads,
+            refused,
+        } = request.bundling
+        else {
+            return Operations {
+                whole: self,
+                position,
+                bundle: None,
+            };
         };
-        let reads = if self.entry.read_only { u32::MAX } else { reads * u32::from(!mutated!(BundledReadsWritten)) };
+        let reads = if self.entry.read_only {
+            u32::MAX
+        } else {
+            reads * u32::from(!mutated!(BundledReadsWritten))
+        };
         // An invalid bundle counts as one operation, which is the same on all replicas.
         let valid = request.items(&self.body);
-        let (bundling, count) = if valid.is_some() { (Bundling::Member, count) } else { (Bundling::Alone, 1) };
+        let (bundling, count) = if valid.is_some() {
+            (Bundling::Member, count)
+        } else {
+            (Bundling::Alone, 1)
+        };
         let mut items = valid.unwrap_or(Items::new(&[], 0));
         items.by_ref().take(position.into()).for_each(drop);
-        let entry = Entry { request: RequestHead { bundling, ..*request }, ..self.entry };
-        let (present, first_seq) = (Self { entry, ..self.clone() }, request.session.map_or(0, |first| first.seq));
-        Operations { whole: self, position, bundle: Some(Bundle { items, count, reads, refused, first_seq, present }) }
+        let entry = Entry {
+            request: RequestHead {
+                bundling,
+                ..*request
+            },
+            ..self.entry
+        };
+        let present = Self {
+            entry,
+            ..self.clone()
+        };
+        let first_seq = request.session.map_or(0, |first| first.seq);
+        Operations {
+            whole: self,
+            position,
+            bundle: Some(Bundle {
+                items,
+                count,
+                reads,
+                refused,
+                first_seq,
+                present,
+            }),
+        }
     }
 
     /// Returns the operations of this committed log entry that are not executed yet, each as a
@@ -116,13 +162,19 @@ impl Committed {
     /// (docs/internals/protocol/bundles.md).
     #[inline]
     pub fn slice(&self) -> Duration {
-        if self.entry.read_only || self.entry.request.bundling == Bundling::Alone { SLICE } else { SLICE_OF_BUNDLES }
+        if self.entry.read_only || self.entry.request.bundling == Bundling::Alone {
+            SLICE
+        } else {
+            SLICE_OF_BUNDLES
+        }
     }
 
     /// Returns the congestion control data for the response: when the request arrived, and a code
     /// for how long it was queued. `None` if the log entry is not a request.
     pub(super) fn timing(&self) -> Option<Timing> {
-        self.entry.is_request().then(|| Timing::of_response(self.received, self.entry.mark))
+        self.entry
+            .is_request()
+            .then(|| Timing::of_response(self.received, self.entry.mark))
     }
 }
 
@@ -154,17 +206,32 @@ impl Operations<'_> {
     /// after the last one.
     #[inline(always)]
     pub fn advance(&mut self) -> Option<&Committed> {
-        let (whole, position) = (self.whole, self.position);
+        let whole = self.whole;
+        let position = self.position;
         self.position += 1;
-        let Some(Bundle { items, count, reads, refused, first_seq, present }) = &mut self.bundle else {
+        let Some(Bundle {
+            items,
+            count,
+            reads,
+            refused,
+            first_seq,
+            present,
+        }) = &mut self.bundle
+        else {
             return (position == whole.part.position).then_some(whole);
         };
         if position >= *count {
             return None;
         }
-        let Entry { request, read_only, .. } = &mut present.entry;
-        (*read_only, request.is_refused) = (*reads >> position & 1 == 1, *refused >> position & 1 == 1);
-        present.part = Part { position, is_last: position + 1 == *count };
+        let Entry {
+            request, read_only, ..
+        } = &mut present.entry;
+        (*read_only, request.is_refused) =
+            (*reads >> position & 1 == 1, *refused >> position & 1 == 1);
+        present.part = Part {
+            position,
+            is_last: position + 1 == *count,
+        };
         if let (Some(item), Some(session)) = (items.next(), &mut request.session) {
             (request.rid, session.seq) = (item.rid, first_seq.wrapping_add(item.offset.into()));
             request.body_len = item.body.len() as u32;
@@ -269,14 +336,24 @@ impl Work {
     /// Whether the work only sends packets to a client, and has no log entry. It may be dropped,
     /// because the client asks again.
     pub const fn is_optional(&self) -> bool {
-        matches!(self, Self::RetransmitReply { .. } | Self::Pull { .. } | Self::Probe { .. } | Self::Retransmit { .. })
+        matches!(
+            self,
+            Self::RetransmitReply { .. }
+                | Self::Pull { .. }
+                | Self::Probe { .. }
+                | Self::Retransmit { .. }
+        )
     }
 
     /// Returns how long replies may stay buffered after this work has been executed, while the
     /// caller executes further work. See [`Committed::slice`].
     #[inline]
     pub fn slice(&self) -> Duration {
-        if let Self::Apply(committed) = self { committed.slice() } else { SLICE }
+        if let Self::Apply(committed) = self {
+            committed.slice()
+        } else {
+            SLICE
+        }
     }
 
     /// Returns the timing data for the response to this work: when the request arrived, and a

@@ -52,8 +52,17 @@ struct Details {
 impl CallError {
     /// Creates an error, for example to test how your code handles it. `reason` says what happened,
     /// but not whether the request was executed.
-    pub fn new(kind: CallErrorKind, executed: Executed, reason: impl Into<Cow<'static, str>>) -> Self {
-        Self(Box::new(Details { kind, executed, reason: reason.into(), diagnosis: None }))
+    pub fn new(
+        kind: CallErrorKind,
+        executed: Executed,
+        reason: impl Into<Cow<'static, str>>,
+    ) -> Self {
+        Self(Box::new(Details {
+            kind,
+            executed,
+            reason: reason.into(),
+            diagnosis: None,
+        }))
     }
 
     /// Returns the category of this error.
@@ -75,11 +84,19 @@ impl CallError {
     ///
     /// Whether a retry is *safe* is a separate question; see [`executed`](Self::executed).
     pub fn is_transient(&self) -> bool {
-        use CallErrorKind::{Cancelled, ClusterReplaced, Overloaded, QueueFull, SessionExpired, Timeout, Unavailable};
+        use CallErrorKind::{
+            Cancelled, ClusterReplaced, Overloaded, QueueFull, SessionExpired, Timeout, Unavailable,
+        };
 
         matches!(
             self.kind(),
-            Unavailable | Overloaded | QueueFull | Timeout | Cancelled | SessionExpired | ClusterReplaced
+            Unavailable
+                | Overloaded
+                | QueueFull
+                | Timeout
+                | Cancelled
+                | SessionExpired
+                | ClusterReplaced
         )
     }
 
@@ -99,7 +116,11 @@ impl CallError {
     /// Converts the transport's result of an operation. `diagnosis` says why a client with this
     /// `timeout` gets no replies.
     #[cold]
-    pub(super) fn check(outcome: Outcome, timeout: Duration, diagnosis: LastError) -> Result<Bytes, Self> {
+    pub(super) fn check(
+        outcome: Outcome,
+        timeout: Duration,
+        diagnosis: LastError,
+    ) -> Result<Bytes, Self> {
         use CallErrorKind as Kind;
 
         Err(match outcome {
@@ -108,9 +129,11 @@ impl CallError {
             Outcome::NotExecuted(NotExecuted::Key(refusal)) => {
                 Self::new(Kind::Unauthenticated, Executed::No, refusal.to_string())
             }
-            Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => {
-                Self::new(Kind::Overloaded, Executed::No, "the cluster did not admit the request in time; retry later")
-            }
+            Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => Self::new(
+                Kind::Overloaded,
+                Executed::No,
+                "the cluster did not admit the request in time; retry later",
+            ),
             Outcome::NotExecuted(NotExecuted::NeverSent) => {
                 let reason = format!("the client could not send the request within {timeout:?}");
                 Self::new(Kind::Unavailable, Executed::No, reason).diagnosed(diagnosis)
@@ -120,17 +143,21 @@ impl CallError {
                 let reason = format!("no reply arrived within {timeout:?}");
                 Self::new(Kind::Timeout, Executed::Maybe, reason).diagnosed(diagnosis)
             }
-            Outcome::Expired => {
-                Self::new(Kind::SessionExpired, Executed::Maybe, "the session of this client has expired")
-            }
+            Outcome::Expired => Self::new(
+                Kind::SessionExpired,
+                Executed::Maybe,
+                "the session of this client has expired",
+            ),
             Outcome::ClusterReplaced => Self::new(
                 Kind::ClusterReplaced,
                 Executed::Maybe,
                 "a restored or recovered cluster has replaced the one that received the request",
             ),
-            Outcome::ReplyGone => {
-                Self::new(Kind::ReplyLost, Executed::Yes, "the cluster has already evicted the reply from its cache")
-            }
+            Outcome::ReplyGone => Self::new(
+                Kind::ReplyLost,
+                Executed::Yes,
+                "the cluster has already evicted the reply from its cache",
+            ),
             Outcome::ServiceError(text) => Self::of_failure(&text),
         })
     }
@@ -153,14 +180,21 @@ impl CallError {
     /// reason.
     fn diagnosed(mut self, diagnosis: LastError) -> Self {
         if let LastError::Key(refusal) = diagnosis {
-            return Self::new(CallErrorKind::Unauthenticated, self.executed(), refusal.to_string());
+            return Self::new(
+                CallErrorKind::Unauthenticated,
+                self.executed(),
+                refusal.to_string(),
+            );
         }
         self.0.diagnosis = Some(diagnosis);
         self
     }
 
     fn request_too_large(limit: usize) -> Self {
-        let reason = format!("the request exceeds the limit of {limit} bytes; split it, or raise `limits.request_max`");
+        let reason = format!(
+            "the request exceeds the limit of {limit} bytes; split it, or raise \
+             `limits.request_max`"
+        );
         Self::new(CallErrorKind::RequestTooLarge, Executed::No, reason)
     }
 }
@@ -170,7 +204,9 @@ impl From<SubmitError> for CallError {
     #[cold]
     fn from(error: SubmitError) -> Self {
         match error {
-            SubmitError::Full { .. } => Self::new(CallErrorKind::QueueFull, Executed::No, error.to_string()),
+            SubmitError::Full { .. } => {
+                Self::new(CallErrorKind::QueueFull, Executed::No, error.to_string())
+            }
             SubmitError::TooLarge { limit, .. } => Self::request_too_large(limit),
         }
     }
@@ -179,7 +215,11 @@ impl From<SubmitError> for CallError {
 #[doc(hidden)]
 impl From<InvalidKey> for CallError {
     fn from(error: InvalidKey) -> Self {
-        Self::new(CallErrorKind::InvalidIdempotencyKey, Executed::No, error.to_string())
+        Self::new(
+            CallErrorKind::InvalidIdempotencyKey,
+            Executed::No,
+            error.to_string(),
+        )
     }
 }
 
@@ -190,16 +230,24 @@ impl From<LocalReadError> for CallError {
         let kind = match &error {
             LocalReadError::Unavailable(_) => CallErrorKind::Unavailable,
             LocalReadError::ForeignPosition(_) => CallErrorKind::ClusterReplaced,
-            LocalReadError::PositionNotReached(_) | LocalReadError::Timeout => CallErrorKind::Timeout,
+            LocalReadError::PositionNotReached(_) | LocalReadError::Timeout => {
+                CallErrorKind::Timeout
+            }
             LocalReadError::QueueFull => CallErrorKind::QueueFull,
             LocalReadError::TooLarge { .. } => CallErrorKind::RequestTooLarge,
             LocalReadError::NotARead => CallErrorKind::Misclassified,
             LocalReadError::Incompatible(_) | LocalReadError::Refused(_) => CallErrorKind::Refused,
-            LocalReadError::MetricsPanicked(_) | LocalReadError::InvalidMetric(_) => CallErrorKind::Service,
+            LocalReadError::MetricsPanicked(_) | LocalReadError::InvalidMetric(_) => {
+                CallErrorKind::Service
+            }
             LocalReadError::Failed(text) => {
                 let (kind, executed, reason) = classify_failure(text);
                 // Only a retransmission could leave doubt, and a local read has none.
-                let executed = if executed == Executed::Yes { Executed::Yes } else { Executed::No };
+                let executed = if executed == Executed::Yes {
+                    Executed::Yes
+                } else {
+                    Executed::No
+                };
                 return Self::new(kind, executed, reason.to_owned());
             }
         };
@@ -256,26 +304,70 @@ mod tests {
         use CallErrorKind as Kind;
 
         for (outcome, kind, executed) in [
-            (Outcome::NotExecuted(NotExecuted::Dropped), Kind::Overloaded, Executed::No),
-            (Outcome::NotExecuted(NotExecuted::Overloaded), Kind::Overloaded, Executed::No),
-            (Outcome::NotExecuted(NotExecuted::Key(KeyRefusal::Expired)), Kind::Unauthenticated, Executed::No),
-            (Outcome::NotExecuted(NotExecuted::Refused(REASON_EVICTED.into())), Kind::Refused, Executed::No),
+            (
+                Outcome::NotExecuted(NotExecuted::Dropped),
+                Kind::Overloaded,
+                Executed::No,
+            ),
+            (
+                Outcome::NotExecuted(NotExecuted::Overloaded),
+                Kind::Overloaded,
+                Executed::No,
+            ),
+            (
+                Outcome::NotExecuted(NotExecuted::Key(KeyRefusal::Expired)),
+                Kind::Unauthenticated,
+                Executed::No,
+            ),
+            (
+                Outcome::NotExecuted(NotExecuted::Refused(REASON_EVICTED.into())),
+                Kind::Refused,
+                Executed::No,
+            ),
             (Outcome::Expired, Kind::SessionExpired, Executed::Maybe),
-            (Outcome::ClusterReplaced, Kind::ClusterReplaced, Executed::Maybe),
-            (Outcome::ServiceError(MISCLASSIFIED.into()), Kind::Misclassified, Executed::Maybe),
-            (Outcome::ServiceError(LOST_IN_UPGRADE.into()), Kind::ReplyLost, Executed::Yes),
+            (
+                Outcome::ClusterReplaced,
+                Kind::ClusterReplaced,
+                Executed::Maybe,
+            ),
+            (
+                Outcome::ServiceError(MISCLASSIFIED.into()),
+                Kind::Misclassified,
+                Executed::Maybe,
+            ),
+            (
+                Outcome::ServiceError(LOST_IN_UPGRADE.into()),
+                Kind::ReplyLost,
+                Executed::Yes,
+            ),
             (Outcome::ReplyGone, Kind::ReplyLost, Executed::Yes),
         ] {
             let error = error(outcome, LastError::NoReply);
-            assert_eq!((error.kind(), error.executed(), error.diagnosis()), (kind, executed, None), "{error}");
+            assert_eq!(
+                (error.kind(), error.executed(), error.diagnosis()),
+                (kind, executed, None),
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn a_skipped_request_is_not_worth_a_retry_although_it_was_not_executed() {
-        let skipped = error(Outcome::NotExecuted(NotExecuted::Refused(SKIPPED.into())), LastError::NoReply);
-        assert_eq!((skipped.executed(), skipped.is_transient()), (Executed::No, false));
-        assert!(error(Outcome::NotExecuted(NotExecuted::Overloaded), LastError::NoReply).is_transient());
+        let skipped = error(
+            Outcome::NotExecuted(NotExecuted::Refused(SKIPPED.into())),
+            LastError::NoReply,
+        );
+        assert_eq!(
+            (skipped.executed(), skipped.is_transient()),
+            (Executed::No, false)
+        );
+        assert!(
+            error(
+                Outcome::NotExecuted(NotExecuted::Overloaded),
+                LastError::NoReply
+            )
+            .is_transient()
+        );
         assert!(error(Outcome::Unknown, LastError::NoLeader).is_transient());
         assert!(!error(Outcome::Unknown, LastError::Key(KeyRefusal::Revoked)).is_transient());
     }
@@ -283,14 +375,18 @@ mod tests {
     #[test]
     fn a_timeout_includes_what_the_client_has_observed() {
         let message = error(Outcome::Unknown, LastError::NoLeader).to_string();
-        let expected = "the request may or may not have been executed: no reply arrived within 2s (the cluster has no";
+        let expected = "the request may or may not have been executed: no reply arrived within 2s \
+                        (the cluster has no";
         assert!(message.starts_with(expected), "{message}");
     }
 
     #[test]
     fn a_request_that_was_sent_before_its_key_was_revoked_may_have_been_executed() {
         let error = error(Outcome::Unknown, LastError::Key(KeyRefusal::Revoked));
-        assert_eq!((error.kind(), error.executed()), (CallErrorKind::Unauthenticated, Executed::Maybe));
+        assert_eq!(
+            (error.kind(), error.executed()),
+            (CallErrorKind::Unauthenticated, Executed::Maybe)
+        );
         assert!(error.reason().contains("is revoked"), "{error}");
     }
 

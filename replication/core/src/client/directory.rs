@@ -48,9 +48,22 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    pub(super) fn new(epoch: u64, nodes: Vec<(NodeId, Address)>, group: Receivers, group_stays: bool) -> Self {
+    pub(super) fn new(
+        epoch: u64,
+        nodes: Vec<(NodeId, Address)>,
+        group: Receivers,
+        group_stays: bool,
+    ) -> Self {
         let seeds = nodes.iter().map(|(_, address)| *address).collect();
-        Self { epoch, nodes, group, group_stays, seeds, learnt: VecDeque::new(), names: Vec::new() }
+        Self {
+            epoch,
+            nodes,
+            group,
+            group_stays,
+            seeds,
+            learnt: VecDeque::new(),
+            names: Vec::new(),
+        }
     }
 
     /// Adopts a membership if it is newer. Returns whether it was.
@@ -60,7 +73,10 @@ impl Directory {
         }
         self.epoch = membership.epoch;
         let address = |id| membership.get(id).map(|member| member.addresses.requests);
-        self.nodes = membership.voters().filter_map(|id| Some((id.node(), address(id)?))).collect();
+        self.nodes = membership
+            .voters()
+            .filter_map(|id| Some((id.node(), address(id)?)))
+            .collect();
         let names = membership.names.iter().filter_map(|(id, name)| {
             let at = membership.get(*id)?.addresses;
             // The name resolves to the `peers` address. It is useless to a client if the member
@@ -75,7 +91,10 @@ impl Directory {
             // Learners are included, because they will need the requests' bodies.
             *members = all.clone().map(group_address).collect();
         }
-        for address in all.map(|of| of.requests).filter(|address| !self.seeds.contains(address)) {
+        for address in all
+            .map(|of| of.requests)
+            .filter(|address| !self.seeds.contains(address))
+        {
             self.learnt.retain(|known| *known != address);
             self.learnt.push_back(address);
         }
@@ -142,7 +161,12 @@ impl Directory {
     /// each address once, the latest learnt first, and then start again.
     pub(super) fn known(&self, turn: usize) -> Option<Address> {
         let turn = turn.checked_rem(self.known_len())?;
-        self.learnt.iter().rev().chain(&self.seeds).nth(turn).copied()
+        self.learnt
+            .iter()
+            .rev()
+            .chain(&self.seeds)
+            .nth(turn)
+            .copied()
     }
 
     /// Returns whether `address` is a configured seed or a node address that the client has learnt,
@@ -163,7 +187,9 @@ impl Directory {
 /// `requests`. A node replies from `requests`, so a symmetric NAT would drop each reply to a
 /// request sent to `group_requests`.
 fn group_address(of: Addresses) -> Address {
-    of.group_requests.filter(|at| at.ip().is_loopback()).unwrap_or(of.requests)
+    of.group_requests
+        .filter(|at| at.ip().is_loopback())
+        .unwrap_or(of.requests)
 }
 
 #[cfg(test)]
@@ -180,26 +206,43 @@ mod tests {
 
     fn membership(epoch: u64, nodes: impl IntoIterator<Item = u16>) -> Membership {
         let voter = |node| {
-            let addresses = Addresses { peers: at(node, 3), requests: at(node, 1), group_requests: Some(at(node, 2)) };
+            let addresses = Addresses {
+                peers: at(node, 3),
+                requests: at(node, 1),
+                group_requests: Some(at(node, 2)),
+            };
             (MemberId::new(NodeId(node), Incarnation(1)), addresses)
         };
-        Membership { epoch, ..Membership::of_voters(nodes.into_iter().map(voter)) }
+        Membership {
+            epoch,
+            ..Membership::of_voters(nodes.into_iter().map(voter))
+        }
     }
 
     fn directory() -> Directory {
         let group = Receivers::Unicast(vec![at(1, 2), at(2, 2)]);
-        Directory::new(0, vec![(NodeId(1), at(1, 1)), (NodeId(2), at(2, 1))], group, false)
+        Directory::new(
+            0,
+            vec![(NodeId(1), at(1, 1)), (NodeId(2), at(2, 1))],
+            group,
+            false,
+        )
     }
 
     fn known(directory: &Directory) -> Vec<Address> {
-        (0..directory.known_len()).filter_map(|turn| directory.known(turn)).collect()
+        (0..directory.known_len())
+            .filter_map(|turn| directory.known(turn))
+            .collect()
     }
 
     #[test]
     fn only_a_newer_membership_counts() {
         let mut directory = directory();
         assert!(directory.learn(&membership(4, [2, 3])));
-        assert_eq!(directory.nodes(), [(NodeId(2), at(2, 1)), (NodeId(3), at(3, 1))]);
+        assert_eq!(
+            directory.nodes(),
+            [(NodeId(2), at(2, 1)), (NodeId(3), at(3, 1))]
+        );
         assert_eq!(directory.group().addresses(), [at(2, 2), at(3, 2)]);
         let before = directory.clone();
         assert!(!directory.learn(&membership(4, [7])));
@@ -213,7 +256,12 @@ mod tests {
         let (_, mut next) = membership(1, [1, 2])
             .with_learner(
                 NodeId(3),
-                membership(1, [3]).members.values().next().unwrap().addresses,
+                membership(1, [3])
+                    .members
+                    .values()
+                    .next()
+                    .unwrap()
+                    .addresses,
                 true,
                 Incarnation(0),
             )
@@ -237,8 +285,11 @@ mod tests {
     fn a_member_on_another_machine_gets_all_requests_at_the_port_from_which_it_answers() {
         let remote = |port| Address::v4(Ipv4Addr::new(10, 0, 0, 2), port);
         let mut next = membership(1, [1, 2]);
-        next.members.values_mut().last().unwrap().addresses =
-            Addresses { peers: remote(3), requests: remote(1), group_requests: Some(remote(2)) };
+        next.members.values_mut().last().unwrap().addresses = Addresses {
+            peers: remote(3),
+            requests: remote(1),
+            group_requests: Some(remote(2)),
+        };
         let mut directory = directory();
         assert!(directory.learn(&next));
         assert_eq!(directory.group().addresses(), [at(1, 2), remote(1)]);
@@ -274,9 +325,15 @@ mod tests {
         assert!(known(&directory).contains(&at(3, 1)));
         directory.learn(&membership(1000, [1000]));
         assert_eq!(directory.known_len(), LEARNT_MAX + 2);
-        assert!(!known(&directory).contains(&at(3, 1)), "the oldest address was removed");
+        assert!(
+            !known(&directory).contains(&at(3, 1)),
+            "the oldest address was removed"
+        );
         let all = known(&directory);
-        assert_eq!((all[0], &all[LEARNT_MAX..]), (at(1000, 1), &[at(1, 1), at(2, 1)][..]));
+        assert_eq!(
+            (all[0], &all[LEARNT_MAX..]),
+            (at(1000, 1), &[at(1, 1), at(2, 1)][..])
+        );
         directory.learn(&membership(1001, [4]));
         assert_eq!(
             (directory.known_len(), directory.known(0)),

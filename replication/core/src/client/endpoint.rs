@@ -11,8 +11,8 @@
 
 use bytes::Bytes;
 use r2p2::client::{
-    Class, Client, ClientConfig, ClientCounters, ClientOutput, Completion, Delivery, Event, KeyRefusal, NewestEntry,
-    Outcome, Probing, SubmitError, Target, Ticket,
+    Class, Client, ClientConfig, ClientCounters, ClientOutput, Completion, Delivery, Event,
+    KeyRefusal, NewestEntry, Outcome, Probing, SubmitError, Target, Ticket,
 };
 use r2p2::{Address, Instant};
 
@@ -87,7 +87,13 @@ impl Endpoint {
     /// If `config` disables sessions, the servers may be another implementation of the protocol.
     /// The client then never queries the membership, and keeps using the nodes in `contacts`.
     pub fn new(config: ClientConfig, contacts: Contacts, seed: u64) -> Self {
-        let Contacts { group_id, epoch, nodes, group, group_stays } = contacts;
+        let Contacts {
+            group_id,
+            epoch,
+            nodes,
+            group,
+            group_stays,
+        } = contacts;
         let directory = Directory::new(epoch, nodes, group, group_stays);
         // A gateway must see all requests, so direct reads are disabled behind one.
         let direct_reads = config.direct_reads && !group_stays;
@@ -98,11 +104,26 @@ impl Endpoint {
             Receivers::Unicast(_) if group_stays => Delivery::Forwarder,
             Receivers::Unicast(_) => Delivery::List,
         };
-        let probing = config.sessions.then(|| Probing { request: Query::Members.encode(), delivery });
-        let config = ClientConfig { nodes: directory.addresses(), probing, direct_reads, bundle_max, ..config };
+        let probing = config.sessions.then(|| Probing {
+            request: Query::Members.encode(),
+            delivery,
+        });
+        let config = ClientConfig {
+            nodes: directory.addresses(),
+            probing,
+            direct_reads,
+            bundle_max,
+            ..config
+        };
         let core = Client::new(config, seed);
         let search = Search::new(group_id, core.config());
-        Self { core, directory, search, seen: Observations::default(), is_completing: false }
+        Self {
+            core,
+            directory,
+            search,
+            seen: Observations::default(),
+            is_completing: false,
+        }
     }
 
     /// Accepts an operation, and returns the ticket that identifies its completion. See
@@ -110,7 +131,12 @@ impl Endpoint {
     ///
     /// # Errors
     /// See [`Client::submit`].
-    pub fn submit(&mut self, now: Instant, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub fn submit(
+        &mut self,
+        now: Instant,
+        class: Class,
+        body: Bytes,
+    ) -> Result<Ticket, SubmitError> {
         self.core.submit(now, class, body)
     }
 
@@ -134,7 +160,12 @@ impl Endpoint {
     ///
     /// # Errors
     /// See [`Client::submit_admin`].
-    pub fn submit_admin(&mut self, now: Instant, node: Address, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub fn submit_admin(
+        &mut self,
+        now: Instant,
+        node: Address,
+        body: Bytes,
+    ) -> Result<Ticket, SubmitError> {
         self.core.submit_admin(now, node, body)
     }
 
@@ -207,7 +238,9 @@ impl Endpoint {
     /// Why the client gets no replies. Call this after an operation has ended without one, or after
     /// [`Event::ContactLost`].
     pub fn last_error(&self, now: Instant) -> LastError {
-        self.core.key_refusal().map_or_else(|| self.seen.last_error(now), LastError::Key)
+        self.core
+            .key_refusal()
+            .map_or_else(|| self.seen.last_error(now), LastError::Key)
     }
 
     /// Converts the outcome of one of this client's operations to the result that applications get.
@@ -254,9 +287,16 @@ impl Endpoint {
 
     /// Processes a UDP payload that has waited in its socket since it `arrived`. See
     /// [`Client::handle_waiting_datagram`].
-    pub fn handle_waiting_datagram(&mut self, now: Instant, arrived: Instant, from: Address, packet: &[u8]) {
+    pub fn handle_waiting_datagram(
+        &mut self,
+        now: Instant,
+        arrived: Instant,
+        from: Address,
+        packet: &[u8],
+    ) {
         self.seen.note_packet(now);
-        self.core.handle_waiting_datagram(now, arrived, from, packet);
+        self.core
+            .handle_waiting_datagram(now, arrived, from, packet);
     }
 
     /// Returns whether congestion control is holding operations back. See [`Client::is_held_back`].
@@ -274,7 +314,11 @@ impl Endpoint {
     /// timeout. See [`Client::poll_output`].
     #[inline]
     pub fn poll_output(&mut self, now: Instant) -> EndpointOutput {
-        match self.is_completing.then(|| self.core.poll_completion()).flatten() {
+        match self
+            .is_completing
+            .then(|| self.core.poll_completion())
+            .flatten()
+        {
             Some(completion) => EndpointOutput::Done(completion),
             None => self.advance(now),
         }
@@ -288,14 +332,32 @@ impl Endpoint {
             // client core sends.
             let due = self.search.advance(now, &mut self.core, &self.directory);
             match self.core.poll_output(now) {
-                ClientOutput::Transmit { target: Target::Group, packet } => {
-                    return EndpointOutput::Transmit { to: Recipient::Group, packet };
+                ClientOutput::Transmit {
+                    target: Target::Group,
+                    packet,
+                } => {
+                    return EndpointOutput::Transmit {
+                        to: Recipient::Group,
+                        packet,
+                    };
                 }
-                ClientOutput::Transmit { target: Target::Address(address), packet } => {
-                    return EndpointOutput::Transmit { to: Recipient::Address(address), packet };
+                ClientOutput::Transmit {
+                    target: Target::Address(address),
+                    packet,
+                } => {
+                    return EndpointOutput::Transmit {
+                        to: Recipient::Address(address),
+                        packet,
+                    };
                 }
                 ClientOutput::Done(completion) if self.search.owns(completion.ticket) => {
-                    let Self { core, directory, search, seen, .. } = self;
+                    let Self {
+                        core,
+                        directory,
+                        search,
+                        seen,
+                        ..
+                    } = self;
                     search.handle_completion(now, &completion, core, directory, seen);
                 }
                 ClientOutput::Done(completion) => {
@@ -303,8 +365,9 @@ impl Endpoint {
                     return EndpointOutput::Done(completion);
                 }
                 ClientOutput::Timeout(at, why) => {
-                    let (at, why) =
-                        due.filter(|due| *due < at).map_or((at, why), |due| (due, "search for the members"));
+                    let (at, why) = due
+                        .filter(|due| *due < at)
+                        .map_or((at, why), |due| (due, "search for the members"));
                     return EndpointOutput::Timeout(at, why);
                 }
             }
@@ -344,10 +407,19 @@ impl Endpoint {
     /// A description of the first invariant that does not hold, which is a bug in the client.
     pub fn check(&self) -> Result<(), String> {
         let nodes = &self.core.config().nodes;
-        invariant!(*nodes == self.directory.addresses(), "the core sends to {nodes:?}, not to the members");
+        invariant!(
+            *nodes == self.directory.addresses(),
+            "the core sends to {nodes:?}, not to the members"
+        );
         let unknown = nodes.iter().find(|node| !self.directory.knows(**node));
-        invariant!(unknown.is_none(), "the search would not ask the member at {unknown:?}");
-        invariant!(self.search.outstanding() <= self.core.outstanding(), "the search awaits an ended question");
+        invariant!(
+            unknown.is_none(),
+            "the search would not ask the member at {unknown:?}"
+        );
+        invariant!(
+            self.search.outstanding() <= self.core.outstanding(),
+            "the search awaits an ended question"
+        );
         self.core.check()
     }
 

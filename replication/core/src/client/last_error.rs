@@ -21,20 +21,28 @@ pub enum LastError {
     /// No packet from a node has arrived recently. Either the nodes are down, or they do not know
     /// the client's key and ignore it; the client cannot tell which.
     #[error(
-        "no node answers; read the nodes' logs or `/readyz` for the reason, or run `hovercraft status`. If they run \
-         and report no fault, check that the key of this client belongs to this cluster and was not replaced"
+        "no node answers; read the nodes' logs or `/readyz` for the reason, or run `hovercraft \
+         status`. If they run and report no fault, check that the key of this client belongs to \
+         this cluster and was not replaced"
     )]
     NoNode,
     /// The only nodes that answer have no data yet: they still wait to become members of a cluster.
-    #[error("the nodes that answer have no data, and wait for their cluster; `hovercraft status` says what to do")]
+    #[error(
+        "the nodes that answer have no data, and wait for their cluster; `hovercraft status` says \
+         what to do"
+    )]
     NoCluster,
     /// The only nodes that answer belong to this group, which is not the configured one.
     #[error(
-        "the nodes that answer belong to group {0}, which is not this client's; check `group` and the addresses in its configuration"
+        "the nodes that answer belong to group {0}, which is not this client's; check `group` and \
+         the addresses in its configuration"
     )]
     OtherGroup(u32),
     /// Nodes answer, and none of them knows a leader.
-    #[error("the cluster has no leader; `hovercraft status` shows whether a majority runs, and what to do")]
+    #[error(
+        "the cluster has no leader; `hovercraft status` shows whether a majority runs, and what \
+         to do"
+    )]
     NoLeader,
     /// The nodes are reachable, but requests get no reply in time, and the client does not know
     /// why.
@@ -59,7 +67,11 @@ impl Observations {
 
     /// Notes that a node has reported the members, with or without a leader.
     pub(super) const fn note_report(&mut self, now: Instant, has_leader: bool) {
-        *if has_leader { &mut self.with_leader } else { &mut self.without_leader } = Some(now);
+        *if has_leader {
+            &mut self.with_leader
+        } else {
+            &mut self.without_leader
+        } = Some(now);
     }
 
     /// Records that a node has replied that it has no data, and is not a member yet.
@@ -86,7 +98,9 @@ impl Observations {
         match is_recent(self.packet) {
             false => LastError::NoNode,
             true if is_recent(self.without_leader) && lacks_leader => LastError::NoLeader,
-            true if is_recent(self.without_data) && !is_recent(self.with_leader) => LastError::NoCluster,
+            true if is_recent(self.without_data) && !is_recent(self.with_leader) => {
+                LastError::NoCluster
+            }
             true => LastError::NoReply,
         }
     }
@@ -98,14 +112,22 @@ mod tests {
 
     #[test]
     fn only_recent_observations_explain_a_silence() {
-        let (mut seen, at) = (Observations::default(), |seconds| Instant::ZERO + Duration::from_secs(seconds));
+        let mut seen = Observations::default();
+        let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
         assert_eq!(seen.last_error(at(0)), LastError::NoNode);
         seen.note_packet(at(1));
         seen.note_report(at(1), true);
         seen.note_report(at(1), false);
-        assert_eq!(seen.last_error(at(1)), LastError::NoReply, "one node without a leader proves nothing");
+        assert_eq!(
+            seen.last_error(at(1)),
+            LastError::NoReply,
+            "one node without a leader proves nothing"
+        );
         seen.note_packet(at(2));
         seen.note_report(at(2), false);
-        assert_eq!([4, 5].map(|seconds| seen.last_error(at(seconds))), [LastError::NoLeader, LastError::NoNode]);
+        assert_eq!(
+            [4, 5].map(|seconds| seen.last_error(at(seconds))),
+            [LastError::NoLeader, LastError::NoNode]
+        );
     }
 }

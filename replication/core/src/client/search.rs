@@ -116,13 +116,24 @@ impl Search {
     /// Sends the membership queries that are due. Returns the time at which this method must be
     /// called again at the latest, if there is one.
     #[inline]
-    pub(super) fn advance(&mut self, now: Instant, core: &mut Client, directory: &Directory) -> Option<Instant> {
+    pub(super) fn advance(
+        &mut self,
+        now: Instant,
+        core: &mut Client,
+        directory: &Directory,
+    ) -> Option<Instant> {
         if !self.enabled {
             return None;
         }
-        let next_cancel = if self.asked.is_empty() { None } else { self.cancel_overdue(now, core) };
+        let next_cancel = if self.asked.is_empty() {
+            None
+        } else {
+            self.cancel_overdue(now, core)
+        };
 
-        let newer = core.newest_epoch().filter(|newest| newest.epoch > directory.epoch());
+        let newer = core
+            .newest_epoch()
+            .filter(|newest| newest.epoch > directory.epoch());
         let silent_at = core.silent_since().map(|since| since + self.silence);
         let is_silent = silent_at.is_some_and(|at| at <= now) || core.waits_for_cluster();
         if newer.is_none() && !is_silent {
@@ -192,7 +203,11 @@ impl Search {
             self.not_before = now + self.pause;
             self.pause = (self.pause * 2).min(PAUSE_MAX);
         }
-        self.asked.values().copied().min().unwrap_or(self.not_before)
+        self.asked
+            .values()
+            .copied()
+            .min()
+            .unwrap_or(self.not_before)
     }
 
     /// Returns whether `ticket` belongs to a membership query of this search.
@@ -257,7 +272,10 @@ impl Search {
             self.counters.nothing_new += 1;
             return;
         }
-        verify!(directory.epoch() > before, "a client adopts only a newer membership");
+        verify!(
+            directory.epoch() > before,
+            "a client adopts only a newer membership"
+        );
         verify!(
             !core.config().needs_cluster || report.cluster.0 == core.cluster(),
             "a client adopts only the members of its own cluster"
@@ -279,7 +297,8 @@ impl Search {
         core: &mut Client,
         directory: &mut Directory,
     ) -> bool {
-        let (ours, theirs) = (core.cluster(), report.cluster);
+        let ours = core.cluster();
+        let theirs = report.cluster;
         if !core.config().needs_cluster || theirs.0 == ours {
             self.own_heard = now;
             return true;
@@ -290,9 +309,12 @@ impl Search {
             return false;
         }
         if ours != 0 {
-            let Some(since) = core.silent_since() else { return false };
+            let Some(since) = core.silent_since() else {
+                return false;
+            };
             let silent_for = now.since(since);
-            self.unserved_since.take_if(|unserved| *unserved < core.last_heard());
+            self.unserved_since
+                .take_if(|unserved| *unserved < core.last_heard());
             let unserved_for = now.since(*self.unserved_since.get_or_insert(since));
             let is_gone = self.own_heard <= since;
             let is_replaced = unserved_for >= SILENCES_WITHOUT_LEADER * self.silence;
@@ -317,7 +339,10 @@ impl Search {
 
     /// Makes every membership query in flight time out at most [`TIMEOUT`] after `from`.
     fn end_long_waits(&mut self, from: Instant) {
-        let waiting = self.asked.values_mut().filter(|until| **until != Instant::FAR_FUTURE);
+        let waiting = self
+            .asked
+            .values_mut()
+            .filter(|until| **until != Instant::FAR_FUTURE);
         waiting.for_each(|until| *until = (*until).min(from + TIMEOUT));
     }
 
@@ -336,16 +361,25 @@ impl Search {
 
     fn ask_next(&mut self, now: Instant, core: &mut Client, directory: &Directory) {
         // A node that was not asked keeps its turn. Otherwise each round could skip the same nodes.
-        if directory.known(self.turn).is_some_and(|node| self.ask(now, core, node)) {
+        if directory
+            .known(self.turn)
+            .is_some_and(|node| self.ask(now, core, node))
+        {
             self.turn = self.turn.wrapping_add(1);
         }
     }
 
     /// Asks a node for the members. Returns false if the client core has no room for the query.
     fn ask(&mut self, now: Instant, core: &mut Client, node: Address) -> bool {
-        let Ok(ticket) = core.submit_admin(now, node, Query::Members.encode()) else { return false };
+        let Ok(ticket) = core.submit_admin(now, node, Query::Members.encode()) else {
+            return false;
+        };
         // Without the cluster nothing else is in flight, so a late reply is the only way on.
-        let timeout = if core.waits_for_cluster() { TIMEOUT.max(self.pause) } else { TIMEOUT };
+        let timeout = if core.waits_for_cluster() {
+            TIMEOUT.max(self.pause)
+        } else {
+            TIMEOUT
+        };
         self.asked.insert(ticket, now + timeout);
         true
     }

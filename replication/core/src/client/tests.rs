@@ -28,11 +28,18 @@ fn a_node_that_names_a_newer_epoch_is_asked_for_the_members() {
     world.report(3, 2, &[1, 2, 4]);
     assert_eq!(world.endpoint.epoch(), 2);
     assert_eq!(ids(&world), [1, 2, 4]);
-    assert_eq!(world.endpoint.group().addresses(), [group_at(1), group_at(2), group_at(4)]);
+    assert_eq!(
+        world.endpoint.group().addresses(),
+        [group_at(1), group_at(2), group_at(4)]
+    );
     world.submit();
     let to: Vec<_> = world.take_sent().iter().map(|sent| sent.to).collect();
     assert_eq!(to, [Recipient::Group]);
-    assert_eq!((world.done.len(), world.endpoint.outstanding()), (1, 1), "questions do not count as operations");
+    assert_eq!(
+        (world.done.len(), world.endpoint.outstanding()),
+        (1, 1),
+        "questions do not count as operations"
+    );
     assert_eq!(world.endpoint.search_counters().found, 1);
 }
 
@@ -43,7 +50,11 @@ fn a_client_without_an_epoch_asks_the_first_node_that_answers() {
     world.open(2, 1);
     assert_eq!(world.questions(), [at(2)]);
     world.report(2, 1, &[1, 2, 3]);
-    assert_eq!(ids(&world), [1, 2, 3], "the client learns the other nodes, although the membership has not changed");
+    assert_eq!(
+        ids(&world),
+        [1, 2, 3],
+        "the client learns the other nodes, although the membership has not changed"
+    );
 }
 
 #[test]
@@ -56,10 +67,22 @@ fn operations_in_flight_are_sent_to_the_new_nodes() {
     world.answer(1, &first[0], Some(9));
     world.report(1, 9, &[4, 5, 6]);
     let again = world.take_sent();
-    assert_eq!(again.len(), 1, "only the unanswered operation is sent again");
-    assert_eq!((again[0].to, again[0].header.rid), (Recipient::Group, first[1].header.rid));
+    assert_eq!(
+        again.len(),
+        1,
+        "only the unanswered operation is sent again"
+    );
+    assert_eq!(
+        (again[0].to, again[0].header.rid),
+        (Recipient::Group, first[1].header.rid)
+    );
     world.answer(5, &again[0], Some(9));
-    assert!(world.done.iter().all(|done| matches!(done.outcome, Outcome::Ok(_))));
+    assert!(
+        world
+            .done
+            .iter()
+            .all(|done| matches!(done.outcome, Outcome::Ok(_)))
+    );
     assert_eq!(world.questions(), []);
 }
 
@@ -72,9 +95,16 @@ fn other_nodes_are_asked_if_the_first_does_not_answer() {
     let mut asked = Vec::new();
     world.run_for(5000 * MS, |world| asked.extend(world.questions()));
     asked.dedup();
-    assert_eq!(asked[..4], [at(3), at(1), at(2), at(3)], "one after the other");
+    assert_eq!(
+        asked[..4],
+        [at(3), at(1), at(2), at(3)],
+        "one after the other"
+    );
     let questions = world.endpoint.search_counters().asked_for_newer;
-    assert!((5..=12).contains(&questions), "{questions} questions in 5 s, with growing pauses");
+    assert!(
+        (5..=12).contains(&questions),
+        "{questions} questions in 5 s, with growing pauses"
+    );
     // A node that lags behind has no newer membership. The next node has.
     while world.questions().is_empty() {
         world.step(Instant::FAR_FUTURE);
@@ -129,7 +159,11 @@ fn a_node_that_answers_is_asked_without_a_pause() {
     world.run_for(5000 * MS, |world| _ = world.questions());
     world.submit();
     world.answer_all(7, 5);
-    assert_eq!(world.questions(), [at(7)], "the pause after five seconds of silence does not count");
+    assert_eq!(
+        world.questions(),
+        [at(7)],
+        "the pause after five seconds of silence does not count"
+    );
     world.submit();
     let submitted = world.now;
     while world.now.since(submitted) < 250 * MS {
@@ -140,7 +174,10 @@ fn a_node_that_answers_is_asked_without_a_pause() {
     while asked.len() < 4 && world.step(Instant::FAR_FUTURE) {
         asked = world.questions();
     }
-    assert!(asked.contains(&at(7)), "{asked:?} are asked in silence, but not the node that has answered last");
+    assert!(
+        asked.contains(&at(7)),
+        "{asked:?} are asked in silence, but not the node that has answered last"
+    );
 }
 
 #[test]
@@ -170,7 +207,14 @@ fn without_answers_all_known_nodes_are_asked() {
 
 #[test]
 fn a_client_with_room_for_few_questions_asks_every_node_in_turn() {
-    let mut world = World::with(ClientConfig { admin_max: 2, ..ClientConfig::default() }, &[1, 2, 3, 4], 1);
+    let mut world = World::with(
+        ClientConfig {
+            admin_max: 2,
+            ..ClientConfig::default()
+        },
+        &[1, 2, 3, 4],
+        1,
+    );
     world.submit();
     let mut asked = std::collections::BTreeSet::new();
     world.run_for(2000 * MS, |world| asked.extend(world.questions()));
@@ -189,11 +233,22 @@ fn during_a_long_silence_the_client_asks_rarely() {
     });
     let asked = world.endpoint.search_counters().asked_in_silence;
     assert!((60..=130).contains(&asked), "{asked} nodes asked in 9 s");
-    assert!((1..=9).all(|node| questions.contains(&at(node))), "each node is asked");
+    assert!(
+        (1..=9).all(|node| questions.contains(&at(node))),
+        "each node is asked"
+    );
     while world.step(Instant::FAR_FUTURE) {}
-    assert_eq!(world.done.len(), 1, "only the operation has ended, not the questions");
+    assert_eq!(
+        world.done.len(),
+        1,
+        "only the operation has ended, not the questions"
+    );
     assert_eq!(world.endpoint.outstanding(), 0);
-    assert_eq!(world.endpoint.core().outstanding(), 0, "a client without operations asks no questions");
+    assert_eq!(
+        world.endpoint.core().outstanding(),
+        0,
+        "a client without operations asks no questions"
+    );
 }
 
 #[test]
@@ -224,7 +279,14 @@ fn a_report_of_another_group_is_ignored() {
 
 #[test]
 fn a_sessionless_client_asks_no_questions() {
-    let mut world = World::with(ClientConfig { sessions: false, ..ClientConfig::default() }, &[1, 2, 3], 0);
+    let mut world = World::with(
+        ClientConfig {
+            sessions: false,
+            ..ClientConfig::default()
+        },
+        &[1, 2, 3],
+        0,
+    );
     world.submit();
     let sent = world.take_sent().remove(0);
     while world.step(Instant::FAR_FUTURE) {}
@@ -233,7 +295,15 @@ fn a_sessionless_client_asks_no_questions() {
     world.submit();
     let next = world.take_sent().remove(0);
     assert_ne!(next.header.rid, sent.header.rid);
-    world.respond(1, &next, Extensions { epoch: Some(8), ..Extensions::default() }, b"");
+    world.respond(
+        1,
+        &next,
+        Extensions {
+            epoch: Some(8),
+            ..Extensions::default()
+        },
+        b"",
+    );
     assert_eq!((world.questions(), world.done.len()), (vec![], 2));
 }
 
@@ -241,10 +311,16 @@ fn a_sessionless_client_asks_no_questions() {
 fn a_client_accepts_another_cluster_only_when_its_own_is_silent() {
     let own = ClusterId(1 << 32 | 1);
     let other = ClusterId(2 << 32 | 2);
-    let config = ClientConfig { needs_cluster: true, ..ClientConfig::default() };
+    let config = ClientConfig {
+        needs_cluster: true,
+        ..ClientConfig::default()
+    };
     let mut world = World::with(config, &[1, 2], 1);
     world.submit();
-    assert!(world.take_sent().is_empty(), "the client does not know the cluster yet");
+    assert!(
+        world.take_sent().is_empty(),
+        "the client does not know the cluster yet"
+    );
     world.cluster = (own, Some(NodeId(1)));
     world.report(1, 1, &[1, 2]);
     assert_eq!(world.sent_cluster(), Some(own.0));
@@ -270,17 +346,26 @@ fn a_client_accepts_another_cluster_only_when_its_own_is_silent() {
 fn a_client_with_a_short_timeout_leaves_a_cluster_that_stays_without_a_leader() {
     let own = ClusterId(1 << 32 | 1);
     let other = ClusterId(2 << 32 | 2);
-    let config = ClientConfig { needs_cluster: true, timeout: 1000 * MS, ..ClientConfig::default() };
+    let config = ClientConfig {
+        needs_cluster: true,
+        timeout: 1000 * MS,
+        ..ClientConfig::default()
+    };
     let mut world = World::with(config, &[1, 2], 1);
     world.submit();
     world.cluster = (own, Some(NodeId(1)));
     world.report(1, 1, &[1, 2]);
     world.open(1, 1);
 
-    let mut answers = [(1, (own, None)), (2, (other, Some(NodeId(2))))].into_iter().cycle();
+    let mut answers = [(1, (own, None)), (2, (other, Some(NodeId(2))))]
+        .into_iter()
+        .cycle();
     let begun = world.now;
     while world.endpoint.search_counters().clusters_replaced == 0 {
-        assert!(world.now.since(begun) < 10_000 * MS, "the client stays with its former cluster");
+        assert!(
+            world.now.since(begun) < 10_000 * MS,
+            "the client stays with its former cluster"
+        );
         if world.endpoint.outstanding() == 0 {
             world.submit();
         }
@@ -296,7 +381,10 @@ fn a_client_with_a_short_timeout_leaves_a_cluster_that_stays_without_a_leader() 
 
 #[test]
 fn a_new_client_asks_ever_more_rarely_and_takes_a_late_reply() {
-    let config = ClientConfig { needs_cluster: true, ..ClientConfig::default() };
+    let config = ClientConfig {
+        needs_cluster: true,
+        ..ClientConfig::default()
+    };
     let mut world = World::with(config, &[1], 1);
     world.submit();
     let asked = |world: &World| world.endpoint.search_counters().asked_for_cluster;
@@ -326,7 +414,12 @@ fn group_at(node: u16) -> Address {
 }
 
 fn ids(world: &World) -> Vec<u16> {
-    world.endpoint.nodes().iter().map(|(node, _)| node.0).collect()
+    world
+        .endpoint
+        .nodes()
+        .iter()
+        .map(|(node, _)| node.0)
+        .collect()
 }
 
 struct Sent {
@@ -358,7 +451,10 @@ impl World {
         let contacts = Contacts {
             group_id: GroupId(1),
             epoch,
-            nodes: nodes.iter().map(|node| (NodeId(*node), at(*node))).collect(),
+            nodes: nodes
+                .iter()
+                .map(|node| (NodeId(*node), at(*node)))
+                .collect(),
             group: Receivers::Unicast(nodes.iter().map(|node| group_at(*node)).collect()),
             group_stays: false,
         };
@@ -386,8 +482,10 @@ impl World {
         loop {
             match self.endpoint.poll_output(self.now) {
                 EndpointOutput::Transmit { to, packet } => {
-                    let header = Header::parse(&Packet::new_checked(&packet[..]).expect("the packet is complete"))
-                        .expect("the header is valid");
+                    let header = Header::parse(
+                        &Packet::new_checked(&packet[..]).expect("the packet is complete"),
+                    )
+                    .expect("the header is valid");
                     self.sent.push(Sent { to, header });
                 }
                 EndpointOutput::Done(completion) => self.done.push(completion),
@@ -419,8 +517,10 @@ impl World {
 
     fn respond(&mut self, node: u16, sent: &Sent, extensions: Extensions, body: &[u8]) {
         let mut packets = Vec::new();
-        write_response(sent.header.rid, extensions, body, 1472, &mut |packet| packets.push(packet))
-            .expect("the reply fits a packet");
+        write_response(sent.header.rid, extensions, body, 1472, &mut |packet| {
+            packets.push(packet)
+        })
+        .expect("the reply fits a packet");
         for packet in packets {
             self.endpoint.handle_datagram(self.now, at(node), &packet);
         }
@@ -429,21 +529,36 @@ impl World {
 
     /// Takes the packets that are not questions about members.
     fn take_sent(&mut self) -> Vec<Sent> {
-        let (questions, sent) =
-            std::mem::take(&mut self.sent).into_iter().partition(|sent| sent.header.extensions.admin);
+        let (questions, sent) = std::mem::take(&mut self.sent)
+            .into_iter()
+            .partition(|sent| sent.header.extensions.admin);
         self.sent = questions;
         sent
     }
 
     /// The cluster that the first packet names which is no question.
     fn sent_cluster(&self) -> Option<u64> {
-        self.sent.iter().find(|sent| !sent.header.extensions.admin)?.header.extensions.cluster
+        self.sent
+            .iter()
+            .find(|sent| !sent.header.extensions.admin)?
+            .header
+            .extensions
+            .cluster
     }
 
     /// Answers an operation in the name of a node.
     fn answer(&mut self, node: u16, sent: &Sent, epoch: Option<u64>) {
         let session = sent.header.extensions.session;
-        self.respond(node, sent, Extensions { session, epoch, ..Extensions::default() }, b"");
+        self.respond(
+            node,
+            sent,
+            Extensions {
+                session,
+                epoch,
+                ..Extensions::default()
+            },
+            b"",
+        );
     }
 
     /// Answers all operations in flight in the name of a node.
@@ -456,9 +571,25 @@ impl World {
     /// Opens the session that the client requests.
     fn open(&mut self, node: u16, epoch: u64) {
         let open = self.take_sent().remove(0);
-        let nonce = open.header.extensions.session.expect("the client requests a session");
-        let session = Some(Session { client: 77, ..nonce });
-        self.respond(node, &open, Extensions { session, epoch: Some(epoch), ..Extensions::default() }, b"");
+        let nonce = open
+            .header
+            .extensions
+            .session
+            .expect("the client requests a session");
+        let session = Some(Session {
+            client: 77,
+            ..nonce
+        });
+        self.respond(
+            node,
+            &open,
+            Extensions {
+                session,
+                epoch: Some(epoch),
+                ..Extensions::default()
+            },
+            b"",
+        );
     }
 
     /// The nodes that the client has asked for the members since the last call, each once. The last
@@ -479,22 +610,41 @@ impl World {
 
     fn take_question(&mut self) -> Sent {
         self.questions();
-        self.question.take().expect("the client has asked a question")
+        self.question
+            .take()
+            .expect("the client has asked a question")
     }
 
     /// Answers the last question in the name of node `from`.
     fn report(&mut self, from: u16, epoch: u64, nodes: &[u16]) {
         let voter = |node: &u16| {
             let peers = Address::new(at(*node).ip(), 3);
-            let addresses = Addresses { peers, requests: at(*node), group_requests: Some(group_at(*node)) };
+            let addresses = Addresses {
+                peers,
+                requests: at(*node),
+                group_requests: Some(group_at(*node)),
+            };
             (MemberId::new(NodeId(*node), Incarnation(1)), addresses)
         };
-        let membership = Membership { epoch, ..Membership::of_voters(nodes.iter().map(voter)) };
+        let membership = Membership {
+            epoch,
+            ..Membership::of_voters(nodes.iter().map(voter))
+        };
         let (cluster, leader) = self.cluster;
-        let report =
-            MembersReport { group: self.group, cluster, membership, leader, term: 1, ..Default::default() }.encode();
+        let report = MembersReport {
+            group: self.group,
+            cluster,
+            membership,
+            leader,
+            term: 1,
+            ..Default::default()
+        }
+        .encode();
         let question = self.take_question();
-        let extensions = Extensions { epoch: Some(epoch), ..question.header.extensions };
+        let extensions = Extensions {
+            epoch: Some(epoch),
+            ..question.header.extensions
+        };
         self.respond(from, &question, extensions, &report);
     }
 }

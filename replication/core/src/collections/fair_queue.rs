@@ -53,7 +53,12 @@ struct Lanes<T> {
 
 impl<T> Lanes<T> {
     fn new(short: VecDeque<(u8, T)>) -> Self {
-        Self { short, long: VecDeque::new(), turns: Turns::default(), debt: 0 }
+        Self {
+            short,
+            long: VecDeque::new(),
+            turns: Turns::default(),
+            debt: 0,
+        }
     }
 
     fn is_empty(&self) -> bool {
@@ -61,7 +66,9 @@ impl<T> Lanes<T> {
     }
 
     fn pop(&mut self) -> Option<(u8, T)> {
-        let Some((packets, _)) = self.long.front() else { return self.short.pop_front() };
+        let Some((packets, _)) = self.long.front() else {
+            return self.short.pop_front();
+        };
         if !self.short.is_empty() && self.turns.is_short_next(*packets) {
             self.turns.short_passed();
             return self.short.pop_front();
@@ -73,7 +80,13 @@ impl<T> Lanes<T> {
 
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        Self { front: VecDeque::new(), sole: None, behind: BTreeMap::new(), behind_len: 0, turns: VecDeque::new() }
+        Self {
+            front: VecDeque::new(),
+            sole: None,
+            behind: BTreeMap::new(),
+            behind_len: 0,
+            turns: VecDeque::new(),
+        }
     }
 }
 
@@ -95,7 +108,14 @@ impl<T> FairQueue<T> {
     /// Adds an item that has one operation and fits in one packet.
     #[inline]
     pub(crate) fn push(&mut self, key: u32, item: T) {
-        self.push_sized(key, Size { len: 0, operations: 1 }, item);
+        self.push_sized(
+            key,
+            Size {
+                len: 0,
+                operations: 1,
+            },
+            item,
+        );
     }
 
     /// Queues an item with the given length in bytes and number of operations. `key` identifies the
@@ -114,10 +134,14 @@ impl<T> FairQueue<T> {
     fn push_behind(&mut self, key: u32, packets: usize, item: (u8, T)) {
         if let Some(sole) = self.sole.take().filter(|_| !self.front.is_empty()) {
             self.behind_len = self.front.len();
-            self.behind.insert(sole, Lanes::new(std::mem::take(&mut self.front)));
+            self.behind
+                .insert(sole, Lanes::new(std::mem::take(&mut self.front)));
             self.turns.push_back(sole);
         }
-        let queue = self.behind.entry(key).or_insert_with(|| Lanes::new(VecDeque::new()));
+        let queue = self
+            .behind
+            .entry(key)
+            .or_insert_with(|| Lanes::new(VecDeque::new()));
         if queue.is_empty() {
             self.turns.push_back(key);
         }
@@ -163,7 +187,11 @@ impl<T> FairQueue<T> {
             !lanes.is_empty()
         });
         self.turns.retain(|key| self.behind.contains_key(key));
-        self.behind_len = self.behind.values().map(|lanes| lanes.short.len() + lanes.long.len()).sum();
+        self.behind_len = self
+            .behind
+            .values()
+            .map(|lanes| lanes.short.len() + lanes.long.len())
+            .sum();
     }
 
     #[inline]
@@ -181,36 +209,73 @@ mod tests {
     fn keys_take_turns() {
         let mut queue = FairQueue::default();
         for _ in 0..2 {
-            [10, 11, 12, 13, 20, 30, 21].into_iter().for_each(|item| queue.push(item / 10, item));
+            [10, 11, 12, 13, 20, 30, 21]
+                .into_iter()
+                .for_each(|item| queue.push(item / 10, item));
             assert_eq!((queue.len(), queue.get(1)), (7, Some(&20)));
-            assert_eq!(std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(), [10, 20, 30, 11, 21, 12, 13]);
+            assert_eq!(
+                std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(),
+                [10, 20, 30, 11, 21, 12, 13]
+            );
         }
     }
 
     #[test]
     fn a_bundle_takes_a_turn_for_each_of_its_operations() {
         let mut queue = FairQueue::default();
-        [10, 11].into_iter().for_each(|item| queue.push_sized(1, Size { len: 0, operations: 3 }, item));
+        [10, 11].into_iter().for_each(|item| {
+            queue.push_sized(
+                1,
+                Size {
+                    len: 0,
+                    operations: 3,
+                },
+                item,
+            )
+        });
         (20..25).for_each(|item| queue.push(2, item));
-        assert_eq!(std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(), [10, 20, 21, 22, 11, 23, 24]);
+        assert_eq!(
+            std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(),
+            [10, 20, 21, 22, 11, 23, 24]
+        );
     }
 
     #[test]
     fn a_key_whose_items_are_removed_loses_its_turn() {
         let mut queue = FairQueue::default();
-        [10, 11, 20, 30, 31]
-            .into_iter()
-            .for_each(|item| queue.push_sized(item / 10, Size { len: item as usize * 50, operations: 1 }, item));
+        [10, 11, 20, 30, 31].into_iter().for_each(|item| {
+            queue.push_sized(
+                item / 10,
+                Size {
+                    len: item as usize * 50,
+                    operations: 1,
+                },
+                item,
+            )
+        });
         queue.retain(|item| ![10, 20, 31].contains(item));
-        assert_eq!((queue.len(), [queue.pop(), queue.pop(), queue.pop()]), (2, [Some(11), Some(30), None]));
+        assert_eq!(
+            (queue.len(), [queue.pop(), queue.pop(), queue.pop()]),
+            (2, [Some(11), Some(30), None])
+        );
     }
 
     #[test]
     fn a_long_item_waits_for_as_many_short_ones_as_it_has_packets() {
         let mut queue = FairQueue::default();
         for item in [1, 30, 20, 2, 3, 4, 5, 6, 7] {
-            queue.push_sized(0, Size { len: item / 10 * PAYLOAD_MAX, operations: 1 }, item);
+            queue.push_sized(
+                0,
+                Size {
+                    len: item / 10 * PAYLOAD_MAX,
+                    operations: 1,
+                },
+                item,
+            );
         }
-        assert_eq!(std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(), [1, 2, 3, 30, 4, 5, 20, 6, 7]);
+        assert_eq!(
+            std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(),
+            [1, 2, 3, 30, 4, 5, 20, 6, 7]
+        );
     }
 }

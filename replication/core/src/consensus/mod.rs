@@ -22,7 +22,8 @@
 //! finds the point up to which two logs match.
 
 use raft::eraftpb::{
-    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry as RaftEntry, Message, MessageType,
+    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry as RaftEntry,
+    Message, MessageType,
 };
 use raft::{INVALID_ID, Raft, StateRole};
 use rand::rngs::SmallRng;
@@ -133,7 +134,10 @@ impl Consensus {
     /// Term and vote. They must be persisted before any other node may rely on them.
     pub fn hard_state(&self) -> HardState {
         let vote = (self.raft.vote != INVALID_ID).then(|| MemberId::from_raft(self.raft.vote));
-        HardState { term: self.raft.term, vote }
+        HardState {
+            term: self.raft.term,
+            vote,
+        }
     }
 
     /// Role in the current term.
@@ -230,20 +234,32 @@ impl Consensus {
         let (first, term) = unstable.first().map(|entry| (entry.index, entry.term))?;
         if entries.is_empty() {
             // The crate itself has created the first entry of a new leader's term.
-            entries.push(AppendEntry { entry: Entry::term_start(), body: None });
+            entries.push(AppendEntry {
+                entry: Entry::term_start(),
+                body: None,
+            });
         } else {
             // The log already contains the entries before `first`.
             entries.drain(..(first - staged_first) as usize);
         }
-        assert_eq!(unstable.len(), entries.len(), "the entries of a step are stored before the next step");
-        Some(Unstable { first, term, entries })
+        assert_eq!(
+            unstable.len(),
+            entries.len(),
+            "the entries of a step are stored before the next step"
+        );
+        Some(Unstable {
+            first,
+            term,
+            entries,
+        })
     }
 
     /// Tells the `raft` crate that the caller has appended to the log all entries that
     /// `Consensus::take_unstable` returned.
     pub(crate) fn stored(&mut self) {
         if let Some(last) = self.raft.raft_log.unstable_entries().last() {
-            let (index, term) = (last.index, last.term);
+            let index = last.index;
+            let term = last.term;
             self.raft.raft_log.stable_entries(index, term);
         }
     }
@@ -259,7 +275,10 @@ impl Consensus {
 
     /// Reports that this node has executed everything up to `index`.
     pub fn applied(&mut self, index: LogIndex) {
-        assert!(index <= self.applicable(), "a node applies only entries that were handed out");
+        assert!(
+            index <= self.applicable(),
+            "a node applies only entries that were handed out"
+        );
         if index > self.raft.raft_log.applied {
             self.raft.commit_apply(index);
         }
@@ -286,7 +305,10 @@ impl Consensus {
     pub fn take_messages(&mut self) -> Vec<Message> {
         let messages = std::mem::take(&mut self.raft.msgs);
         for message in &messages {
-            if message.msg_type == MessageType::MsgAppendResponse && !message.reject && message.term == self.term() {
+            if message.msg_type == MessageType::MsgAppendResponse
+                && !message.reject
+                && message.term == self.term()
+            {
                 self.raise_verified(message.index);
             }
         }
@@ -296,7 +318,10 @@ impl Consensus {
     /// Returns the drained vector from [`Self::take_messages`] to the `raft` crate, which reuses
     /// its allocation. Must be called before the next step.
     pub(crate) fn reuse(&mut self, messages: Vec<Message>) {
-        verify!(messages.is_empty() && self.raft.msgs.is_empty(), "no message is sent twice, and none is dropped");
+        verify!(
+            messages.is_empty() && self.raft.msgs.is_empty(),
+            "no message is sent twice, and none is dropped"
+        );
         self.raft.msgs = messages;
     }
 
@@ -324,7 +349,8 @@ impl Consensus {
     /// Draws a random election timeout if the term or role has changed, and keeps the `raft` crate
     /// from using a timeout of its own.
     fn after_step(&mut self) {
-        let (term, role) = (self.raft.term, self.raft.state);
+        let term = self.raft.term;
+        let role = self.raft.state;
         if self.raft.leader_id != INVALID_ID {
             self.leaderless = 0;
         } else if term > self.drawn.0 {
@@ -334,7 +360,10 @@ impl Consensus {
             // Votes wait for two disks, one after the other, so an election can take longer than
             // the normal timeout.
             let doublings = self.leaderless.saturating_sub(2).min(DOUBLINGS_MAX);
-            let timeout = self.rng.random_range(Timing::ELECTION_TICKS..2 * Timing::ELECTION_TICKS) << doublings;
+            let timeout = self
+                .rng
+                .random_range(Timing::ELECTION_TICKS..2 * Timing::ELECTION_TICKS)
+                << doublings;
             self.drawn = (term, role, timeout);
             if role == StateRole::Leader {
                 self.hold_windows();
@@ -343,7 +372,11 @@ impl Consensus {
         // The crate draws a timeout from the thread's random generator on every reset. It is
         // overwritten here, because a seed must reproduce a run. While a leader is known, the node
         // core decides how long it may be silent.
-        let timeout = if self.raft.leader_id == INVALID_ID { self.drawn.2 } else { ELECTION_TICKS_MAX - 1 };
+        let timeout = if self.raft.leader_id == INVALID_ID {
+            self.drawn.2
+        } else {
+            ELECTION_TICKS_MAX - 1
+        };
         self.raft.set_randomized_election_timeout(timeout);
     }
 }
@@ -355,7 +388,11 @@ impl Consensus {
     /// the entries refer.
     pub(crate) fn step_append(&mut self, from: MemberId, term: Term, append: Append) {
         let count = append.entries.0.len() as u64;
-        let entry = |index| RaftEntry { term: append.entries_term, index, ..RaftEntry::default() };
+        let entry = |index| RaftEntry {
+            term: append.entries_term,
+            index,
+            ..RaftEntry::default()
+        };
         let entries: Vec<RaftEntry> = (append.prev + 1..=append.prev + count).map(entry).collect();
         self.staged = (append.prev + 1, append.entries.0);
         self.step(Message {
@@ -374,13 +411,21 @@ impl Consensus {
     /// the `raft` crate, because the crate would adopt it without checking its range or comparing
     /// terms.
     pub fn step_heartbeat(&mut self, from: MemberId, term: Term) {
-        self.step(Message { msg_type: MessageType::MsgHeartbeat, from: from.raft(), term, ..Message::default() });
+        self.step(Message {
+            msg_type: MessageType::MsgHeartbeat,
+            from: from.raft(),
+            term,
+            ..Message::default()
+        });
     }
 
     /// Passes a follower's acknowledgement to Raft. The caller must have checked that it belongs to
     /// the current term, and that its match index is not past the end of this node's log.
     pub fn step_ack(&mut self, from: MemberId, term: Term, ack: &AppendAck) {
-        assert!(ack.matched <= self.log().last(), "the crate would count an inflated acknowledgement");
+        assert!(
+            ack.matched <= self.log().last(),
+            "the crate would count an inflated acknowledgement"
+        );
         let mut message = Message {
             msg_type: MessageType::MsgAppendResponse,
             from: from.raft(),
@@ -393,7 +438,11 @@ impl Consensus {
             message.reject = true;
             message.index = reject.index;
             message.reject_hint = reject.hint.min(self.log().last());
-            message.log_term = if reject.hint <= self.log().last() { reject.hint_term } else { 0 };
+            message.log_term = if reject.hint <= self.log().last() {
+                reject.hint_term
+            } else {
+                0
+            };
         }
         self.step(message);
     }
@@ -413,12 +462,18 @@ impl Consensus {
     /// to match up to there.
     pub fn peer(&self, peer: MemberId) -> Option<(LogIndex, bool)> {
         let progress = self.raft.prs().get(peer.raft())?;
-        Some((progress.matched, progress.state == raft::ProgressState::Replicate))
+        Some((
+            progress.matched,
+            progress.state == raft::ProgressState::Replicate,
+        ))
     }
 
     /// The leader's view of a peer: index of the next entry to send, or to probe with.
     pub fn next(&self, peer: MemberId) -> Option<LogIndex> {
-        self.raft.prs().get(peer.raft()).map(|progress| progress.next_idx)
+        self.raft
+            .prs()
+            .get(peer.raft())
+            .map(|progress| progress.next_idx)
     }
 
     /// Moves `peer` from state Probe to state Replicate after it has acknowledged the index
@@ -445,8 +500,15 @@ impl Consensus {
     /// Highest index verified to match the log of the current term's leader: verified(term), see
     /// docs/reference/glossary.md.
     pub fn verified(&self) -> LogIndex {
-        guard!("verified-outlives-term", self.verified.0 != self.term() && self.verified.1 > 0);
-        if self.verified.0 == self.term() || mutated!(VerifiedOutlivesTerm) { self.verified.1 } else { 0 }
+        guard!(
+            "verified-outlives-term",
+            self.verified.0 != self.term() && self.verified.1 > 0
+        );
+        if self.verified.0 == self.term() || mutated!(VerifiedOutlivesTerm) {
+            self.verified.1
+        } else {
+            0
+        }
     }
 
     /// Whether the leader of this term has committed an entry of the term.
@@ -470,7 +532,10 @@ impl Consensus {
     /// (docs/internals/protocol/invariants.md#notices-commit-only-verified-entries). Returns
     /// whether the commit index rose.
     pub fn commit_by_notice(&mut self, commit: LogIndex) -> bool {
-        guard!("commit-beyond-verified", commit > self.verified().max(self.commit()) && commit <= self.log().last());
+        guard!(
+            "commit-beyond-verified",
+            commit > self.verified().max(self.commit()) && commit <= self.log().last()
+        );
         self.commit_to(commit.min(self.verified()), None)
     }
 
@@ -488,9 +553,18 @@ impl Consensus {
         let verified = self.verified();
         let persisted = self.persisted();
         let commit = self.commit();
-        guard!("early-commit-beyond-leader-disk", verified.min(persisted) > leader_persisted.max(commit));
-        guard!("early-commit-beyond-verified", leader_persisted.min(persisted) > verified.max(commit));
-        guard!("early-commit-beyond-own-disk", leader_persisted.min(verified) > persisted.max(commit));
+        guard!(
+            "early-commit-beyond-leader-disk",
+            verified.min(persisted) > leader_persisted.max(commit)
+        );
+        guard!(
+            "early-commit-beyond-verified",
+            leader_persisted.min(persisted) > verified.max(commit)
+        );
+        guard!(
+            "early-commit-beyond-own-disk",
+            leader_persisted.min(verified) > persisted.max(commit)
+        );
         let index = leader_persisted.min(verified).min(persisted);
         self.commit_to(index, Some(self.term()))
     }
@@ -503,7 +577,9 @@ impl Consensus {
         if index <= self.commit() || index > self.log().last() {
             return false;
         }
-        let Some(term) = self.log().term_at(index) else { return false };
+        let Some(term) = self.log().term_at(index) else {
+            return false;
+        };
         if only_in_term.is_some_and(|wanted| wanted != term) {
             guard!("early-commit-of-earlier-term");
             return false;
@@ -539,7 +615,10 @@ impl Consensus {
         {
             return;
         }
-        let _ = self.raft.step(Message { msg_type: MessageType::MsgHup, ..Message::default() });
+        let _ = self.raft.step(Message {
+            msg_type: MessageType::MsgHup,
+            ..Message::default()
+        });
         self.after_step();
     }
 
@@ -582,13 +661,31 @@ impl Consensus {
         }
         let (last_term, last) = self.last();
         let (commit, commit_term) = self.raft.raft_log.commit_info();
-        Some((self.term() + Term::from(pre), Vote { pre, transfer, last, last_term, commit, commit_term }))
+        Some((
+            self.term() + Term::from(pre),
+            Vote {
+                pre,
+                transfer,
+                last,
+                last_term,
+                commit,
+                commit_term,
+            },
+        ))
     }
 
     /// Handles a vote request. `term` is the term for which the vote is requested.
     pub fn step_vote(&mut self, from: MemberId, term: Term, vote: &Vote) {
-        let msg_type = if vote.pre { MessageType::MsgRequestPreVote } else { MessageType::MsgRequestVote };
-        let context = if vote.transfer { CAMPAIGN_TRANSFER } else { b"" };
+        let msg_type = if vote.pre {
+            MessageType::MsgRequestPreVote
+        } else {
+            MessageType::MsgRequestVote
+        };
+        let context = if vote.transfer {
+            CAMPAIGN_TRANSFER
+        } else {
+            b""
+        };
         self.step(Message {
             msg_type,
             from: from.raft(),
@@ -609,8 +706,11 @@ impl Consensus {
             guard!("pre-vote-of-other-round");
             return;
         }
-        let msg_type =
-            if reply.pre { MessageType::MsgRequestPreVoteResponse } else { MessageType::MsgRequestVoteResponse };
+        let msg_type = if reply.pre {
+            MessageType::MsgRequestPreVoteResponse
+        } else {
+            MessageType::MsgRequestVoteResponse
+        };
         self.step(Message {
             msg_type,
             from: from.raft(),
@@ -628,15 +728,26 @@ impl Consensus {
     /// Such an election skips the pre-vote, and nodes vote in it even if they still have a leader.
     /// So only the leader of the current term may request one.
     pub fn obeys_timeout_now(&self, from: MemberId, term: Term) -> bool {
-        guard!("timeout-now-of-other-term", term != self.term() && self.leader() == Some(from));
-        guard!("timeout-now-from-non-leader", term == self.term() && self.leader() != Some(from));
+        guard!(
+            "timeout-now-of-other-term",
+            term != self.term() && self.leader() == Some(from)
+        );
+        guard!(
+            "timeout-now-from-non-leader",
+            term == self.term() && self.leader() != Some(from)
+        );
         term == self.term() && self.leader() == Some(from) || mutated!(AnyTimeoutNowObeyed)
     }
 
     /// Starts an election at once, if this node [obeys](Self::obeys_timeout_now) the sender.
     pub fn step_timeout_now(&mut self, from: MemberId, term: Term) {
         if self.obeys_timeout_now(from, term) {
-            self.step(Message { msg_type: MessageType::MsgTimeoutNow, from: from.raft(), term, ..Message::default() });
+            self.step(Message {
+                msg_type: MessageType::MsgTimeoutNow,
+                from: from.raft(),
+                term,
+                ..Message::default()
+            });
         }
     }
 
@@ -659,7 +770,11 @@ impl Consensus {
     /// Transfers leadership to `to` as soon as that node has the whole log.
     pub fn transfer(&mut self, to: MemberId) {
         if self.is_leader() && self.raft.prs().get(to.raft()).is_some() {
-            self.step(Message { msg_type: MessageType::MsgTransferLeader, from: to.raft(), ..Message::default() });
+            self.step(Message {
+                msg_type: MessageType::MsgTransferLeader,
+                from: to.raft(),
+                ..Message::default()
+            });
         }
     }
 
@@ -753,7 +868,10 @@ impl Consensus {
         self.raft.raft_log.committed = index;
         // Pending messages refer to the log that was replaced, and so does the verified index.
         self.raft.msgs.clear();
-        guard!("verified-outlives-log", self.verified.0 == self.term() && self.verified.1 > 0);
+        guard!(
+            "verified-outlives-log",
+            self.verified.0 == self.term() && self.verified.1 > 0
+        );
         self.verified = (0, 0);
         self.remake(index);
         // The log ends with the snapshot, which is persisted.
@@ -787,7 +905,13 @@ impl Consensus {
         let mut log = std::mem::replace(self.log_mut(), Log::new(Membership::default()));
         log.resume_from(hard_state, self.raft.raft_log.committed);
         let last = log.last();
-        let mut raft = make(&raft::Config { applied, ..self.config.clone() }, log);
+        let mut raft = make(
+            &raft::Config {
+                applied,
+                ..self.config.clone()
+            },
+            log,
+        );
         let before = &mut self.raft;
         raft.leader_id = before.leader_id;
         raft.election_elapsed = before.election_elapsed;
@@ -811,25 +935,33 @@ impl std::fmt::Debug for Consensus {
 
 fn make(config: &raft::Config, log: Log) -> Raft<Log> {
     let logger = slog::Logger::root(slog::Discard, slog::o!());
-    Raft::new(config, log, &logger).expect("the configuration is valid, and reading the log in memory cannot fail")
+    Raft::new(config, log, &logger)
+        .expect("the configuration is valid, and reading the log in memory cannot fail")
 }
 
 /// The change from one membership to the next in the form of the `raft` crate.
 fn change(before: &Membership, after: &Membership) -> ConfChangeV2 {
-    let is_learner = |membership: &Membership, id| membership.learners().any(|learner| learner == id);
+    let is_learner =
+        |membership: &Membership, id| membership.learners().any(|learner| learner == id);
     let mut change = ConfChangeV2::default();
     if before.is_joint() {
         // An empty change ends the joint configuration.
         return change;
     }
     let mut add = |change_type, id: MemberId| {
-        change.changes.push(ConfChangeSingle { change_type, node_id: id.raft(), ..ConfChangeSingle::default() });
+        change.changes.push(ConfChangeSingle {
+            change_type,
+            node_id: id.raft(),
+            ..ConfChangeSingle::default()
+        });
     };
     for (id, member) in &after.members {
         match member.role {
             MemberRole::Joining => add(ConfChangeType::AddNode, *id),
             MemberRole::Leaving => add(ConfChangeType::RemoveNode, *id),
-            MemberRole::Learner { .. } if !is_learner(before, *id) => add(ConfChangeType::AddLearnerNode, *id),
+            MemberRole::Learner { .. } if !is_learner(before, *id) => {
+                add(ConfChangeType::AddLearnerNode, *id)
+            }
             MemberRole::Learner { .. } | MemberRole::Voter => {}
         }
     }

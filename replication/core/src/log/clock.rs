@@ -20,12 +20,19 @@ pub struct LogClock {
 impl LogClock {
     /// Creates the clock after an entry with this log time.
     pub fn new(clock: AgreedClock, log_time: Instant) -> Self {
-        Self { zero_ns: clock.zero.as_nanos(), floor_ns: clock.floor.as_nanos(), log_time_ns: log_time.as_nanos() }
+        Self {
+            zero_ns: clock.zero.as_nanos(),
+            floor_ns: clock.floor.as_nanos(),
+            log_time_ns: log_time.as_nanos(),
+        }
     }
 
     /// The conversion from log time to the time of day.
     pub fn agreed(&self) -> AgreedClock {
-        AgreedClock { zero: UnixTime::from_nanos(self.zero_ns), floor: UnixTime::from_nanos(self.floor_ns) }
+        AgreedClock {
+            zero: UnixTime::from_nanos(self.zero_ns),
+            floor: UnixTime::from_nanos(self.floor_ns),
+        }
     }
 
     /// The log time of the entry.
@@ -52,7 +59,11 @@ impl LogClock {
 
         let mut clock = self.agreed();
         if entry.kind == EntryKind::Tick
-            && let Some(TickEntry { clock: Some(zero), goes_back, .. }) = TickEntry::parse(body)
+            && let Some(TickEntry {
+                clock: Some(zero),
+                goes_back,
+                ..
+            }) = TickEntry::parse(body)
         {
             clock.correct(log_time, zero, goes_back);
         }

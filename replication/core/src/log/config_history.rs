@@ -21,7 +21,11 @@ pub(crate) struct ConfigHistory<T> {
 impl<T> ConfigHistory<T> {
     /// Creates the history of a log that starts after `base_index`, where the value is `base`.
     pub(crate) fn new(base_index: LogIndex, base: T) -> Self {
-        Self { base, base_index, changes: VecDeque::new() }
+        Self {
+            base,
+            base_index,
+            changes: VecDeque::new(),
+        }
     }
 
     /// Returns an index that changes with the latest value, but not with compaction.
@@ -43,14 +47,24 @@ impl<T> ConfigHistory<T> {
     /// Returns the value in force at the log index `index`. For an index that was compacted away,
     /// returns the value at the start of the remaining log.
     pub(crate) fn at(&self, index: LogIndex) -> &T {
-        let at = self.changes.iter().rev().find(|(changed, _)| *changed <= index);
+        let at = self
+            .changes
+            .iter()
+            .rev()
+            .find(|(changed, _)| *changed <= index);
         at.map_or(&self.base, |(_, value)| value)
     }
 
     /// Returns the value in force at `index` and all later values, each with the index of the entry
     /// that set it. `base` is the index of the last entry that was removed from the log.
-    pub(crate) fn from(&self, index: LogIndex, base: LogIndex) -> impl Iterator<Item = (LogIndex, &T)> {
-        let later = self.changes.partition_point(|(changed, _)| *changed <= index);
+    pub(crate) fn from(
+        &self,
+        index: LogIndex,
+        base: LogIndex,
+    ) -> impl Iterator<Item = (LogIndex, &T)> {
+        let later = self
+            .changes
+            .partition_point(|(changed, _)| *changed <= index);
         let base = (later == 0).then_some((base, &self.base)).into_iter();
         let kept = self.changes.range(later.saturating_sub(1)..);
         base.chain(kept.map(|(changed, value)| (*changed, value)))
@@ -77,13 +91,19 @@ impl<T> ConfigHistory<T> {
     /// Drops the history up to the log index `index`, and keeps the value at that index as the
     /// initial one. Called when the log is compacted up to there.
     pub(crate) fn forget(&mut self, index: LogIndex) {
-        while self.changes.front().is_some_and(|(changed, _)| *changed <= index)
+        while self
+            .changes
+            .front()
+            .is_some_and(|(changed, _)| *changed <= index)
             && let Some((changed, value)) = self.changes.pop_front()
         {
             self.base_index = changed;
             self.base = value;
         }
-        verify!(self.indices().all(|changed| changed > index), "the base has the value of the removed entries");
+        verify!(
+            self.indices().all(|changed| changed > index),
+            "the base has the value of the removed entries"
+        );
     }
 }
 
@@ -97,9 +117,18 @@ mod tests {
         names.change(3, "third");
         names.change(7, "seventh");
         assert_eq!((*names.latest(), names.since()), ("seventh", Some(7)));
-        assert_eq!([2, 3, 6, 7, 9].map(|index| *names.at(index)), ["before", "third", "third", "seventh", "seventh"]);
-        assert_eq!(names.from(2, 0).collect::<Vec<_>>(), [(0, &"before"), (3, &"third"), (7, &"seventh")]);
-        assert_eq!(names.from(3, 0).collect::<Vec<_>>(), [(3, &"third"), (7, &"seventh")]);
+        assert_eq!(
+            [2, 3, 6, 7, 9].map(|index| *names.at(index)),
+            ["before", "third", "third", "seventh", "seventh"]
+        );
+        assert_eq!(
+            names.from(2, 0).collect::<Vec<_>>(),
+            [(0, &"before"), (3, &"third"), (7, &"seventh")]
+        );
+        assert_eq!(
+            names.from(3, 0).collect::<Vec<_>>(),
+            [(3, &"third"), (7, &"seventh")]
+        );
 
         names.take_back(8);
         names.take_back(7);

@@ -148,18 +148,44 @@ impl RequestHead {
     #[inline]
     pub fn new(client: Address, rid: u16, extensions: &Extensions) -> Self {
         let session = extensions.session;
-        let nonce = extensions.entry_index.filter(|_| session.is_none()).unwrap_or(0);
-        let (key, only_reads) = extensions.key.map_or((0, false), |key| (key.number, !key.may(ClientKey::WRITE)));
-        let operates = extensions.key.is_some_and(|key| key.may(ClientKey::OPERATE));
-        let bundling =
-            extensions.bundle.map_or(Bundling::Alone, |count| Bundling::Bundle { count, reads: 0, refused: 0 });
-        Self { client, rid, session, nonce, key, only_reads, operates, bundling, ..Self::NONE }
+        let nonce = extensions
+            .entry_index
+            .filter(|_| session.is_none())
+            .unwrap_or(0);
+        let (key, only_reads) = extensions
+            .key
+            .map_or((0, false), |key| (key.number, !key.may(ClientKey::WRITE)));
+        let operates = extensions
+            .key
+            .is_some_and(|key| key.may(ClientKey::OPERATE));
+        let bundling = extensions
+            .bundle
+            .map_or(Bundling::Alone, |count| Bundling::Bundle {
+                count,
+                reads: 0,
+                refused: 0,
+            });
+        Self {
+            client,
+            rid,
+            session,
+            nonce,
+            key,
+            only_reads,
+            operates,
+            bundling,
+            ..Self::NONE
+        }
     }
 
     /// Returns the number of operations in the request.
     #[inline]
     pub const fn operations(&self) -> u8 {
-        if let Bundling::Bundle { count, .. } = self.bundling { count } else { 1 }
+        if let Bundling::Bundle { count, .. } = self.bundling {
+            count
+        } else {
+            1
+        }
     }
 
     /// Returns the operations in `body` if the request is a bundle (carries several operations),
@@ -169,19 +195,35 @@ impl RequestHead {
     /// replicas alike.
     #[inline]
     pub fn items<'a>(&self, body: &'a [u8]) -> Option<Items<'a>> {
-        let Bundling::Bundle { count, .. } = self.bundling else { return None };
+        let Bundling::Bundle { count, .. } = self.bundling else {
+            return None;
+        };
         Items::parse(body, self.rid, count).filter(|_| self.session.is_some())
     }
 
     /// Calls `each` with the head and the body of every operation in the request, in order.
     #[inline]
     pub fn for_each_operation(&self, body: Bytes, mut each: impl FnMut(Self, Bytes)) {
-        let Some(items) = self.items(&body) else { return each(*self, body) };
+        let Some(items) = self.items(&body) else {
+            return each(*self, body);
+        };
         for item in items {
-            let session =
-                self.session.map(|first| Session { seq: first.seq.wrapping_add(item.offset.into()), ..first });
-            let (rid, body_len) = (item.rid, item.body.len() as u32);
-            each(Self { rid, session, body_len, bundling: Bundling::Member, ..*self }, body.slice(item.body));
+            let session = self.session.map(|first| Session {
+                seq: first.seq.wrapping_add(item.offset.into()),
+                ..first
+            });
+            let rid = item.rid;
+            let body_len = item.body.len() as u32;
+            each(
+                Self {
+                    rid,
+                    session,
+                    body_len,
+                    bundling: Bundling::Member,
+                    ..*self
+                },
+                body.slice(item.body),
+            );
         }
     }
 
@@ -190,13 +232,22 @@ impl RequestHead {
     #[inline]
     pub fn name(&self) -> Extensions {
         let entry_index = (self.nonce != 0).then_some(self.nonce);
-        Extensions { session: self.session, entry_index, key: ClientKey::of_reply(self.key), ..Extensions::default() }
+        Extensions {
+            session: self.session,
+            entry_index,
+            key: ClientKey::of_reply(self.key),
+            ..Extensions::default()
+        }
     }
 
     /// Returns the number that distinguishes a sessionless request from others of the same client
     /// address: its nonce, or else its request id.
     pub fn number(&self) -> u64 {
-        if self.nonce == 0 { self.rid.into() } else { self.nonce }
+        if self.nonce == 0 {
+            self.rid.into()
+        } else {
+            self.nonce
+        }
     }
 
     /// Whether this request asks to open a session.
@@ -207,7 +258,8 @@ impl RequestHead {
     /// Whether the request keeps its session alive or closes it. Such requests have the sequence
     /// number 0.
     pub fn updates_session(&self) -> bool {
-        self.session.is_some_and(|session| session.client != 0 && session.seq == 0)
+        self.session
+            .is_some_and(|session| session.client != 0 && session.seq == 0)
     }
 }
 
@@ -263,28 +315,46 @@ impl Entry {
     /// An entry that sets the membership. `body_len` is the length of the encoded membership in
     /// bytes.
     pub fn membership(body_len: usize, time: Instant) -> Self {
-        let request = RequestHead { body_len: body_len as u32, ..RequestHead::NONE };
-        Self { kind: EntryKind::Membership, request, time, ..Self::term_start() }
+        let request = RequestHead {
+            body_len: body_len as u32,
+            ..RequestHead::NONE
+        };
+        Self {
+            kind: EntryKind::Membership,
+            request,
+            time,
+            ..Self::term_start()
+        }
     }
 
     /// Creates an entry that changes the cluster's settings. `body_len` is the length of the
     /// encoded settings in bytes.
     pub fn settings(body_len: usize, time: Instant) -> Self {
-        Self { kind: EntryKind::Settings, ..Self::membership(body_len, time) }
+        Self {
+            kind: EntryKind::Settings,
+            ..Self::membership(body_len, time)
+        }
     }
 
     /// Creates a tick entry, which carries time and session updates instead of a request. The node
     /// `replier` answers the clients that sent the updates. `body_len` is the length of the encoded
     /// contents in bytes.
     pub fn tick(replier: NodeId, body_len: usize, time: Instant) -> Self {
-        Self { kind: EntryKind::Tick, replier, ..Self::membership(body_len, time) }
+        Self {
+            kind: EntryKind::Tick,
+            replier,
+            ..Self::membership(body_len, time)
+        }
     }
 
     /// Whether this entry's body is always sent and stored together with the entry, in every
     /// replication mode. That is the case if the body does not come from a client, as in a
     /// membership change.
     pub fn brings_body(&self) -> bool {
-        matches!(self.kind, EntryKind::Membership | EntryKind::Settings | EntryKind::Tick)
+        matches!(
+            self.kind,
+            EntryKind::Membership | EntryKind::Settings | EntryKind::Tick
+        )
     }
 
     /// Whether `body` is well-formed for this kind of log entry. For example, the body of a
@@ -292,7 +362,9 @@ impl Entry {
     pub fn fits_body(&self, body: &[u8]) -> bool {
         match self.kind {
             EntryKind::Membership => Membership::parse(body).is_some(),
-            EntryKind::Settings => Settings::parse(body).is_some_and(|settings| settings.is_complete()),
+            EntryKind::Settings => {
+                Settings::parse(body).is_some_and(|settings| settings.is_complete())
+            }
             EntryKind::Tick => TickEntry::parse(body).is_some(),
             EntryKind::TermStart => body.is_empty(),
             EntryKind::Request | EntryKind::SessionOpen => true,
@@ -323,7 +395,10 @@ impl Entry {
     /// request (docs/internals/protocol/keys.md).
     #[inline]
     pub fn is_forbidden(&self) -> bool {
-        self.request.only_reads && !self.read_only && self.kind == EntryKind::Request && !mutated!(ReadersWrite)
+        self.request.only_reads
+            && !self.read_only
+            && self.kind == EntryKind::Request
+            && !mutated!(ReadersWrite)
     }
 
     /// Whether every replica refuses the operation: either the client may not write, or the leader
@@ -364,7 +439,10 @@ impl Entry {
             _ => return None,
         };
         let flags = bytes[1];
-        let request = parse_head(bytes[4..4 + HEAD_LEN].try_into().ok()?, flags & FLAG_SESSION != 0);
+        let request = parse_head(
+            bytes[4..4 + HEAD_LEN].try_into().ok()?,
+            flags & FLAG_SESSION != 0,
+        );
         Some(Self {
             kind,
             read_only: flags & FLAG_READ_ONLY != 0,
@@ -416,7 +494,11 @@ const OVER_QUOTA_BIT: u32 = 1 << 27;
 /// exceed the first unacknowledged sequence number of its session.
 pub(crate) const BUNDLE_DISTANCE_MAX: u64 = SEQ_WINDOW_MAX;
 
-const _: () = assert!(3u64.pow(BUNDLE_MAX as u32).checked_mul(BUNDLE_DISTANCE_MAX + 1).is_some());
+const _: () = assert!(
+    3u64.pow(BUNDLE_MAX as u32)
+        .checked_mul(BUNDLE_DISTANCE_MAX + 1)
+        .is_some()
+);
 
 /// Length of an encoded [`RequestHead`] in bytes. Whether the request has a session is encoded
 /// separately, in a flag.
@@ -425,26 +507,49 @@ pub(crate) const HEAD_LEN: usize = 68;
 const _: () = assert!(1 + 1 + 2 + HEAD_LEN + 8 == ENTRY_LEN);
 
 pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
-    let session = head.session.unwrap_or(Session { client: 0, seq: head.nonce, first_unacked: 0 });
+    let session = head.session.unwrap_or(Session {
+        client: 0,
+        seq: head.nonce,
+        first_unacked: 0,
+    });
     let mut bytes = [0; HEAD_LEN];
     bytes[..2].copy_from_slice(&head.rid.to_be_bytes());
     bytes[2..4].copy_from_slice(&head.client.port().to_be_bytes());
     bytes[4..20].copy_from_slice(&head.client.ipv6().octets());
-    let rights = if head.only_reads { ONLY_READS_BIT } else { 0 } | if head.operates { OPERATES_BIT } else { 0 };
+    let rights = if head.only_reads { ONLY_READS_BIT } else { 0 }
+        | if head.operates { OPERATES_BIT } else { 0 };
     let (bundle, unacked) = match head.bundling {
-        Bundling::Bundle { count, reads, refused: 0 } => {
+        Bundling::Bundle {
+            count,
+            reads,
+            refused: 0,
+        } => {
             let distance = session.seq.wrapping_sub(session.first_unacked) as u32;
-            (BUNDLE_BIT | u32::from(count) << 16, u64::from(reads) << 32 | u64::from(distance))
+            (
+                BUNDLE_BIT | u32::from(count) << 16,
+                u64::from(reads) << 32 | u64::from(distance),
+            )
         }
-        Bundling::Bundle { count, reads, refused } => {
+        Bundling::Bundle {
+            count,
+            reads,
+            refused,
+        } => {
             let digit = |at| u64::from((reads >> at & 1) + 2 * (refused >> at & 1));
             let distance = session.seq.wrapping_sub(session.first_unacked);
             let number = (0..BUNDLE_MAX).rfold(distance, |number, at| number * 3 + digit(at));
             (BUNDLE_BIT | REFUSED_BIT | u32::from(count) << 16, number)
         }
-        Bundling::Alone | Bundling::Member => (if head.is_refused { REFUSED_BIT } else { 0 }, session.first_unacked),
+        Bundling::Alone | Bundling::Member => (
+            if head.is_refused { REFUSED_BIT } else { 0 },
+            session.first_unacked,
+        ),
     };
-    let quota = if head.is_over_quota { OVER_QUOTA_BIT } else { 0 };
+    let quota = if head.is_over_quota {
+        OVER_QUOTA_BIT
+    } else {
+        0
+    };
     bytes[20..24].copy_from_slice(&(head.body_len | rights | bundle | quota).to_be_bytes());
     bytes[24..28].copy_from_slice(&head.key.to_be_bytes());
     bytes[28..36].copy_from_slice(&session.client.to_be_bytes());
@@ -457,7 +562,8 @@ pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
 /// Decodes a [`RequestHead`].
 pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHead {
     let u16_at = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
-    let u32_at = |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
+    let u32_at =
+        |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let u64_at = |at: usize| u64::from(u32_at(at)) << 32 | u64::from(u32_at(at + 4));
 
     let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
@@ -465,7 +571,9 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
     let (body_len, bundling, first_unacked) = match u32_at(20) & !flags {
         len if len & BUNDLE_BIT == 0 => (len, Bundling::Alone, u64_at(44)),
         _ => {
-            let (mut reads, mut refused, mut distance) = (u32_at(44), 0, u64::from(u32_at(48)));
+            let mut reads = u32_at(44);
+            let mut refused = 0;
+            let mut distance = u64::from(u32_at(48));
             if u32_at(20) & REFUSED_BIT != 0 {
                 (reads, distance) = (0, u64_at(44));
                 for at in 0..BUNDLE_MAX {
@@ -474,11 +582,23 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
                     distance /= 3;
                 }
             }
-            let bundling = Bundling::Bundle { count: bytes[21].clamp(2, BUNDLE_MAX), reads, refused };
-            (u16_at(22).into(), bundling, u64_at(36).wrapping_sub(distance))
+            let bundling = Bundling::Bundle {
+                count: bytes[21].clamp(2, BUNDLE_MAX),
+                reads,
+                refused,
+            };
+            (
+                u16_at(22).into(),
+                bundling,
+                u64_at(36).wrapping_sub(distance),
+            )
         }
     };
-    let session = has_session.then(|| Session { client: u64_at(28), seq: u64_at(36), first_unacked });
+    let session = has_session.then(|| Session {
+        client: u64_at(28),
+        seq: u64_at(36),
+        first_unacked,
+    });
     RequestHead {
         rid: u16_at(0),
         client: Address::v6(ip.into(), u16_at(2)),
@@ -511,7 +631,11 @@ mod tests {
                 bundling: Bundling::Alone,
                 client: Address::v4(Ipv4Addr::new(127, 0, 0, 9), 0x1234),
                 rid: 0xabcd,
-                session: Some(Session { client: 7, seq: 9, first_unacked: 8 }),
+                session: Some(Session {
+                    client: 7,
+                    seq: 9,
+                    first_unacked: 8,
+                }),
                 nonce: 0,
                 identity: Digest(0x0011_2233_4455_6677_8899_aabb_ccdd_eeff),
                 body_len: 24,
@@ -529,11 +653,12 @@ mod tests {
     fn entry_bytes_are_fixed() {
         let bytes = sample().to_bytes();
         let expected: [u8; ENTRY_LEN] = [
-            0x01, 0x87, 0x00, 0x03, 0xab, 0xcd, 0x12, 0x34, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
-            0xff, 0xff, 0x7f, 0x00, 0x00, 0x09, 0x00, 0x00, 0x00, 0x18, 0x01, 0x02, 0x03, 0x04, 0x00, 0x00, 0x00, 0x00,
-            0x00, 0x00, 0x00, 0x07, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x09, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
-            0x00, 0x08, 0x00, 0x11, 0x22, 0x33, 0x44, 0x55, 0x66, 0x77, 0x88, 0x99, 0xaa, 0xbb, 0xcc, 0xdd, 0xee, 0xff,
-            0x01, 0x02, 0x03, 0x04, 0x05, 0x06, 0x07, 0x08,
+            0x01, 0x87, 0x00, 0x03, 0xab, 0xcd, 0x12, 0x34, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
+            0x00, 0x00, 0x00, 0x00, 0xff, 0xff, 0x7f, 0x00, 0x00, 0x09, 0x00, 0x00, 0x00, 0x18,
+            0x01, 0x02, 0x03, 0x04, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x07, 0x00, 0x00,
+            0x00, 0x00, 0x00, 0x00, 0x00, 0x09, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x08,
+            0x00, 0x11, 0x22, 0x33, 0x44, 0x55, 0x66, 0x77, 0x88, 0x99, 0xaa, 0xbb, 0xcc, 0xdd,
+            0xee, 0xff, 0x01, 0x02, 0x03, 0x04, 0x05, 0x06, 0x07, 0x08,
         ];
         assert_eq!(bytes, expected);
         assert_eq!(Entry::parse(&bytes), Some(sample()));
@@ -541,17 +666,38 @@ mod tests {
 
     #[test]
     fn the_right_to_write_survives_the_encoding() {
-        let write = Entry { read_only: false, ..sample() };
-        let forbidden = Entry { request: RequestHead { only_reads: true, ..write.request }, ..write };
+        let write = Entry {
+            read_only: false,
+            ..sample()
+        };
+        let forbidden = Entry {
+            request: RequestHead {
+                only_reads: true,
+                ..write.request
+            },
+            ..write
+        };
         assert_eq!(Entry::parse(&forbidden.to_bytes()), Some(forbidden));
-        let read = Entry { read_only: true, ..forbidden };
-        assert_eq!([write, forbidden, read].map(|entry| entry.is_forbidden()), [false, true, false]);
+        let read = Entry {
+            read_only: true,
+            ..forbidden
+        };
+        assert_eq!(
+            [write, forbidden, read].map(|entry| entry.is_forbidden()),
+            [false, true, false]
+        );
     }
 
     #[test]
     fn a_refusal_survives_the_encoding() {
-        let entry =
-            Entry { request: RequestHead { is_refused: true, is_over_quota: true, ..sample().request }, ..sample() };
+        let entry = Entry {
+            request: RequestHead {
+                is_refused: true,
+                is_over_quota: true,
+                ..sample().request
+            },
+            ..sample()
+        };
         assert_eq!(Entry::parse(&entry.to_bytes()), Some(entry));
     }
 
@@ -577,7 +723,8 @@ mod tests {
         entry.request.client = "[fd00::1]:9".parse().unwrap();
         assert_eq!(Entry::parse(&entry.to_bytes()), Some(entry));
         // These two addresses fold into the same word.
-        let [one, other] = ["[fd00::1:0:0:1]:8", "[fd00::1]:9"].map(|text| text.parse::<Address>().unwrap());
+        let [one, other] =
+            ["[fd00::1:0:0:1]:8", "[fd00::1]:9"].map(|text| text.parse::<Address>().unwrap());
         assert_eq!(one.word(), other.word());
         let of = |client| identity(&DigestKey::default(), client, 1, None, 0, b"");
         assert_ne!(of(one), of(other));
@@ -587,28 +734,57 @@ mod tests {
     fn different_requests_have_different_identities() {
         let key = DigestKey::default();
         let client = |port| Address::v4(Ipv4Addr::LOCALHOST, port);
-        let session = |client, seq, first_unacked| Session { client, seq, first_unacked };
+        let session = |client, seq, first_unacked| Session {
+            client,
+            seq,
+            first_unacked,
+        };
         let id = |address, rid, session: Option<Session>, body: &[u8]| {
             identity(&key, address, rid, session.as_ref(), 0, body)
         };
         // All retransmissions of an operation have the same identity, whatever address they come
         // from.
-        assert_eq!(id(client(1), 1, Some(session(5, 6, 1)), b"x"), id(client(2), 2, Some(session(5, 6, 6)), b"x"));
-        assert_ne!(id(client(1), 1, Some(session(5, 6, 1)), b"x"), id(client(1), 1, Some(session(5, 7, 1)), b"x"));
-        assert_ne!(id(client(1), 1, Some(session(5, 6, 1)), b"x"), id(client(1), 1, Some(session(5, 6, 1)), b"y"));
+        assert_eq!(
+            id(client(1), 1, Some(session(5, 6, 1)), b"x"),
+            id(client(2), 2, Some(session(5, 6, 6)), b"x")
+        );
+        assert_ne!(
+            id(client(1), 1, Some(session(5, 6, 1)), b"x"),
+            id(client(1), 1, Some(session(5, 7, 1)), b"x")
+        );
+        assert_ne!(
+            id(client(1), 1, Some(session(5, 6, 1)), b"x"),
+            id(client(1), 1, Some(session(5, 6, 1)), b"y")
+        );
         // Without a session the identity covers the RPC id.
         assert_ne!(id(client(1), 1, None, b"x"), id(client(2), 1, None, b"x"));
         assert_ne!(id(client(1), 1, None, b"x"), id(client(1), 2, None, b"x"));
         assert_eq!(id(client(1), 1, None, b"x"), id(client(1), 1, None, b"x"));
         // Two clients with the same nonce open two sessions.
-        assert_ne!(id(client(1), 1, Some(session(0, 4, 0)), b""), id(client(2), 1, Some(session(0, 4, 0)), b""));
+        assert_ne!(
+            id(client(1), 1, Some(session(0, 4, 0)), b""),
+            id(client(2), 1, Some(session(0, 4, 0)), b"")
+        );
     }
 
     #[test]
     fn the_head_of_a_bundle_keeps_its_reads_its_refusals_and_its_first_unacknowledged_seq() {
-        for (distance, refused) in [(0, 0), (BUNDLE_DISTANCE_MAX, 0), (0, 2), (BUNDLE_DISTANCE_MAX, 0x7fff_fffa)] {
-            let session = Some(Session { client: 3, seq: 1 << 40, first_unacked: (1 << 40) - distance });
-            let bundling = Bundling::Bundle { count: BUNDLE_MAX, reads: 0x8000_0005, refused };
+        for (distance, refused) in [
+            (0, 0),
+            (BUNDLE_DISTANCE_MAX, 0),
+            (0, 2),
+            (BUNDLE_DISTANCE_MAX, 0x7fff_fffa),
+        ] {
+            let session = Some(Session {
+                client: 3,
+                seq: 1 << 40,
+                first_unacked: (1 << 40) - distance,
+            });
+            let bundling = Bundling::Bundle {
+                count: BUNDLE_MAX,
+                reads: 0x8000_0005,
+                refused,
+            };
             let head = RequestHead {
                 session,
                 bundling,

@@ -62,7 +62,11 @@ pub struct Retention {
 
 impl Default for Retention {
     fn default() -> Self {
-        Self { entries_max: 65_536, bytes_max: 256 << 20, requests_min: 4096 }
+        Self {
+            entries_max: 65_536,
+            bytes_max: 256 << 20,
+            requests_min: 4096,
+        }
     }
 }
 
@@ -82,7 +86,11 @@ pub struct LogRecord {
 
 impl From<&LogRecord> for StoredRecord {
     fn from(record: &LogRecord) -> Self {
-        Self { term: record.term, entry: record.entry.to_bytes(), body: record.body.clone() }
+        Self {
+            term: record.term,
+            entry: record.entry.to_bytes(),
+            body: record.body.clone(),
+        }
     }
 }
 
@@ -147,13 +155,23 @@ impl Log {
     /// Sets the replicated cluster settings that apply at the start of the log, before any of its
     /// entries changes them.
     pub fn with_settings(self, base: Settings) -> Self {
-        Self { settings: ConfigHistory::new(self.last(), base), ..self }
+        Self {
+            settings: ConfigHistory::new(self.last(), base),
+            ..self
+        }
     }
 
     /// Sets whether all entries are also written to an on-disk journal. The log must still be
     /// empty.
     pub fn with_journal(self, has_journal: bool) -> Self {
-        Self { journal_base: if has_journal { self.last() } else { LogIndex::MAX }, ..self }
+        Self {
+            journal_base: if has_journal {
+                self.last()
+            } else {
+                LogIndex::MAX
+            },
+            ..self
+        }
     }
 
     /// Extends this empty log backwards with the older entries of the on-disk `journal`. Does
@@ -166,12 +184,19 @@ impl Log {
         }
         let mut journaled = journal.clone();
         journaled.truncate(self.last() + 1);
-        Self { journal_base: journaled.base().0, journaled, ..self }
+        Self {
+            journal_base: journaled.base().0,
+            journaled,
+            ..self
+        }
     }
 
     /// Sets the log time (the timestamp that leaders write into entries) at the start of the log.
     pub fn with_time(self, compacted_time: Instant) -> Self {
-        Self { compacted_time, ..self }
+        Self {
+            compacted_time,
+            ..self
+        }
     }
 
     /// Returns the leader's timestamp in the entry at `index`. That entry must be in memory, or
@@ -181,8 +206,12 @@ impl Log {
     /// Entries that a later leader has overwritten must not affect the result. Their timestamps may
     /// be far ahead, and a leader that continued from such a time would expire all leases at once.
     pub fn time_at(&self, index: LogIndex) -> Instant {
-        let mut times = (self.first()..=index).rev().filter_map(|at| Some(self.get(at)?.entry.time));
-        times.find(|time| *time != Instant::ZERO).unwrap_or(self.compacted_time)
+        let mut times = (self.first()..=index)
+            .rev()
+            .filter_map(|at| Some(self.get(at)?.entry.time));
+        times
+            .find(|time| *time != Instant::ZERO)
+            .unwrap_or(self.compacted_time)
     }
 
     /// Settings set by the latest settings entry, committed or not. They are incomplete until the
@@ -211,8 +240,14 @@ impl Log {
 
     /// The versions of the service that a node needs to execute this log, the oldest first.
     pub fn services(&self) -> Vec<Arc<Descriptor>> {
-        let all = self.settings.from(0, self.oldest() - 1).map(|(_, settings)| &settings.service);
-        let mut services: Vec<_> = all.filter(|service| service.version() > 0).cloned().collect();
+        let all = self
+            .settings
+            .from(0, self.oldest() - 1)
+            .map(|(_, settings)| &settings.service);
+        let mut services: Vec<_> = all
+            .filter(|service| service.version() > 0)
+            .cloned()
+            .collect();
         services.dedup();
         services
     }
@@ -228,7 +263,10 @@ impl Log {
     }
 
     /// The membership at `index` and all later ones, each with the index of the entry that set it.
-    pub fn memberships_from(&self, index: LogIndex) -> impl Iterator<Item = (LogIndex, &Membership)> {
+    pub fn memberships_from(
+        &self,
+        index: LogIndex,
+    ) -> impl Iterator<Item = (LogIndex, &Membership)> {
         self.memberships.from(index, self.oldest() - 1)
     }
 
@@ -241,7 +279,9 @@ impl Log {
     /// Returns the index of the last settings or membership entry. If the log was created from a
     /// snapshot that contains this entry, returns the index of the snapshot.
     pub fn config_index(&self) -> LogIndex {
-        self.memberships.changed_at().max(self.settings.changed_at())
+        self.memberships
+            .changed_at()
+            .max(self.settings.changed_at())
     }
 
     /// Index of the first entry in the journal or in memory. If there is none, the index that the
@@ -263,7 +303,9 @@ impl Log {
 
     /// Term of the last entry; 0 if the log has never had one.
     pub fn last_term(&self) -> Term {
-        self.records.back().map_or_else(|| self.journaled.last_term(), |record| record.term)
+        self.records
+            .back()
+            .map_or_else(|| self.journaled.last_term(), |record| record.term)
     }
 
     /// The entry at `index`, if it is in memory.
@@ -277,12 +319,20 @@ impl Log {
     /// entry.
     #[inline]
     pub fn read(&self, index: LogIndex) -> Option<&LogRecord> {
-        self.get(index).or_else(|| self.is_only_in_journal(index).then(|| self.read_cache.get(index)).flatten())
+        self.get(index).or_else(|| {
+            self.is_only_in_journal(index)
+                .then(|| self.read_cache.get(index))
+                .flatten()
+        })
     }
 
     /// Like [`read`](Self::read), but never requests a read.
     pub(crate) fn get_cached(&self, index: LogIndex) -> Option<&LogRecord> {
-        if self.is_only_in_journal(index) { self.read_cache.peek(index) } else { self.get(index) }
+        if self.is_only_in_journal(index) {
+            self.read_cache.peek(index)
+        } else {
+            self.get(index)
+        }
     }
 
     /// Whether the journal has the entry at `index`, and the log in memory does not.
@@ -293,7 +343,11 @@ impl Log {
     /// Term of the entry at `index`. `None` unless `index` lies between the entry before
     /// [`Self::oldest`] and the last entry.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
-        if index < self.first() { self.journaled.term_at(index) } else { self.get(index).map(|record| record.term) }
+        if index < self.first() {
+            self.journaled.term_at(index)
+        } else {
+            self.get(index).map(|record| record.term)
+        }
     }
 
     /// Index of the latest entry for this request.
@@ -306,7 +360,10 @@ impl Log {
     /// lost, and whose id another client has now (docs/internals/protocol/clusters.md#timelines).
     pub fn find(&self, identity: &Digest) -> Option<LogIndex> {
         let (index, _) = self.find_record(identity)?;
-        let is_own = self.settings_at(index).cluster.agrees_with(self.settings().cluster);
+        let is_own = self
+            .settings_at(index)
+            .cluster
+            .agrees_with(self.settings().cluster);
         guard!("copy-of-earlier-cluster", !is_own);
         is_own.then_some(index)
     }
@@ -321,7 +378,12 @@ impl Log {
         let index = self.request_index.find(identity)?;
         // The entry may have been removed, or replaced by another leader's.
         self.get(index)
-            .filter(|record| !guard!("found-entry-was-replaced", record.entry.request.identity != *identity))
+            .filter(|record| {
+                !guard!(
+                    "found-entry-was-replaced",
+                    record.entry.request.identity != *identity
+                )
+            })
             .map(|record| (index, record))
     }
 
@@ -348,14 +410,17 @@ impl Log {
     /// Size in bytes of the entries and bodies after `index` that are in memory.
     pub fn bytes_after(&self, index: LogIndex) -> usize {
         let skipped = index.saturating_sub(self.first() - 1) as usize;
-        self.offsets.get(skipped).map_or(0, |offset| (self.appended_bytes - offset) as usize)
+        self.offsets
+            .get(skipped)
+            .map_or(0, |offset| (self.appended_bytes - offset) as usize)
     }
 
     /// Appends an entry at index `last() + 1`.
     pub fn append(&mut self, record: LogRecord) {
         let index = self.last() + 1;
         if record.entry.is_request() {
-            self.request_index.insert(record.entry.request.identity, index);
+            self.request_index
+                .insert(record.entry.request.identity, index);
         }
         if record.entry.kind == EntryKind::Membership {
             let membership = Membership::parse(&record.body)
@@ -363,8 +428,8 @@ impl Log {
             self.memberships.change(index, membership);
         }
         if record.entry.kind == EntryKind::Settings {
-            let settings =
-                Settings::parse(&record.body).expect("the body of a settings entry was parsed when the entry arrived");
+            let settings = Settings::parse(&record.body)
+                .expect("the body of a settings entry was parsed when the entry arrived");
             self.settings.change(index, settings);
         }
         self.offsets.push_back(self.appended_bytes);
@@ -376,11 +441,16 @@ impl Log {
     /// Removes the entries from `from` on, because another leader's entries replace them. Returns
     /// them, newest first.
     pub fn truncate(&mut self, from: LogIndex) -> Vec<LogRecord> {
-        assert!(from >= self.first(), "entries removed from memory are applied and never replaced");
+        assert!(
+            from >= self.first(),
+            "entries removed from memory are applied and never replaced"
+        );
         let mut removed = Vec::new();
         while self.last() >= from {
             let index = self.last();
-            let Some(record) = self.records.pop_back() else { break };
+            let Some(record) = self.records.pop_back() else {
+                break;
+            };
             self.memberships.take_back(index);
             self.settings.take_back(index);
             self.offsets.pop_back();
@@ -409,7 +479,9 @@ impl Log {
             && (self.records.len() > retention.entries_max || self.bytes() > retention.bytes_max)
         {
             let index = self.first();
-            let Some(record) = self.records.pop_front() else { break };
+            let Some(record) = self.records.pop_front() else {
+                break;
+            };
             if index > self.journal_base {
                 self.journaled.put(index, [record.term]);
             } else {
@@ -419,7 +491,10 @@ impl Log {
             self.offsets.pop_front();
             forgotten += 1;
         }
-        verify!(forgotten == 0 || self.first() - 1 <= applied, "only applied entries leave the memory");
+        verify!(
+            forgotten == 0 || self.first() - 1 <= applied,
+            "only applied entries leave the memory"
+        );
         forgotten
     }
 
@@ -428,7 +503,10 @@ impl Log {
     /// and settings changes must match the entries of those kinds. Every entry that the log reports
     /// as available must still be in memory or on disk.
     pub(crate) fn check(&self) -> Result<(), String> {
-        let (first, mut bytes, mut memberships, mut settings) = (self.first(), 0, Vec::new(), Vec::new());
+        let first = self.first();
+        let mut bytes = 0;
+        let mut memberships = Vec::new();
+        let mut settings = Vec::new();
         for (record, index) in self.records.iter().zip(first..) {
             bytes += record.bytes();
             match record.entry.kind {
@@ -437,12 +515,29 @@ impl Log {
                 _ => {}
             }
         }
-        invariant!(bytes == self.bytes(), "the size of the log is that of its entries");
-        let are_followed = self.memberships.indices().filter(|index| *index >= first).eq(memberships)
-            && self.settings.indices().filter(|index| *index >= first).eq(settings);
-        invariant!(are_followed, "exactly the entries of the log set its memberships and settings");
+        invariant!(
+            bytes == self.bytes(),
+            "the size of the log is that of its entries"
+        );
+        let are_followed = self
+            .memberships
+            .indices()
+            .filter(|index| *index >= first)
+            .eq(memberships)
+            && self
+                .settings
+                .indices()
+                .filter(|index| *index >= first)
+                .eq(settings);
+        invariant!(
+            are_followed,
+            "exactly the entries of the log set its memberships and settings"
+        );
         let is_readable = self.oldest() == first || self.oldest() > self.journal_base;
-        invariant!(is_readable, "the log offers no entry that has left both the memory and the journal");
+        invariant!(
+            is_readable,
+            "the log offers no entry that has left both the memory and the journal"
+        );
         Ok(())
     }
 
@@ -494,11 +589,17 @@ impl Log {
         records: Vec<StoredRecord>,
     ) -> Result<(), storage::StorageError> {
         // Later records may not be committed.
-        let records =
-            (first..self.first()).zip(records).map(|(index, record)| LogRecord::of_stored(now, index, record));
+        let records = (first..self.first())
+            .zip(records)
+            .map(|(index, record)| LogRecord::of_stored(now, index, record));
         let records: Vec<_> = records.collect::<Result<_, _>>()?;
         let is_other = |(at, record): (LogIndex, &LogRecord)| self.term_at(at) != Some(record.term);
-        if records.is_empty() || guard!("journal-read-of-other-term", (first..).zip(&records).any(is_other)) {
+        if records.is_empty()
+            || guard!(
+                "journal-read-of-other-term",
+                (first..).zip(&records).any(is_other)
+            )
+        {
             return Err(storage::StorageError::Damaged(format!(
                 "the entries from {first} on are not those that were written"
             )));
@@ -524,19 +625,35 @@ impl LogRecord {
     ///
     /// # Errors
     /// [`storage::StorageError::Damaged`] if no node can have written the record.
-    pub fn of_stored(now: Instant, index: LogIndex, record: StoredRecord) -> Result<Self, storage::StorageError> {
+    pub fn of_stored(
+        now: Instant,
+        index: LogIndex,
+        record: StoredRecord,
+    ) -> Result<Self, storage::StorageError> {
         let StoredRecord { term, entry, body } = record;
         let damaged = |what: &str| storage::StorageError::Damaged(format!("entry {index} {what}"));
         let entry = Entry::parse(&entry).ok_or_else(|| damaged("does not parse"))?;
         let has_body = entry.needs_body() || entry.brings_body();
-        let body_len = if has_body { entry.request.body_len as usize } else { 0 };
+        let body_len = if has_body {
+            entry.request.body_len as usize
+        } else {
+            0
+        };
         if body.len() != body_len {
-            return Err(damaged(&format!("has a body of {} bytes instead of {body_len}", body.len())));
+            return Err(damaged(&format!(
+                "has a body of {} bytes instead of {body_len}",
+                body.len()
+            )));
         }
         if !entry.fits_body(&body) {
             return Err(damaged("has a body that does not parse"));
         }
-        Ok(Self { term, entry, body, at: now })
+        Ok(Self {
+            term,
+            entry,
+            body,
+            at: now,
+        })
     }
 
     fn bytes(&self) -> usize {
@@ -546,8 +663,13 @@ impl LogRecord {
 
 /// The voters and learners in the form of the `raft` crate.
 fn conf_state(membership: &Membership) -> ConfState {
-    let raft = |members: &mut dyn Iterator<Item = MemberId>| members.map(MemberId::raft).collect::<Vec<u64>>();
-    let mut state = ConfState::from((raft(&mut membership.incoming()), raft(&mut membership.learners())));
+    let raft = |members: &mut dyn Iterator<Item = MemberId>| {
+        members.map(MemberId::raft).collect::<Vec<u64>>()
+    };
+    let mut state = ConfState::from((
+        raft(&mut membership.incoming()),
+        raft(&mut membership.learners()),
+    ));
     if membership.is_joint() {
         state.voters_outgoing = raft(&mut membership.outgoing());
     }
@@ -558,8 +680,16 @@ impl Storage for Log {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let (HardState { term, vote }, commit) = self.initial;
         let vote = vote.map_or(raft::INVALID_ID, MemberId::raft);
-        let hard_state = RaftHardState { term, vote, commit, ..RaftHardState::default() };
-        Ok(RaftState { hard_state, conf_state: conf_state(self.membership()) })
+        let hard_state = RaftHardState {
+            term,
+            vote,
+            commit,
+            ..RaftHardState::default()
+        };
+        Ok(RaftState {
+            hard_state,
+            conf_state: conf_state(self.membership()),
+        })
     }
 
     fn entries(
@@ -572,11 +702,22 @@ impl Storage for Log {
         if low < self.oldest() {
             return Err(StorageError::Compacted.into());
         }
-        assert!(high <= self.last() + 1, "the raft crate asks only for entries up to the last one");
+        assert!(
+            high <= self.last() + 1,
+            "the raft crate asks only for entries up to the last one"
+        );
         // The trait demands at least one entry.
-        let fit = max_size.into().map_or(u64::MAX, |bytes| (bytes / ENTRY_LEN as u64).max(1));
+        let fit = max_size
+            .into()
+            .map_or(u64::MAX, |bytes| (bytes / ENTRY_LEN as u64).max(1));
         let high = high.min(low.saturating_add(fit.min(RAFT_ENTRIES_MAX)));
-        let entry = |index| Some(RaftEntry { term: self.term_at(index)?, index, ..RaftEntry::default() });
+        let entry = |index| {
+            Some(RaftEntry {
+                term: self.term_at(index)?,
+                index,
+                ..RaftEntry::default()
+            })
+        };
         Ok((low..high).filter_map(entry).collect())
     }
 
@@ -616,42 +757,88 @@ mod tests {
         assert_eq!(log.find(&Digest(11)), Some(2));
         assert_eq!(log.find(&Digest(12)), None);
         let removed = log.truncate(2);
-        assert_eq!(removed.iter().map(|r| r.entry.request.identity.0).collect::<Vec<_>>(), [10, 11]);
+        assert_eq!(
+            removed
+                .iter()
+                .map(|r| r.entry.request.identity.0)
+                .collect::<Vec<_>>(),
+            [10, 11]
+        );
         assert_eq!(log.last(), 1);
         assert_eq!(log.find(&Digest(11)), None);
     }
 
     #[test]
     fn retention_counts_entries_at_the_limit_and_one_past_it() {
-        let keep = Retention { entries_max: 3, bytes_max: usize::MAX, ..Retention::default() };
+        let keep = Retention {
+            entries_max: 3,
+            bytes_max: usize::MAX,
+            ..Retention::default()
+        };
         let mut log = log_of(&[1, 2, 3]);
         assert_eq!(log.compact(3, &keep), 0);
         let mut log = log_of(&[1, 2, 3, 4]);
         assert_eq!(log.compact(0, &keep), 0, "not applied yet");
         assert_eq!(log.compact(4, &keep), 1);
         assert_eq!((log.first(), log.last()), (2, 4));
-        assert_eq!(log.term_at(1), Some(7), "the term before the first entry is known");
+        assert_eq!(
+            log.term_at(1),
+            Some(7),
+            "the term before the first entry is known"
+        );
         assert_eq!(log.term_at(0), None);
         assert_eq!(log.find(&Digest(1)), None);
     }
 
     #[test]
     fn entries_that_leave_the_memory_stay_in_reach_until_the_journal_drops_them() {
-        let mut log = Log { journal_base: 0, ..log_of(&[1, 2, 3, 4]) };
-        let stored =
-            |record: &LogRecord| StoredRecord { term: 7, entry: record.entry.to_bytes(), body: record.body.clone() };
+        let mut log = Log {
+            journal_base: 0,
+            ..log_of(&[1, 2, 3, 4])
+        };
+        let stored = |record: &LogRecord| StoredRecord {
+            term: 7,
+            entry: record.entry.to_bytes(),
+            body: record.body.clone(),
+        };
         let records: Vec<_> = log.records.iter().map(stored).collect();
-        log.compact(4, &Retention { entries_max: 2, bytes_max: usize::MAX, ..Retention::default() });
-        assert_eq!((log.oldest(), log.first(), log.term_at(1), log.read(1)), (1, 3, Some(7), None));
+        log.compact(
+            4,
+            &Retention {
+                entries_max: 2,
+                bytes_max: usize::MAX,
+                ..Retention::default()
+            },
+        );
+        assert_eq!(
+            (log.oldest(), log.first(), log.term_at(1), log.read(1)),
+            (1, 3, Some(7), None)
+        );
         assert_eq!(log.take_wish(), Some(1));
-        for wrong in [vec![], vec![StoredRecord { term: 6, ..records[0].clone() }]] {
+        for wrong in [
+            vec![],
+            vec![StoredRecord {
+                term: 6,
+                ..records[0].clone()
+            }],
+        ] {
             assert!(log.put_in_read_cache(Instant::ZERO, 1, wrong).is_err());
         }
         log.put_in_read_cache(Instant::ZERO, 1, records).unwrap();
-        assert_eq!(log.read(2).map(|record| record.entry.request.identity), Some(Digest(2)));
+        assert_eq!(
+            log.read(2).map(|record| record.entry.request.identity),
+            Some(Digest(2))
+        );
         log.forget_journal_up_to(3);
         assert_eq!((log.oldest(), log.read(2)), (3, None));
-        log.compact(4, &Retention { entries_max: 0, bytes_max: usize::MAX, ..Retention::default() });
+        log.compact(
+            4,
+            &Retention {
+                entries_max: 0,
+                bytes_max: usize::MAX,
+                ..Retention::default()
+            },
+        );
         assert_eq!((log.oldest(), log.first()), (4, 5));
     }
 
@@ -660,28 +847,77 @@ mod tests {
         let one = ENTRY_LEN + 4;
         let mut log = log_of(&[1, 2, 3]);
         assert_eq!(log.bytes(), 3 * one);
-        assert_eq!(log.compact(3, &Retention { entries_max: 9, bytes_max: 3 * one, ..Retention::default() }), 0);
-        assert_eq!(log.compact(3, &Retention { entries_max: 9, bytes_max: 3 * one - 1, ..Retention::default() }), 1);
+        assert_eq!(
+            log.compact(
+                3,
+                &Retention {
+                    entries_max: 9,
+                    bytes_max: 3 * one,
+                    ..Retention::default()
+                }
+            ),
+            0
+        );
+        assert_eq!(
+            log.compact(
+                3,
+                &Retention {
+                    entries_max: 9,
+                    bytes_max: 3 * one - 1,
+                    ..Retention::default()
+                }
+            ),
+            1
+        );
         assert_eq!(log.bytes(), 2 * one);
     }
 
     #[test]
     fn the_raft_crate_is_told_which_entries_were_removed() {
         let mut log = log_of(&[1, 2, 3]);
-        log.compact(3, &Retention { entries_max: 1, bytes_max: usize::MAX, ..Retention::default() });
+        log.compact(
+            3,
+            &Retention {
+                entries_max: 1,
+                bytes_max: usize::MAX,
+                ..Retention::default()
+            },
+        );
         let context = || GetEntriesContext::empty(false);
-        assert!(matches!(log.entries(2, 4, None, context()), Err(raft::Error::Store(StorageError::Compacted))));
+        assert!(matches!(
+            log.entries(2, 4, None, context()),
+            Err(raft::Error::Store(StorageError::Compacted))
+        ));
         assert_eq!(log.entries(3, 4, 0, context()).unwrap().len(), 1);
-        assert!(matches!(log.term(1), Err(raft::Error::Store(StorageError::Compacted))));
-        assert!(matches!(log.term(4), Err(raft::Error::Store(StorageError::Unavailable))));
+        assert!(matches!(
+            log.term(1),
+            Err(raft::Error::Store(StorageError::Compacted))
+        ));
+        assert!(matches!(
+            log.term(4),
+            Err(raft::Error::Store(StorageError::Unavailable))
+        ));
     }
 
     fn log_of(identities: &[u128]) -> Log {
         let mut log = Log::new(Membership::default());
         for identity in identities {
-            let request = RequestHead { identity: Digest(*identity), body_len: 4, ..RequestHead::NONE };
-            let entry = Entry { kind: EntryKind::Request, request, ..Entry::term_start() };
-            log.append(LogRecord { term: 7, entry, body: Bytes::from_static(b"body"), at: Instant::ZERO });
+            let request = RequestHead {
+                identity: Digest(*identity),
+                body_len: 4,
+                ..RequestHead::NONE
+            };
+            let entry = Entry {
+                kind: EntryKind::Request,
+                request,
+                ..Entry::term_start()
+            };
+            log.append(LogRecord {
+                term: 7,
+                entry,
+                body: Bytes::from_static(b"body"),
+                at: Instant::ZERO,
+            });
         }
         log
     }

@@ -18,7 +18,9 @@ impl Quota {
     /// The quota that applies.
     #[inline]
     pub fn bytes(self) -> u64 {
-        self.explicit.or(self.derived).unwrap_or(Self::WITHOUT_DISKS)
+        self.explicit
+            .or(self.derived)
+            .unwrap_or(Self::WITHOUT_DISKS)
     }
 
     /// Returns this quota with the largest default that a majority can hold, or `None` if it stays.
@@ -29,7 +31,13 @@ impl Quota {
         let mut known = Vec::new();
         for size in disk_sizes {
             voters += 1;
-            known.extend(size.map(|size| DiskSpace { available: size, size }.quota()));
+            known.extend(size.map(|size| {
+                DiskSpace {
+                    available: size,
+                    size,
+                }
+                .quota()
+            }));
         }
         known.sort_unstable();
 
@@ -37,13 +45,22 @@ impl Quota {
         let majority = voters / 2 + 1;
         let at_least = known[known.len().checked_sub(majority)?];
         let at_most = known[voters - majority];
-        let next = self.derived.unwrap_or(Self::WITHOUT_DISKS).clamp(at_least, at_most);
+        let next = self
+            .derived
+            .unwrap_or(Self::WITHOUT_DISKS)
+            .clamp(at_least, at_most);
 
         // ZFS reports a size that varies with the use of its pool, and each change costs an entry.
-        if self.derived.is_some_and(|current| current.abs_diff(next) <= current / 100) {
+        if self
+            .derived
+            .is_some_and(|current| current.abs_diff(next) <= current / 100)
+        {
             return None;
         }
-        Some(Self { derived: Some(next), ..self })
+        Some(Self {
+            derived: Some(next),
+            ..self
+        })
     }
 }
 
@@ -53,7 +70,10 @@ mod tests {
 
     /// Derives a default, with all values in MiB. A size of 0 is unknown.
     fn derive(current: Option<u64>, sizes: &[u64]) -> Option<u64> {
-        let quota = Quota { explicit: Some(7), derived: current.map(|current| current << 20) };
+        let quota = Quota {
+            explicit: Some(7),
+            derived: current.map(|current| current << 20),
+        };
         let next = quota.derive(sizes.iter().map(|&size| (size > 0).then_some(size << 20)))?;
         assert_eq!(next.bytes(), 7, "the operator's value stays");
         next.derived.map(|bytes| bytes >> 20)

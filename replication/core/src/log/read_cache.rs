@@ -54,7 +54,9 @@ impl Run {
 
 /// The length in bytes of one read from the journal, for a log with these limits.
 pub(crate) fn run_bytes(retention: &Retention) -> usize {
-    let kept = retention.bytes_max.min(retention.entries_max.saturating_mul(ENTRY_LEN));
+    let kept = retention
+        .bytes_max
+        .min(retention.entries_max.saturating_mul(ENTRY_LEN));
     (kept / 8).min(RUN_BYTES_MAX)
 }
 
@@ -77,7 +79,8 @@ impl ReadCache {
 
     /// Returns the cached entry at `index`, and requests no read.
     pub(super) fn peek(&self, index: LogIndex) -> Option<&LogRecord> {
-        self.run_of(index).map(|run| &run.records[(index - run.first) as usize])
+        self.run_of(index)
+            .map(|run| &run.records[(index - run.first) as usize])
     }
 
     /// Whether the queue of requests to read from the journal is full, so that a further request
@@ -106,8 +109,17 @@ impl ReadCache {
     /// used runs if necessary.
     pub(super) fn insert(&mut self, first: LogIndex, records: Vec<LogRecord>) {
         let bytes = records.iter().map(LogRecord::bytes).sum();
-        self.runs.sort_by_key(|run| std::cmp::Reverse(run.used.get()));
-        self.runs.insert(0, Run { first, records, bytes, used: Cell::new(self.uses.replace(self.uses.get() + 1)) });
+        self.runs
+            .sort_by_key(|run| std::cmp::Reverse(run.used.get()));
+        self.runs.insert(
+            0,
+            Run {
+                first,
+                records,
+                bytes,
+                used: Cell::new(self.uses.replace(self.uses.get() + 1)),
+            },
+        );
         let mut total = 0;
         let fit = self.runs.iter().take_while(|run| {
             total += run.bytes;
@@ -130,7 +142,9 @@ impl ReadCache {
     }
 
     fn run_of(&self, index: LogIndex) -> Option<&Run> {
-        self.runs.iter().find(|run| (run.first..run.end()).contains(&index))
+        self.runs
+            .iter()
+            .find(|run| (run.first..run.end()).contains(&index))
     }
 
     fn wish(&self, index: LogIndex) {
@@ -150,7 +164,12 @@ mod tests {
 
     fn run(count: usize, body_len: usize) -> Vec<LogRecord> {
         vec![
-            LogRecord { term: 1, entry: Entry::term_start(), body: vec![0; body_len].into(), at: Instant::ZERO };
+            LogRecord {
+                term: 1,
+                entry: Entry::term_start(),
+                body: vec![0; body_len].into(),
+                at: Instant::ZERO
+            };
             count
         ]
     }
@@ -162,15 +181,24 @@ mod tests {
         assert_eq!(read_cache.take_wish(|_| true), Some(5));
         read_cache.insert(5, run(4, 0));
         assert!(read_cache.get(6).is_some());
-        assert_eq!(read_cache.take_wish(|_| true), None, "the run has fulfilled the second wish");
+        assert_eq!(
+            read_cache.take_wish(|_| true),
+            None,
+            "the run has fulfilled the second wish"
+        );
         assert!(read_cache.get(7).is_some());
         assert_eq!(read_cache.take_wish(|_| true), Some(9));
     }
 
     #[test]
     fn the_runs_that_were_used_last_stay_within_both_limits() {
-        for (body_len, kept) in [(0, RUNS_MAX), (4 * RUN_BYTES_MAX - ENTRY_LEN, RUNS_MAX / 4), (8 << 20, RUNS_MIN)] {
-            let (mut read_cache, records) = (ReadCache::default(), run(1, body_len));
+        for (body_len, kept) in [
+            (0, RUNS_MAX),
+            (4 * RUN_BYTES_MAX - ENTRY_LEN, RUNS_MAX / 4),
+            (8 << 20, RUNS_MIN),
+        ] {
+            let mut read_cache = ReadCache::default();
+            let records = run(1, body_len);
             for first in 1..100 {
                 read_cache.insert(first, records.clone());
                 assert!(read_cache.get(1).is_some());

@@ -18,7 +18,10 @@ pub(crate) struct RequestIndex {
 
 impl Default for RequestIndex {
     fn default() -> Self {
-        Self { young: digest_map(), old: digest_map() }
+        Self {
+            young: digest_map(),
+            old: digest_map(),
+        }
     }
 }
 
@@ -30,7 +33,10 @@ impl RequestIndex {
 
     /// Index of the latest known entry of the request.
     pub(crate) fn find(&self, identity: &Digest) -> Option<LogIndex> {
-        self.young.get(identity).or_else(|| self.old.get(identity)).copied()
+        self.young
+            .get(identity)
+            .or_else(|| self.old.get(identity))
+            .copied()
     }
 
     /// Forgets old requests once the newer of this index's two maps holds `span` requests. The
@@ -61,7 +67,11 @@ mod tests {
             request_index.insert(Digest(index.into()), index);
             request_index.forget_old(SPAN);
             let oldest = (index + 1).saturating_sub(SPAN as u64);
-            assert_eq!(request_index.find(&Digest(oldest.into())), Some(oldest), "after {index}");
+            assert_eq!(
+                request_index.find(&Digest(oldest.into())),
+                Some(oldest),
+                "after {index}"
+            );
             assert!(request_index.young.len() + request_index.old.len() < 2 * SPAN);
         }
         assert_eq!(request_index.find(&Digest(0)), None);
@@ -75,9 +85,15 @@ mod tests {
         }
         request_index.forget_old(SPAN);
         request_index.insert(Digest(0), 7);
-        assert_eq!([0, 1].map(|id| request_index.find(&Digest(id))), [Some(7), Some(1)]);
+        assert_eq!(
+            [0, 1].map(|id| request_index.find(&Digest(id))),
+            [Some(7), Some(1)]
+        );
         request_index.forget_old(SPAN);
-        assert_eq!([0, 1].map(|id| request_index.find(&Digest(id))), [Some(7), Some(1)]);
+        assert_eq!(
+            [0, 1].map(|id| request_index.find(&Digest(id))),
+            [Some(7), Some(1)]
+        );
     }
 
     /// A restarted node inserts its whole log at once.
@@ -92,6 +108,12 @@ mod tests {
             }
             request_index.forget_old(SPAN);
         }
-        assert!(request_index.young.capacity().max(request_index.old.capacity()) <= 4 * SPAN);
+        assert!(
+            request_index
+                .young
+                .capacity()
+                .max(request_index.old.capacity())
+                <= 4 * SPAN
+        );
     }
 }

@@ -136,7 +136,11 @@ impl Skip {
     /// For position 0, only the timers and session callbacks that run with the entry are skipped.
     /// For any other position, the operation itself is skipped.
     pub const fn least(position: u8) -> Self {
-        if position == 0 { Self::CALLBACKS } else { Self::operation(position) }
+        if position == 0 {
+            Self::CALLBACKS
+        } else {
+            Self::operation(position)
+        }
     }
 
     /// Whether `self` skips at least everything that `other` skips. Each value is a set of the
@@ -188,14 +192,26 @@ impl Settings {
     /// These settings with another number for the version of the service.
     #[must_use]
     pub fn with_service_version(&self, version: u32) -> Self {
-        Self { service: Arc::new(self.service.with_version(version)), ..self.clone() }
+        Self {
+            service: Arc::new(self.service.with_version(version)),
+            ..self.clone()
+        }
     }
 
     /// Encodes the settings as protobuf. Equal settings give equal bytes.
     pub fn emit(&self) -> Bytes {
-        let SessionLimits { sessions_max, session_expiry, seq_window, cache_bytes_max } = self.sessions;
-        let [first_index, first_token, began_ns, token_lead, lease_wait_s] = self.timeline.to_numbers();
-        let has_parts = self.skipped.values().any(|skip| ![Skip::FIRST, Skip::CALLBACKS].contains(skip));
+        let SessionLimits {
+            sessions_max,
+            session_expiry,
+            seq_window,
+            cache_bytes_max,
+        } = self.sessions;
+        let [first_index, first_token, began_ns, token_lead, lease_wait_s] =
+            self.timeline.to_numbers();
+        let has_parts = self
+            .skipped
+            .values()
+            .any(|skip| ![Skip::FIRST, Skip::CALLBACKS].contains(skip));
         let message = SettingsMessage {
             cluster: self.cluster.0,
             service: self.service.emit(),
@@ -215,7 +231,12 @@ impl Settings {
                 .filter(|(_, skip)| **skip == Skip::CALLBACKS)
                 .map(|(index, _)| *index)
                 .collect(),
-            skipped_parts: self.skipped.values().filter(|_| has_parts).map(|skip| skip.0).collect(),
+            skipped_parts: self
+                .skipped
+                .values()
+                .filter(|_| has_parts)
+                .map(|skip| skip.0)
+                .collect(),
             revoked: self.revoked.clone(),
             first_index,
             first_token,
@@ -227,21 +248,43 @@ impl Settings {
         };
         let bytes = message.encode_to_vec();
         // The encoding shortens an endless expiry time.
-        let is_whole =
-            |parsed: Self| Self { sessions: SessionLimits { session_expiry, ..parsed.sessions }, ..parsed } == *self;
-        verify!(Self::parse(&bytes).is_none_or(is_whole), "the encoding has all settings");
+        let is_whole = |parsed: Self| {
+            Self {
+                sessions: SessionLimits {
+                    session_expiry,
+                    ..parsed.sessions
+                },
+                ..parsed
+            } == *self
+        };
+        verify!(
+            Self::parse(&bytes).is_none_or(is_whole),
+            "the encoding has all settings"
+        );
         bytes.into()
     }
 
     /// Decodes settings. Any bytes are safe. `None` if a value is out of range.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let message = SettingsMessage::decode(bytes).ok()?;
-        let len = |len: u64| usize::try_from(len).ok().filter(|len| (1..=MESSAGE_LEN_MAX).contains(len));
-        let skip = |(at, index): (usize, &LogIndex)| {
-            let whole = if message.spared.contains(index) { Skip::CALLBACKS } else { Skip::FIRST };
-            (*index, message.skipped_parts.get(at).copied().map_or(whole, Skip))
+        let len = |len: u64| {
+            usize::try_from(len)
+                .ok()
+                .filter(|len| (1..=MESSAGE_LEN_MAX).contains(len))
         };
-        let skipped = (message.skipped.len().max(message.spared.len()) <= SKIPPED_MAX).then_some(&message.skipped)?;
+        let skip = |(at, index): (usize, &LogIndex)| {
+            let whole = if message.spared.contains(index) {
+                Skip::CALLBACKS
+            } else {
+                Skip::FIRST
+            };
+            (
+                *index,
+                message.skipped_parts.get(at).copied().map_or(whole, Skip),
+            )
+        };
+        let skipped = (message.skipped.len().max(message.spared.len()) <= SKIPPED_MAX)
+            .then_some(&message.skipped)?;
         let settings = Self {
             cluster: ClusterId(message.cluster),
             service: Arc::new(Descriptor::parse(&message.service)?),
@@ -258,7 +301,10 @@ impl Settings {
             seed: message.seed,
             skipped: skipped.iter().enumerate().map(skip).collect(),
             revoked: message.revoked,
-            quota: Quota { explicit: message.explicit_quota, derived: message.derived_quota },
+            quota: Quota {
+                explicit: message.explicit_quota,
+                derived: message.derived_quota,
+            },
             timeline: Timeline::from_numbers([
                 message.first_index,
                 message.first_token,
@@ -267,7 +313,11 @@ impl Settings {
                 message.lease_wait_s,
             ]),
         };
-        let SessionLimits { sessions_max, seq_window, .. } = settings.sessions;
+        let SessionLimits {
+            sessions_max,
+            seq_window,
+            ..
+        } = settings.sessions;
         let is_valid = sessions_max > 0
             && (1..=SEQ_WINDOW_MAX).contains(&seq_window)
             && settings.revoked.len() <= REVOKED_MAX
@@ -288,17 +338,31 @@ impl Settings {
     /// See [`SettingError`].
     pub fn with(&self, name: &str, value: u64) -> Result<Self, SettingError> {
         let key = KEYS.iter().find(|key| key.name == name);
-        let Key { name, min, max, set, .. } = *key.ok_or_else(|| SettingError::Unknown { name: name.to_owned() })?;
+        let Key {
+            name,
+            min,
+            max,
+            set,
+            ..
+        } = *key.ok_or_else(|| SettingError::Unknown {
+            name: name.to_owned(),
+        })?;
         let mut next = self.clone();
         set(&mut next, value);
         let cache_min = (next.reply_max + REPLY_COST) as u64;
         match name {
             // Nodes would adopt another limit at different times, and refuse bodies of entries
             // meanwhile.
-            "limits.request_max" if next.request_max != self.request_max => Err(SettingError::Fixed { name }),
+            "limits.request_max" if next.request_max != self.request_max => {
+                Err(SettingError::Fixed { name })
+            }
             _ if !(min..=max).contains(&value) => Err(SettingError::OutOfRange { name, min, max }),
             "limits.reply_max" | CACHE if (next.sessions.cache_bytes_max as u64) < cache_min => {
-                Err(SettingError::OutOfRange { name: CACHE, min: cache_min, max: CACHE_MAX })
+                Err(SettingError::OutOfRange {
+                    name: CACHE,
+                    min: cache_min,
+                    max: CACHE_MAX,
+                })
             }
             _ => Ok(next),
         }
@@ -320,12 +384,18 @@ impl Settings {
     pub fn revoking(&self, key: u32, undo: bool) -> Result<Self, SettingError> {
         let mut next = self.clone();
         match self.revoked.binary_search(&key) {
-            _ if key == 0 || ClientKey::is_of_owner(key) => return Err(SettingError::Irrevocable { key }),
+            _ if key == 0 || ClientKey::is_of_owner(key) => {
+                return Err(SettingError::Irrevocable { key });
+            }
             Ok(at) if undo => _ = next.revoked.remove(at),
             Err(at) if !undo => next.revoked.insert(at, key),
             Ok(_) | Err(_) => {}
         }
-        if next.revoked.len() > REVOKED_MAX { Err(SettingError::TooManyRevoked) } else { Ok(next) }
+        if next.revoked.len() > REVOKED_MAX {
+            Err(SettingError::TooManyRevoked)
+        } else {
+            Ok(next)
+        }
     }
 
     /// Whether these settings exclude some part of the log entry at `index` from execution.
@@ -367,13 +437,19 @@ pub enum SettingError {
     },
     /// The authentication key cannot be revoked, because it is not the key of one individual
     /// client.
-    #[error("key {key} does not belong to a single client; to end its access, use `hovercraft key replace`")]
+    #[error(
+        "key {key} does not belong to a single client; to end its access, use `hovercraft key \
+         replace`"
+    )]
     Irrevocable {
         /// Numeric id of the key (credential) that cannot be revoked.
         key: u32,
     },
     /// The list of revoked keys is full.
-    #[error("{REVOKED_MAX} keys are revoked already; take expired or replaced ones off the list with --undo")]
+    #[error(
+        "{REVOKED_MAX} keys are revoked already; take expired or replaced ones off the list with \
+         --undo"
+    )]
     TooManyRevoked,
     /// The setting is fixed for the whole life of a cluster.
     #[error("`{name}` is fixed when the cluster starts; only a new cluster can have another value")]
@@ -520,7 +596,10 @@ mod tests {
             cluster: ClusterId(7 << 32 | 8),
             service: Arc::new(Descriptor::bytewise("book", 2)),
             seed: 9,
-            quota: Quota { explicit: Some(0), derived: Some(6) },
+            quota: Quota {
+                explicit: Some(0),
+                derived: Some(6),
+            },
             version_since: 7,
             is_upgrade_held: true,
             skipped: [(3, Skip::FIRST), (5, Skip::CALLBACKS)].into(),
@@ -536,34 +615,80 @@ mod tests {
         }
         assert!(sample().is_complete() && sample().skips(5) && !sample().skips(4));
         assert!(!sample().with_service_version(0).is_complete());
-        assert!(!Settings { cluster: ClusterId::of_origin(7), ..sample() }.is_complete());
+        assert!(
+            !Settings {
+                cluster: ClusterId::of_origin(7),
+                ..sample()
+            }
+            .is_complete()
+        );
     }
 
     #[test]
     fn the_longest_settings_stay_within_their_bound() {
-        let mut skipped: BTreeMap<_, _> =
-            (u64::MAX - SKIPPED_MAX as u64..u64::MAX).map(|at| (at, Skip::CALLBACKS)).collect();
+        let mut skipped: BTreeMap<_, _> = (u64::MAX - SKIPPED_MAX as u64..u64::MAX)
+            .map(|at| (at, Skip::CALLBACKS))
+            .collect();
         skipped.insert(u64::MAX - 1, Skip::operation(BUNDLE_MAX - 1));
         let service = Arc::new(Descriptor::bytewise(&"x".repeat(DESCRIPTOR_LEN_MAX - 7), 1));
         let revoked = (1..=REVOKED_MAX as u32).collect();
-        let longest = Settings { service, skipped, revoked, ..sample() }.emit();
-        assert!(Settings::parse(&longest).is_some() && longest.len() <= SETTINGS_LEN_MAX, "{}", longest.len());
+        let longest = Settings {
+            service,
+            skipped,
+            revoked,
+            ..sample()
+        }
+        .emit();
+        assert!(
+            Settings::parse(&longest).is_some() && longest.len() <= SETTINGS_LEN_MAX,
+            "{}",
+            longest.len()
+        );
     }
 
     #[test]
     fn values_out_of_range_are_refused() {
         let sessions = SessionLimits::default();
-        let many =
-            |count: u64| Settings { skipped: (0..count).map(|index| (index, Skip::FIRST)).collect(), ..sample() };
+        let many = |count: u64| Settings {
+            skipped: (0..count).map(|index| (index, Skip::FIRST)).collect(),
+            ..sample()
+        };
         assert!(Settings::parse(&many(SKIPPED_MAX as u64).emit()).is_some());
         for wrong in [
             many(SKIPPED_MAX as u64 + 1),
-            Settings { reply_max: 0, ..sample() },
-            Settings { reply_max: MESSAGE_LEN_MAX + 1, ..sample() },
-            Settings { request_max: MESSAGE_LEN_MAX + 1, ..sample() },
-            Settings { sessions: SessionLimits { sessions_max: 0, ..sessions }, ..sample() },
-            Settings { sessions: SessionLimits { seq_window: 0, ..sessions }, ..sample() },
-            Settings { sessions: SessionLimits { seq_window: SEQ_WINDOW_MAX + 1, ..sessions }, ..sample() },
+            Settings {
+                reply_max: 0,
+                ..sample()
+            },
+            Settings {
+                reply_max: MESSAGE_LEN_MAX + 1,
+                ..sample()
+            },
+            Settings {
+                request_max: MESSAGE_LEN_MAX + 1,
+                ..sample()
+            },
+            Settings {
+                sessions: SessionLimits {
+                    sessions_max: 0,
+                    ..sessions
+                },
+                ..sample()
+            },
+            Settings {
+                sessions: SessionLimits {
+                    seq_window: 0,
+                    ..sessions
+                },
+                ..sample()
+            },
+            Settings {
+                sessions: SessionLimits {
+                    seq_window: SEQ_WINDOW_MAX + 1,
+                    ..sessions
+                },
+                ..sample()
+            },
         ] {
             assert_eq!(Settings::parse(&wrong.emit()), None, "{wrong:?}");
         }
@@ -575,19 +700,45 @@ mod tests {
             assert_eq!(sample().with(name, value), Ok(sample()));
         }
         let changed = sample().with("limits.sessions_max", 4).unwrap();
-        assert_eq!((changed.sessions.sessions_max, Settings::parse(&changed.emit())), (4, Some(changed.clone())));
-        for (name, value) in [("limits.sessions_max", 0), ("timing.session_expiry_s", 119), (CACHE, 1000)] {
-            assert!(matches!(sample().with(name, value), Err(SettingError::OutOfRange { .. })), "{name}");
+        assert_eq!(
+            (
+                changed.sessions.sessions_max,
+                Settings::parse(&changed.emit())
+            ),
+            (4, Some(changed.clone()))
+        );
+        for (name, value) in [
+            ("limits.sessions_max", 0),
+            ("timing.session_expiry_s", 119),
+            (CACHE, 1000),
+        ] {
+            assert!(
+                matches!(
+                    sample().with(name, value),
+                    Err(SettingError::OutOfRange { .. })
+                ),
+                "{name}"
+            );
         }
-        let unknown = sample().with("limits.session_max", 1).unwrap_err().to_string();
-        assert!(unknown.contains("`limits.session_max`") && unknown.contains("limits.sessions_max,"), "{unknown}");
+        let unknown = sample()
+            .with("limits.session_max", 1)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            unknown.contains("`limits.session_max`") && unknown.contains("limits.sessions_max,"),
+            "{unknown}"
+        );
     }
 
     #[test]
     fn skipped_entries_at_the_limit_and_one_past_it() {
         assert_eq!(sample().skipping(3, Skip::FIRST), Some(sample()));
-        let full =
-            Settings { skipped: (1..=SKIPPED_MAX as u64).map(|index| (index, Skip::FIRST)).collect(), ..sample() };
+        let full = Settings {
+            skipped: (1..=SKIPPED_MAX as u64)
+                .map(|index| (index, Skip::FIRST))
+                .collect(),
+            ..sample()
+        };
         assert!(full.skipping(1, Skip::FIRST).is_some() && full.skipping(0, Skip::FIRST).is_none());
     }
 
@@ -597,18 +748,38 @@ mod tests {
         assert_eq!(next.skip(5), Skip::CALLBACKS.and(Skip::operation(7)));
         assert_eq!(Settings::parse(&next.emit()), Some(next));
         for skipped in [vec![5, 3], vec![3, 3]] {
-            let message = SettingsMessage { skipped, ..SettingsMessage::decode(sample().emit()).unwrap() };
+            let message = SettingsMessage {
+                skipped,
+                ..SettingsMessage::decode(sample().emit()).unwrap()
+            };
             assert_eq!(Settings::parse(&message.encode_to_vec()), None);
         }
     }
 
     #[test]
     fn revoked_keys_at_the_limit_and_one_past_it() {
-        let full = (2..REVOKED_MAX as u32 + 2).try_fold(sample(), |all, key| all.revoking(key, false)).unwrap();
-        assert_eq!((Settings::parse(&full.emit()), full.revoking(2, false)), (Some(full.clone()), Ok(full.clone())));
-        assert_eq!(full.revoking(9999, false), Err(SettingError::TooManyRevoked));
-        assert!(full.revoking(2, true).unwrap().revoking(9999, false).is_ok());
-        assert!(sample().revoking(ClientKey::number(3, ClientKey::OWNER), false).is_err());
+        let full = (2..REVOKED_MAX as u32 + 2)
+            .try_fold(sample(), |all, key| all.revoking(key, false))
+            .unwrap();
+        assert_eq!(
+            (Settings::parse(&full.emit()), full.revoking(2, false)),
+            (Some(full.clone()), Ok(full.clone()))
+        );
+        assert_eq!(
+            full.revoking(9999, false),
+            Err(SettingError::TooManyRevoked)
+        );
+        assert!(
+            full.revoking(2, true)
+                .unwrap()
+                .revoking(9999, false)
+                .is_ok()
+        );
+        assert!(
+            sample()
+                .revoking(ClientKey::number(3, ClientKey::OWNER), false)
+                .is_err()
+        );
     }
 
     proptest! {

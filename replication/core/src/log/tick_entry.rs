@@ -51,7 +51,8 @@ pub struct SessionUpdate {
 
 /// The possible values of [`SessionUpdate::end`], which says whether and why a session ends. A
 /// value's index in this array is its encoding, both in log entries and in the requests of clients.
-pub(crate) const ENDS: [Option<SessionEnd>; 3] = [None, Some(SessionEnd::Closed), Some(SessionEnd::Expired)];
+pub(crate) const ENDS: [Option<SessionEnd>; 3] =
+    [None, Some(SessionEnd::Closed), Some(SessionEnd::Expired)];
 
 /// Flag in the encoded wall-clock time of a tick entry (a log entry that advances time). It is the
 /// highest bit, and stores [`TickEntry::goes_back`].
@@ -64,7 +65,9 @@ impl TickEntry {
     /// Encodes the contents, in network byte order.
     pub fn emit(&self) -> Bytes {
         let mut to = Vec::with_capacity(HEAD_LEN + self.updates.len() * UPDATE_LEN);
-        to.put_u64(self.clock.unwrap_or_default().as_nanos() | if self.goes_back { GOES_BACK } else { 0 });
+        to.put_u64(
+            self.clock.unwrap_or_default().as_nanos() | if self.goes_back { GOES_BACK } else { 0 },
+        );
         for update in &self.updates {
             to.put_u64(update.client);
             to.put_u64(update.acknowledged);
@@ -73,9 +76,16 @@ impl TickEntry {
             to.put_u16(update.rid);
             to.put_u32(update.number);
             to.put_u32(update.key);
-            to.put_u8(ENDS.iter().position(|end| *end == update.end).unwrap_or_default() as u8);
+            to.put_u8(
+                ENDS.iter()
+                    .position(|end| *end == update.end)
+                    .unwrap_or_default() as u8,
+            );
         }
-        verify!(Self::parse(&to).is_none_or(|parsed| parsed.updates == self.updates), "the encoding has all updates");
+        verify!(
+            Self::parse(&to).is_none_or(|parsed| parsed.updates == self.updates),
+            "the encoding has all updates"
+        );
         to.into()
     }
 
@@ -84,26 +94,48 @@ impl TickEntry {
     /// updates are not sorted.
     pub fn parse(mut bytes: &[u8]) -> Option<Self> {
         let head = bytes.try_get_u64().ok()?;
-        let clock = Some(head & !GOES_BACK).filter(|clock| *clock > 0).map(UnixTime::from_nanos);
+        let clock = Some(head & !GOES_BACK)
+            .filter(|clock| *clock > 0)
+            .map(UnixTime::from_nanos);
         let goes_back = head & GOES_BACK != 0;
         let (updates, rest) = bytes.as_chunks::<UPDATE_LEN>();
         if !rest.is_empty() || updates.len() > UPDATES_MAX {
             return None;
         }
-        let updates = updates.iter().map(|bytes| SessionUpdate::parse(bytes)).collect::<Option<Vec<_>>>()?;
-        updates.is_sorted_by(|a, b| (a.client, a.key) < (b.client, b.key)).then_some(Self { clock, goes_back, updates })
+        let updates = updates
+            .iter()
+            .map(|bytes| SessionUpdate::parse(bytes))
+            .collect::<Option<Vec<_>>>()?;
+        updates
+            .is_sorted_by(|a, b| (a.client, a.key) < (b.client, b.key))
+            .then_some(Self {
+                clock,
+                goes_back,
+                updates,
+            })
     }
 }
 
 impl SessionUpdate {
     fn parse(mut bytes: &[u8]) -> Option<Self> {
-        let (client, acknowledged) = (bytes.try_get_u64().ok()?, bytes.try_get_u64().ok()?);
+        let client = bytes.try_get_u64().ok()?;
+        let acknowledged = bytes.try_get_u64().ok()?;
         let ip = bytes.try_get_u128().ok()?.into();
         let address = Address::v6(ip, bytes.try_get_u16().ok()?);
-        let (rid, number, key) = (bytes.try_get_u16().ok()?, bytes.try_get_u32().ok()?, bytes.try_get_u32().ok()?);
+        let rid = bytes.try_get_u16().ok()?;
+        let number = bytes.try_get_u32().ok()?;
+        let key = bytes.try_get_u32().ok()?;
         let end = *ENDS.get(usize::from(bytes.try_get_u8().ok()?))?;
         let is_valid = client > 0 && client.max(acknowledged) < NUMBER_MAX;
-        is_valid.then_some(Self { client, key, acknowledged, end, address, rid, number })
+        is_valid.then_some(Self {
+            client,
+            key,
+            acknowledged,
+            end,
+            address,
+            rid,
+            number,
+        })
     }
 }
 
@@ -131,7 +163,11 @@ mod tests {
     #[test]
     fn contents_are_decoded_unchanged() {
         let clock = Some(UnixTime::from_nanos(1_800_000_000_000_000_000));
-        let full = TickEntry { clock, goes_back: true, updates: (1..=UPDATES_MAX as u64).map(update).collect() };
+        let full = TickEntry {
+            clock,
+            goes_back: true,
+            updates: (1..=UPDATES_MAX as u64).map(update).collect(),
+        };
         for tick_entry in [full, TickEntry::default()] {
             assert_eq!(TickEntry::parse(&tick_entry.emit()), Some(tick_entry));
         }
@@ -141,14 +177,24 @@ mod tests {
     fn too_many_unordered_and_unknown_updates_are_refused() {
         let parse = |clients: &[u64]| {
             let updates = clients.iter().map(|client| update(*client)).collect();
-            TickEntry::parse(&TickEntry { updates, ..TickEntry::default() }.emit())
+            TickEntry::parse(
+                &TickEntry {
+                    updates,
+                    ..TickEntry::default()
+                }
+                .emit(),
+            )
         };
         let many: Vec<u64> = (1..=UPDATES_MAX as u64 + 1).collect();
         assert!(parse(&many[1..]).is_some());
         for wrong in [&many[..], &[3, 2], &[2, 2], &[0], &[NUMBER_MAX]] {
             assert_eq!(parse(wrong), None);
         }
-        let bytes = TickEntry { updates: vec![update(1)], ..TickEntry::default() }.emit();
+        let bytes = TickEntry {
+            updates: vec![update(1)],
+            ..TickEntry::default()
+        }
+        .emit();
         assert_eq!(TickEntry::parse(&bytes[..bytes.len() - 1]), None);
     }
 

@@ -59,12 +59,23 @@ pub(super) fn emit(membership: &Membership) -> Vec<u8> {
     let members = membership.members.iter().map(|(id, member)| MemberProto {
         id: id.raft(),
         // Roles count from 1, because protobuf does not distinguish 0 from an absent field.
-        role: ROLES.iter().position(|role| *role == member.role).map_or(0, |at| at as u32 + 1),
+        role: ROLES
+            .iter()
+            .position(|role| *role == member.role)
+            .map_or(0, |at| at as u32 + 1),
         peers: address_word(member.addresses.peers),
         requests: address_word(member.addresses.requests),
         group_requests: member.addresses.group_requests.map(address_word),
-        ipv6: member.addresses.all().filter(|at| at.ipv4().is_none()).flat_map(|at| at.ipv6().octets()).collect(),
-        name: membership.names.get(id).map(|name| name.as_str().to_owned()),
+        ipv6: member
+            .addresses
+            .all()
+            .filter(|at| at.ipv4().is_none())
+            .flat_map(|at| at.ipv6().octets())
+            .collect(),
+        name: membership
+            .names
+            .get(id)
+            .map(|name| name.as_str().to_owned()),
         boot_id: membership.boot_ids.get(id).copied(),
     });
     MembershipProto {
@@ -75,7 +86,11 @@ pub(super) fn emit(membership: &Membership) -> Vec<u8> {
             .iter()
             .map(|(node, incarnation)| MemberId::new(*node, *incarnation).raft())
             .collect(),
-        awaited: membership.awaited.iter().map(|node| node.0.into()).collect(),
+        awaited: membership
+            .awaited
+            .iter()
+            .map(|node| node.0.into())
+            .collect(),
     }
     .encode_to_vec()
 }
@@ -85,7 +100,10 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
     if proto.members.len() > MEMBERS_MAX || proto.removed.len() > REMOVED_MAX {
         return None;
     }
-    let mut membership = Membership { epoch: proto.epoch, ..Membership::default() };
+    let mut membership = Membership {
+        epoch: proto.epoch,
+        ..Membership::default()
+    };
     for member in &proto.members {
         let id = id(member.id)?;
         let role = *ROLES.get((member.role as usize).checked_sub(1)?)?;
@@ -103,19 +121,32 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
             return None;
         }
         if let Some(name) = &member.name {
-            membership.names.insert(id, HostName::parse(name.as_bytes())?);
+            membership
+                .names
+                .insert(id, HostName::parse(name.as_bytes())?);
         }
-        membership.boot_ids.extend(member.boot_id.map(|boot_id| (id, boot_id)));
+        membership
+            .boot_ids
+            .extend(member.boot_id.map(|boot_id| (id, boot_id)));
         membership.members.insert(id, Member { role, addresses });
     }
     for removed in &proto.removed {
         let id = id(*removed)?;
-        if membership.of_node(id.node()).is_some() || membership.removed.insert(id.node(), id.incarnation()).is_some() {
+        if membership.of_node(id.node()).is_some()
+            || membership
+                .removed
+                .insert(id.node(), id.incarnation())
+                .is_some()
+        {
             return None;
         }
     }
     for node in proto.awaited {
-        membership.awaited.insert(NodeId(u16::try_from(node).ok().filter(|node| (1..=NodeId::MAX).contains(node))?));
+        membership.awaited.insert(NodeId(
+            u16::try_from(node)
+                .ok()
+                .filter(|node| (1..=NodeId::MAX).contains(node))?,
+        ));
     }
     // Without a voter the membership could never change again.
     let complete = membership.incoming().next().is_some() && membership.outgoing().next().is_some();
@@ -126,7 +157,11 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
 const IPV6: u64 = 1 << 48;
 
 fn address_word(address: Address) -> u64 {
-    if address.ipv4().is_some() { address.word() } else { IPV6 | u64::from(address.port()) }
+    if address.ipv4().is_some() {
+        address.word()
+    } else {
+        IPV6 | u64::from(address.port())
+    }
 }
 
 /// Decodes a word written by [`address_word`]. For an IPv6 address, takes the 16 bytes from the
@@ -140,7 +175,8 @@ fn address_of<'a>(word: u64, ipv6: &mut impl Iterator<Item = &'a [u8; 16]>) -> O
 }
 
 fn id(raft: u64) -> Option<MemberId> {
-    let (node, incarnation) = (raft >> 32, raft as u32);
+    let node = raft >> 32;
+    let incarnation = raft as u32;
     let valid = (1..=u64::from(NodeId::MAX)).contains(&node) && incarnation > 0;
     valid.then(|| MemberId::new(NodeId(node as u16), Incarnation(incarnation)))
 }

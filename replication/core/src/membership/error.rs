@@ -19,7 +19,8 @@ pub enum ChangeError {
     /// A node asks to replace a member on another machine, but was not started with `join`. The
     /// fields are that member and its address.
     #[error(
-        "the member {0:?} has the address {1}; if this machine is to replace it, start the node with `join = true`"
+        "the member {0:?} has the address {1}; if this machine is to replace it, start the node \
+         with `join = true`"
     )]
     Elsewhere(MemberId, Address),
     /// A node asks to replace a member that is still running. The fields are that member and its
@@ -42,8 +43,8 @@ pub enum ChangeError {
     /// The leader would not hear from a majority of the remaining voters. The fields are the member
     /// concerned, the number of voters heard, and the number of remaining voters.
     #[error(
-        "without {0:?} the leader would hear from only {heard} of the {voters} remaining voters, which is no majority; \
-         start the other nodes first",
+        "without {0:?} the leader would hear from only {heard} of the {voters} remaining voters, \
+         which is no majority; start the other nodes first",
         heard = .1,
         voters = .2
     )]

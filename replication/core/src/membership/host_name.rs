@@ -11,8 +11,13 @@ impl HostName {
     /// Parses a host name. Returns `None` if the bytes are not a valid one.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let is_valid = (1..=Self::LEN_MAX).contains(&bytes.len())
-            && bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(byte));
-        str::from_utf8(bytes).ok().filter(|_| is_valid).map(|name| Self(name.into()))
+            && bytes
+                .iter()
+                .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(byte));
+        str::from_utf8(bytes)
+            .ok()
+            .filter(|_| is_valid)
+            .map(|name| Self(name.into()))
     }
 
     /// Returns the name.

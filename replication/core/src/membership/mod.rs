@@ -104,7 +104,9 @@ pub struct Addresses {
 impl Addresses {
     /// Returns the addresses: `peers`, `requests`, and `group_requests` if there is one.
     pub fn all(self) -> impl Iterator<Item = Address> {
-        [self.peers, self.requests].into_iter().chain(self.group_requests)
+        [self.peers, self.requests]
+            .into_iter()
+            .chain(self.group_requests)
     }
 }
 
@@ -135,17 +137,41 @@ impl MemberRole {
 impl Membership {
     /// Creates the first membership of a group.
     pub fn of_voters(voters: impl IntoIterator<Item = (MemberId, Addresses)>) -> Self {
-        let member = |(id, addresses)| (id, Member { role: MemberRole::Voter, addresses });
-        Self { epoch: 1, members: voters.into_iter().map(member).collect(), ..Self::default() }
+        let member = |(id, addresses)| {
+            (
+                id,
+                Member {
+                    role: MemberRole::Voter,
+                    addresses,
+                },
+            )
+        };
+        Self {
+            epoch: 1,
+            members: voters.into_iter().map(member).collect(),
+            ..Self::default()
+        }
     }
 
     /// Returns a copy of this initial membership in which each member is bound to one process.
     /// `boot_ids` identifies each node's process by the random number that it drew at its start.
     /// `None` unless `boot_ids` lists exactly the nodes of the membership.
     pub fn of_processes(&self, boot_ids: &BTreeMap<NodeId, u64>) -> Option<Self> {
-        let has_same_nodes = self.members.keys().map(|id| id.node()).eq(boot_ids.keys().copied());
-        let boot_ids = self.members.keys().copied().zip(boot_ids.values().copied()).collect();
-        has_same_nodes.then(|| Self { boot_ids, ..self.clone() })
+        let has_same_nodes = self
+            .members
+            .keys()
+            .map(|id| id.node())
+            .eq(boot_ids.keys().copied());
+        let boot_ids = self
+            .members
+            .keys()
+            .copied()
+            .zip(boot_ids.values().copied())
+            .collect();
+        has_same_nodes.then(|| Self {
+            boot_ids,
+            ..self.clone()
+        })
     }
 
     /// The member with this identity.
@@ -155,12 +181,16 @@ impl Membership {
 
     /// The member with this node id. There is at most one.
     pub fn of_node(&self, node: NodeId) -> Option<(MemberId, &Member)> {
-        self.members.iter().find(|(id, _)| id.node() == node).map(|(id, member)| (*id, member))
+        self.members
+            .iter()
+            .find(|(id, _)| id.node() == node)
+            .map(|(id, member)| (*id, member))
     }
 
     /// Returns whether `id` is one of the [voters](Self::voters).
     pub fn is_voter(&self, id: MemberId) -> bool {
-        self.get(id).is_some_and(|member| !matches!(member.role, MemberRole::Learner { .. }))
+        self.get(id)
+            .is_some_and(|member| !matches!(member.role, MemberRole::Learner { .. }))
     }
 
     /// Returns whether `node` is a member, or is awaited as its next incarnation.
@@ -170,7 +200,9 @@ impl Membership {
 
     /// Whether a decision needs two majorities, because voters are joining or leaving.
     pub fn is_joint(&self) -> bool {
-        self.members.values().any(|member| matches!(member.role, MemberRole::Joining | MemberRole::Leaving))
+        self.members
+            .values()
+            .any(|member| matches!(member.role, MemberRole::Joining | MemberRole::Leaving))
     }
 
     /// All voters, including those that are joining or leaving.
@@ -199,9 +231,12 @@ impl Membership {
     /// joint membership.
     pub fn is_quorum(&self, those: impl Fn(MemberId) -> bool) -> bool {
         // Each member counts 1 if it is one of `those`, and otherwise -1.
-        let (mut incoming, mut outgoing) = (0, 0);
-        for (id, member) in
-            self.members.iter().filter(|(_, member)| member.role.is_incoming() || member.role.is_outgoing())
+        let mut incoming = 0;
+        let mut outgoing = 0;
+        for (id, member) in self
+            .members
+            .iter()
+            .filter(|(_, member)| member.role.is_incoming() || member.role.is_outgoing())
         {
             let vote = if those(*id) { 1 } else { -1 };
             incoming += if member.role.is_incoming() { vote } else { 0 };
@@ -221,11 +256,14 @@ impl Membership {
     /// Whether there are exactly three voters and no change is in progress. Any two of them are
     /// then a majority (docs/internals/protocol/normal-case.md#commit).
     pub fn has_three_voters(&self) -> bool {
-        let voters = self.members.values().try_fold(0, |voters, member| match member.role {
-            MemberRole::Voter => Some(voters + 1),
-            MemberRole::Learner { .. } => Some(voters),
-            MemberRole::Joining | MemberRole::Leaving => None,
-        });
+        let voters = self
+            .members
+            .values()
+            .try_fold(0, |voters, member| match member.role {
+                MemberRole::Voter => Some(voters + 1),
+                MemberRole::Learner { .. } => Some(voters),
+                MemberRole::Joining | MemberRole::Leaving => None,
+            });
         voters == Some(3)
     }
 
@@ -234,7 +272,10 @@ impl Membership {
     pub fn was_removed(&self, id: MemberId) -> bool {
         match self.of_node(id.node()) {
             Some((now, _)) => id.incarnation() < now.incarnation(),
-            None => self.removed.get(&id.node()).is_some_and(|last| id.incarnation() <= *last),
+            None => self
+                .removed
+                .get(&id.node())
+                .is_some_and(|last| id.incarnation() <= *last),
         }
     }
 
@@ -245,15 +286,29 @@ impl Membership {
     /// that are removed or expected to rejoin, it lists only `node`.
     #[must_use]
     pub fn as_sent_to(&self, node: NodeId) -> Self {
-        let removed = self.removed.get(&node).map(|was| (node, *was)).into_iter().collect();
+        let removed = self
+            .removed
+            .get(&node)
+            .map(|was| (node, *was))
+            .into_iter()
+            .collect();
         let awaited = self.awaited.get(&node).copied().into_iter().collect();
-        Self { epoch: self.epoch, members: self.members.clone(), removed, awaited, ..Self::default() }
+        Self {
+            epoch: self.epoch,
+            members: self.members.clone(),
+            removed,
+            awaited,
+            ..Self::default()
+        }
     }
 
     /// Encodes the membership.
     pub fn emit(&self) -> Vec<u8> {
         let bytes = codec::emit(self);
-        verify!(Self::parse(&bytes).is_none_or(|parsed| parsed == *self), "the encoding has the whole membership");
+        verify!(
+            Self::parse(&bytes).is_none_or(|parsed| parsed == *self),
+            "the encoding has the whole membership"
+        );
         bytes
     }
 
@@ -263,7 +318,10 @@ impl Membership {
     }
 
     fn with_role(&self, is: impl Fn(MemberRole) -> bool) -> impl Iterator<Item = MemberId> {
-        self.members.iter().filter(move |(_, member)| is(member.role)).map(|(id, _)| *id)
+        self.members
+            .iter()
+            .filter(move |(_, member)| is(member.role))
+            .map(|(id, _)| *id)
     }
 }
 
@@ -306,17 +364,38 @@ impl Membership {
         if let Some((id, _)) = self.of_node(node) {
             return Err(ChangeError::AlreadyMember(id));
         }
-        if let Some((id, _)) = self.members.iter().find(|(_, member)| member.addresses.overlap(&addresses)) {
+        if let Some((id, _)) = self
+            .members
+            .iter()
+            .find(|(_, member)| member.addresses.overlap(&addresses))
+        {
             return Err(ChangeError::AddressTaken(*id));
         }
         if self.members.len() >= MEMBERS_MAX {
             return Err(ChangeError::Full);
         }
-        guard!("incarnation-used-before", after.0 > self.removed.get(&node).map_or(0, |incarnation| incarnation.0));
-        let last = self.removed.get(&node).map_or(0, |incarnation| incarnation.0).max(after.0);
+        guard!(
+            "incarnation-used-before",
+            after.0
+                > self
+                    .removed
+                    .get(&node)
+                    .map_or(0, |incarnation| incarnation.0)
+        );
+        let last = self
+            .removed
+            .get(&node)
+            .map_or(0, |incarnation| incarnation.0)
+            .max(after.0);
         let id = MemberId::new(node, Incarnation(last + 1));
         let mut next = self.next();
-        next.members.insert(id, Member { role: MemberRole::Learner { promote }, addresses });
+        next.members.insert(
+            id,
+            Member {
+                role: MemberRole::Learner { promote },
+                addresses,
+            },
+        );
         next.removed.remove(&node);
         next.awaited.remove(&node);
         Ok((id, next))
@@ -339,7 +418,9 @@ impl Membership {
         self.is_settled()?;
         let mut next = self.next();
         match next.members.get_mut(&id) {
-            Some(member) if matches!(member.role, MemberRole::Learner { .. }) => member.role = MemberRole::Joining,
+            Some(member) if matches!(member.role, MemberRole::Learner { .. }) => {
+                member.role = MemberRole::Joining
+            }
             Some(_) => return Err(ChangeError::AlreadyMember(id)),
             None => return Err(ChangeError::Unknown(id.node())),
         }
@@ -357,7 +438,11 @@ impl Membership {
         let mut next = self.next();
         let was_awaited = next.awaited.remove(&node);
         let Some((id, member)) = self.of_node(node) else {
-            return if was_awaited { Ok(next) } else { Err(ChangeError::Unknown(node)) };
+            return if was_awaited {
+                Ok(next)
+            } else {
+                Err(ChangeError::Unknown(node))
+            };
         };
         if matches!(member.role, MemberRole::Learner { .. }) {
             next.bury(id);
@@ -391,10 +476,15 @@ impl Membership {
         self.is_settled()?;
         let mut next = self.next();
         for (id, addresses) in moves {
-            next.members.get_mut(id).ok_or(ChangeError::Unknown(id.node()))?.addresses = *addresses;
+            next.members
+                .get_mut(id)
+                .ok_or(ChangeError::Unknown(id.node()))?
+                .addresses = *addresses;
         }
         for (id, addresses) in moves {
-            let taken = |(other, member): &(&MemberId, &Member)| *other != id && member.addresses.overlap(addresses);
+            let taken = |(other, member): &(&MemberId, &Member)| {
+                *other != id && member.addresses.overlap(addresses)
+            };
             if let Some((other, _)) = next.members.iter().find(taken) {
                 return Err(ChangeError::AddressTaken(*other));
             }
@@ -404,10 +494,15 @@ impl Membership {
 
     /// Sets or removes the host names of members. `None` if that changes nothing, or if a change is
     /// in progress.
-    pub fn with_names<'a>(&self, names: impl Iterator<Item = (MemberId, Option<&'a HostName>)>) -> Option<Self> {
+    pub fn with_names<'a>(
+        &self,
+        names: impl Iterator<Item = (MemberId, Option<&'a HostName>)>,
+    ) -> Option<Self> {
         self.is_settled().ok()?;
         let mut next = None;
-        for (id, name) in names.filter(|(id, name)| self.names.get(id) != *name && self.members.contains_key(id)) {
+        for (id, name) in
+            names.filter(|(id, name)| self.names.get(id) != *name && self.members.contains_key(id))
+        {
             let names = &mut next.get_or_insert_with(|| self.next()).names;
             match name {
                 Some(name) => names.insert(id, name.clone()),
@@ -427,7 +522,13 @@ impl Membership {
             match member.role {
                 MemberRole::Leaving => next.bury(*id),
                 MemberRole::Joining => {
-                    next.members.insert(*id, Member { role: MemberRole::Voter, ..*member });
+                    next.members.insert(
+                        *id,
+                        Member {
+                            role: MemberRole::Voter,
+                            ..*member
+                        },
+                    );
                 }
                 MemberRole::Voter | MemberRole::Learner { .. } => {}
             }
@@ -444,7 +545,10 @@ impl Membership {
     /// this node has heard from. They are marked as removed too, so that no new node reuses their
     /// identities.
     pub fn alone(&self, id: MemberId, heard: impl IntoIterator<Item = MemberId>) -> Option<Self> {
-        let mut alone = Self { epoch: self.epoch + RECOVERY_EPOCHS, ..self.clone() };
+        let mut alone = Self {
+            epoch: self.epoch + RECOVERY_EPOCHS,
+            ..self.clone()
+        };
         for other in self.members.keys().filter(|other| **other != id) {
             alone.bury(*other);
         }
@@ -468,15 +572,26 @@ impl Membership {
     pub fn for_new_group(&self, nodes: impl IntoIterator<Item = (NodeId, Addresses)>) -> Self {
         let after = |node: NodeId| {
             let here = self.of_node(node).map(|(id, _)| id.incarnation());
-            here.max(self.removed.get(&node).copied()).map_or(0, |last| last.0)
+            here.max(self.removed.get(&node).copied())
+                .map_or(0, |last| last.0)
         };
         let voters = nodes.into_iter().map(|(node, at)| {
-            (MemberId::new(node, Incarnation(after(node).saturating_add(REFOUNDED_INCARNATIONS))), at)
+            (
+                MemberId::new(
+                    node,
+                    Incarnation(after(node).saturating_add(REFOUNDED_INCARNATIONS)),
+                ),
+                at,
+            )
         });
         let founded = Self::of_voters(voters);
         let mut removed = self.last_incarnations();
         removed.retain(|node, _| founded.of_node(*node).is_none());
-        Self { epoch: self.epoch + RECOVERY_EPOCHS, removed, ..founded }
+        Self {
+            epoch: self.epoch + RECOVERY_EPOCHS,
+            removed,
+            ..founded
+        }
     }
 
     /// Returns the latest incarnation number of each current or former member. A node's incarnation
@@ -488,11 +603,18 @@ impl Membership {
     }
 
     fn next(&self) -> Self {
-        Self { epoch: self.epoch + 1, ..self.clone() }
+        Self {
+            epoch: self.epoch + 1,
+            ..self.clone()
+        }
     }
 
     fn is_settled(&self) -> Result<(), ChangeError> {
-        if guard!("change-while-joint", self.is_joint()) { Err(ChangeError::UnderWay) } else { Ok(()) }
+        if guard!("change-while-joint", self.is_joint()) {
+            Err(ChangeError::UnderWay)
+        } else {
+            Ok(())
+        }
     }
 
     fn bury(&mut self, id: MemberId) {
@@ -506,6 +628,9 @@ impl Membership {
 impl Addresses {
     fn overlap(&self, other: &Self) -> bool {
         let all = |of: &Self| [Some(of.peers), Some(of.requests), of.group_requests];
-        all(self).iter().flatten().any(|ours| all(other).iter().flatten().any(|theirs| ours == theirs))
+        all(self)
+            .iter()
+            .flatten()
+            .any(|ours| all(other).iter().flatten().any(|theirs| ours == theirs))
     }
 }

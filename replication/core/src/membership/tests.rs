@@ -8,7 +8,11 @@ use super::*;
 
 fn addresses(node: u16) -> Addresses {
     let at = |port| Address::v4(Ipv4Addr::new(10, 0, 0, node as u8), port);
-    Addresses { peers: at(1), requests: at(2), group_requests: node.is_multiple_of(2).then(|| at(3)) }
+    Addresses {
+        peers: at(1),
+        requests: at(2),
+        group_requests: node.is_multiple_of(2).then(|| at(3)),
+    }
 }
 
 fn id(node: u16, incarnation: u32) -> MemberId {
@@ -33,13 +37,21 @@ fn a_node_is_replaced_step_by_step() {
     let two = joint.settled().unwrap();
     assert_eq!((two.epoch, two.is_joint(), two.settled()), (3, false, None));
     assert!(two.was_removed(id(3, 1)) && !two.was_removed(id(3, 2)) && !two.was_removed(id(1, 1)));
-    let (new, learning) = two.with_learner(NodeId(3), addresses(3), true, Incarnation(0)).unwrap();
+    let (new, learning) = two
+        .with_learner(NodeId(3), addresses(3), true, Incarnation(0))
+        .unwrap();
     assert_eq!(new, id(3, 2), "the same node as a new member");
     assert!(learning.was_removed(id(3, 1)));
     assert_eq!(learning.voters().count(), 2, "a learner is not a voter");
-    assert!(!quorum(&learning, &[1, 3]), "a learner does not count towards the quorum");
+    assert!(
+        !quorum(&learning, &[1, 3]),
+        "a learner does not count towards the quorum"
+    );
     let joint = learning.promoting(new).unwrap();
-    assert!(quorum(&joint, &[1, 2]) && !quorum(&joint, &[1, 3]), "both majorities are needed");
+    assert!(
+        quorum(&joint, &[1, 2]) && !quorum(&joint, &[1, 3]),
+        "both majorities are needed"
+    );
     let done = joint.settled().unwrap();
     assert!(quorum(&done, &[1, 3]) && done.has_three_voters());
     assert_eq!(done.epoch, 6);
@@ -49,7 +61,9 @@ fn a_node_is_replaced_step_by_step() {
 fn a_learner_gets_a_later_incarnation_than_both_it_and_the_group_know() {
     let two = three().without(NodeId(3)).unwrap().settled().unwrap();
     for (node, after, expected) in [(3, 0, 2), (3, 5, 6), (4, 5, 6)] {
-        let (new, _) = two.with_learner(NodeId(node), addresses(node), true, Incarnation(after)).unwrap();
+        let (new, _) = two
+            .with_learner(NodeId(node), addresses(node), true, Incarnation(after))
+            .unwrap();
         assert_eq!(new, id(node, expected));
     }
 }
@@ -58,14 +72,20 @@ fn a_learner_gets_a_later_incarnation_than_both_it_and_the_group_know() {
 fn two_majorities_decide_while_a_voter_leaves() {
     let joint = three().without(NodeId(3)).unwrap();
     assert!(quorum(&joint, &[1, 2]));
-    assert!(!quorum(&joint, &[1, 3]), "n1 alone is no majority of the two remaining voters");
+    assert!(
+        !quorum(&joint, &[1, 3]),
+        "n1 alone is no majority of the two remaining voters"
+    );
     assert!(!joint.has_three_voters());
 }
 
 #[test]
 fn invalid_changes_are_refused() {
     let three = three();
-    assert_eq!(three.without(NodeId(9)), Err(ChangeError::Unknown(NodeId(9))));
+    assert_eq!(
+        three.without(NodeId(9)),
+        Err(ChangeError::Unknown(NodeId(9)))
+    );
     assert_eq!(
         three.with_learner(NodeId(1), addresses(8), true, Incarnation(0)),
         Err(ChangeError::AlreadyMember(id(1, 1)))
@@ -74,54 +94,112 @@ fn invalid_changes_are_refused() {
         three.with_learner(NodeId(8), addresses(1), true, Incarnation(0)),
         Err(ChangeError::AddressTaken(id(1, 1)))
     );
-    assert_eq!(three.promoting(id(1, 1)), Err(ChangeError::AlreadyMember(id(1, 1))));
-    assert_eq!(three.promoting(id(1, 2)), Err(ChangeError::Unknown(NodeId(1))));
+    assert_eq!(
+        three.promoting(id(1, 1)),
+        Err(ChangeError::AlreadyMember(id(1, 1)))
+    );
+    assert_eq!(
+        three.promoting(id(1, 2)),
+        Err(ChangeError::Unknown(NodeId(1)))
+    );
     let one = Membership::of_voters([(id(1, 1), addresses(1))]);
-    assert_eq!(one.without(NodeId(1)), Err(ChangeError::LastVoter(id(1, 1))));
-    let (_, one_and_learner) = one.with_learner(NodeId(2), addresses(2), false, Incarnation(0)).unwrap();
-    assert_eq!(one_and_learner.without(NodeId(1)), Err(ChangeError::LastVoter(id(1, 1))), "a learner is no voter");
+    assert_eq!(
+        one.without(NodeId(1)),
+        Err(ChangeError::LastVoter(id(1, 1)))
+    );
+    let (_, one_and_learner) = one
+        .with_learner(NodeId(2), addresses(2), false, Incarnation(0))
+        .unwrap();
+    assert_eq!(
+        one_and_learner.without(NodeId(1)),
+        Err(ChangeError::LastVoter(id(1, 1))),
+        "a learner is no voter"
+    );
 }
 
 #[test]
 fn a_node_that_continues_alone_has_removed_the_others() {
-    let alone = three().without(NodeId(1)).unwrap().alone(id(1, 1), []).unwrap();
+    let alone = three()
+        .without(NodeId(1))
+        .unwrap()
+        .alone(id(1, 1), [])
+        .unwrap();
     assert_eq!(alone.voters().collect::<Vec<_>>(), [id(1, 1)]);
     assert!(!alone.is_joint() && alone.was_removed(id(2, 1)) && alone.was_removed(id(3, 1)));
     assert!(alone.epoch > 1 << 32);
     assert_eq!(Membership::parse(&alone.emit()), Some(alone));
     assert_eq!(three().alone(id(9, 1), []), None);
-    let lagging = three().alone(id(1, 1), [id(2, 3), id(2, 2), id(4, 1)]).unwrap();
-    assert!([id(2, 3), id(3, 1), id(4, 1)].into_iter().all(|lost| lagging.was_removed(lost)));
+    let lagging = three()
+        .alone(id(1, 1), [id(2, 3), id(2, 2), id(4, 1)])
+        .unwrap();
+    assert!(
+        [id(2, 3), id(3, 1), id(4, 1)]
+            .into_iter()
+            .all(|lost| lagging.was_removed(lost))
+    );
 }
 
 #[test]
 fn a_new_group_accepts_no_member_of_the_old_one() {
     let old = three().without(NodeId(3)).unwrap().settled().unwrap();
     let new = old.for_new_group([1, 3, 4].map(|node| (NodeId(node), addresses(node))));
-    assert_eq!(new.voters().collect::<Vec<_>>(), [id(1, 65_537), id(3, 65_537), id(4, 65_536)]);
+    assert_eq!(
+        new.voters().collect::<Vec<_>>(),
+        [id(1, 65_537), id(3, 65_537), id(4, 65_536)]
+    );
     assert!((1..=3).all(|node| new.was_removed(id(node, 1))) && !new.was_removed(id(4, 65_536)));
-    assert!(old.for_new_group([(NodeId(1), addresses(1))]).was_removed(id(3, 1)), "an earlier removal still counts");
+    assert!(
+        old.for_new_group([(NodeId(1), addresses(1))])
+            .was_removed(id(3, 1)),
+        "an earlier removal still counts"
+    );
     assert_eq!(Membership::parse(&new.emit()), Some(new));
 }
 
 #[test]
 fn boot_ids_are_encoded_and_end_with_their_members() {
-    let boot_ids = |nodes: &[u16]| nodes.iter().map(|node| (NodeId(*node), u64::from(*node - 1))).collect();
-    assert_eq!([&[1, 2][..], &[1, 2, 4]].map(|nodes| three().of_processes(&boot_ids(nodes))), [None, None]);
+    let boot_ids = |nodes: &[u16]| {
+        nodes
+            .iter()
+            .map(|node| (NodeId(*node), u64::from(*node - 1)))
+            .collect()
+    };
+    assert_eq!(
+        [&[1, 2][..], &[1, 2, 4]].map(|nodes| three().of_processes(&boot_ids(nodes))),
+        [None, None]
+    );
     let first = three().of_processes(&boot_ids(&[1, 2, 3])).unwrap();
-    assert_eq!((first.boot_ids[&id(1, 1)], first.boot_ids[&id(3, 1)]), (UNCLAIMED, 2));
+    assert_eq!(
+        (first.boot_ids[&id(1, 1)], first.boot_ids[&id(3, 1)]),
+        (UNCLAIMED, 2)
+    );
     assert_eq!(Membership::parse(&first.emit()), Some(first.clone()));
-    assert_eq!(first.without(NodeId(3)).unwrap().settled().unwrap().boot_ids.len(), 2);
+    assert_eq!(
+        first
+            .without(NodeId(3))
+            .unwrap()
+            .settled()
+            .unwrap()
+            .boot_ids
+            .len(),
+        2
+    );
 }
 
 #[test]
 fn members_at_the_limit_and_one_past_it() {
     let mut full = Membership::of_voters([(id(1, 1), addresses(1))]);
     for node in 2..=MEMBERS_MAX as u16 {
-        full = full.with_learner(NodeId(node), addresses(node), false, Incarnation(0)).unwrap().1;
+        full = full
+            .with_learner(NodeId(node), addresses(node), false, Incarnation(0))
+            .unwrap()
+            .1;
     }
     assert_eq!(Membership::parse(&full.emit()).as_ref(), Some(&full));
-    assert_eq!(full.with_learner(NodeId(99), addresses(99), false, Incarnation(0)), Err(ChangeError::Full));
+    assert_eq!(
+        full.with_learner(NodeId(99), addresses(99), false, Incarnation(0)),
+        Err(ChangeError::Full)
+    );
 }
 
 /// A membership after any number of steps.
@@ -135,7 +213,9 @@ fn memberships() -> impl Strategy<Value = Membership> {
                     .map(|(_, next)| next)
                     .ok(),
                 1 => membership.without(NodeId(node)).ok(),
-                2 => membership.of_node(NodeId(node)).and_then(|(id, _)| membership.promoting(id).ok()),
+                2 => membership
+                    .of_node(NodeId(node))
+                    .and_then(|(id, _)| membership.promoting(id).ok()),
                 _ => membership.settled(),
             };
             membership = next.unwrap_or(membership);

@@ -56,14 +56,19 @@ impl Append {
     /// although clients send their requests to all nodes (`is_spread`). The regular Append to all
     /// followers meets neither condition.
     pub(crate) fn is_reported(&self, is_spread: bool) -> bool {
-        let brings_body = |first: &AppendEntry| first.body.is_some() && first.entry.is_request() && is_spread;
-        self.entries.0.first().is_some_and(|first| self.commit >= self.last() || brings_body(first))
+        let brings_body =
+            |first: &AppendEntry| first.body.is_some() && first.entry.is_request() && is_spread;
+        self.entries
+            .0
+            .first()
+            .is_some_and(|first| self.commit >= self.last() || brings_body(first))
     }
 
     /// Encoded length of this Append in bytes, without the header (envelope) that all messages
     /// between nodes share.
     pub fn encoded_len(&self) -> usize {
-        let item_len = |item: &AppendEntry| ENTRY_LEN + 1 + item.body.as_ref().map_or(0, Bytes::len);
+        let item_len =
+            |item: &AppendEntry| ENTRY_LEN + 1 + item.body.as_ref().map_or(0, Bytes::len);
         super::APPEND_LEN + self.entries.0.iter().map(item_len).sum::<usize>()
     }
 
@@ -92,23 +97,50 @@ impl Append {
 
     /// Parses the fields after the envelope. `from` reads `message`, whose memory the result
     /// shares.
-    pub(super) fn parse(message: &super::Source<'_>, from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let AppendHead { prev, prev_term, commit, persisted, arm, entries_term, count } = AppendHead::parse(from)?;
+    pub(super) fn parse(
+        message: &super::Source<'_>,
+        from: &mut Reader<'_>,
+    ) -> Result<Self, MessageError> {
+        let AppendHead {
+            prev,
+            prev_term,
+            commit,
+            persisted,
+            arm,
+            entries_term,
+            count,
+        } = AppendHead::parse(from)?;
         let count = count as usize;
         if count > from.remaining() / (ENTRY_LEN + 1) {
             return Err(MessageError::Truncated);
         }
         let mut entries = Vec::with_capacity(count);
         for _ in 0..count {
-            let Some(entry) = Entry::parse(from.slice(ENTRY_LEN)?) else { return Err(MessageError::BadValue("entry")) };
-            let body =
-                if from.bool()? { Some(message.slice_ref(from.slice(entry.request.body_len as usize)?)) } else { None };
-            if !body.as_ref().map_or(!entry.brings_body(), |body| entry.fits_body(body)) {
+            let Some(entry) = Entry::parse(from.slice(ENTRY_LEN)?) else {
+                return Err(MessageError::BadValue("entry"));
+            };
+            let body = if from.bool()? {
+                Some(message.slice_ref(from.slice(entry.request.body_len as usize)?))
+            } else {
+                None
+            };
+            if !body
+                .as_ref()
+                .map_or(!entry.brings_body(), |body| entry.fits_body(body))
+            {
                 return Err(MessageError::BadValue("entry's own body"));
             }
             entries.push(AppendEntry { entry, body });
         }
         let entries = AppendEntries(entries);
-        Ok(Self { prev, prev_term, commit, persisted, arm, entries_term, entries })
+        Ok(Self {
+            prev,
+            prev_term,
+            commit,
+            persisted,
+            arm,
+            entries_term,
+            entries,
+        })
     }
 }

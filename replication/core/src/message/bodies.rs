@@ -63,7 +63,11 @@ impl Piece {
     /// Returns piece `number` of a request's `body`, which nodes send each other in pieces of a
     /// fixed length. The piece is empty if the body is too short to reach it.
     pub fn of(head: RequestHead, body: &Bytes, number: u32) -> Self {
-        Self { head, number, bytes: body.slice(Self::range(body.len(), number)) }
+        Self {
+            head,
+            number,
+            bytes: body.slice(Self::range(body.len(), number)),
+        }
     }
 
     /// Returns the byte range of the piece with this `number` in a body of `len` bytes.
@@ -115,7 +119,11 @@ impl Fetch {
         let count = count(from, 28)?;
         let mut items = Vec::with_capacity(count);
         for _ in 0..count {
-            items.push(FetchItem { index: from.number()?, identity: Digest(from.u128()?), piece: from.u32()? });
+            items.push(FetchItem {
+                index: from.number()?,
+                identity: Digest(from.u128()?),
+                piece: from.u32()?,
+            });
         }
         Ok(Self { items })
     }
@@ -125,7 +133,12 @@ impl Bodies {
     pub(super) fn emit(&self, to: &mut Writer) {
         emit_identities(&self.missing, to);
         to.u32(self.found.len() as u32);
-        for Piece { head, number, bytes } in &self.found {
+        for Piece {
+            head,
+            number,
+            bytes,
+        } in &self.found
+        {
             to.u8(u8::from(head.session.is_some()));
             let head = head_bytes(head);
             to.bytes(&head);
@@ -138,7 +151,10 @@ impl Bodies {
     /// Parses the fields of a `Bodies` message that follow the header common to all messages.
     /// `from` must be a reader over the bytes of `message`. The returned request bodies share the
     /// memory of `message`.
-    pub(super) fn parse(message: &super::Source<'_>, from: &mut Reader<'_>) -> Result<Self, MessageError> {
+    pub(super) fn parse(
+        message: &super::Source<'_>,
+        from: &mut Reader<'_>,
+    ) -> Result<Self, MessageError> {
         let missing = parse_identities(from)?;
         let found_count = count(from, PIECE_HEAD_LEN)?;
         let mut found = Vec::with_capacity(found_count);
@@ -151,7 +167,11 @@ impl Bodies {
             }
             let number = from.u32()?;
             let len = Piece::range(head.body_len as usize, number).len();
-            found.push(Piece { head, number, bytes: message.slice_ref(from.slice(len)?) });
+            found.push(Piece {
+                head,
+                number,
+                bytes: message.slice_ref(from.slice(len)?),
+            });
         }
         Ok(Self { found, missing })
     }
@@ -163,7 +183,9 @@ impl ForwardIds {
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        Ok(Self { identities: parse_identities(from)? })
+        Ok(Self {
+            identities: parse_identities(from)?,
+        })
     }
 }
 
@@ -173,7 +195,9 @@ fn emit_identities(identities: &[Digest], to: &mut Writer) {
 }
 
 fn parse_identities(from: &mut Reader<'_>) -> Result<Vec<Digest>, MessageError> {
-    (0..count(from, 16)?).map(|_| from.u128().map(Digest)).collect()
+    (0..count(from, 16)?)
+        .map(|_| from.u128().map(Digest))
+        .collect()
 }
 
 fn count(from: &mut Reader<'_>, item_len_min: usize) -> Result<usize, MessageError> {

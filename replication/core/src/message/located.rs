@@ -21,7 +21,11 @@ pub struct Located {
 
 impl Located {
     pub(super) fn emit(&self, to: &mut Writer) {
-        let Addresses { peers, requests, group_requests } = self.addresses;
+        let Addresses {
+            peers,
+            requests,
+            group_requests,
+        } = self.addresses;
         to.u64(self.proof);
         for address in [peers, requests, group_requests.unwrap_or(Address::NONE)] {
             to.bytes(&address.to_bytes());
@@ -33,12 +37,24 @@ impl Located {
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let proof = from.u64()?;
-        let [peers, requests, group] = [from.array()?, from.array()?, from.array()?].map(Address::from_bytes);
-        let addresses = Addresses { peers, requests, group_requests: (group != Address::NONE).then_some(group) };
+        let [peers, requests, group] =
+            [from.array()?, from.array()?, from.array()?].map(Address::from_bytes);
+        let addresses = Addresses {
+            peers,
+            requests,
+            group_requests: (group != Address::NONE).then_some(group),
+        };
         let name = match from.u8()? {
             0 => None,
-            len => Some(HostName::parse(from.slice(len.into())?).ok_or(MessageError::BadValue("host name"))?),
+            len => Some(
+                HostName::parse(from.slice(len.into())?)
+                    .ok_or(MessageError::BadValue("host name"))?,
+            ),
         };
-        Ok(Self { proof, addresses, name })
+        Ok(Self {
+            proof,
+            addresses,
+            name,
+        })
     }
 }

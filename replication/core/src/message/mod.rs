@@ -26,14 +26,16 @@ use r2p2::wire::Packet;
 pub use append::{Append, AppendEntries, AppendEntry};
 pub use bodies::{Bodies, Fetch, FetchItem, ForwardIds, ITEMS_MAX, PIECE_LEN, Piece};
 pub use hovercraft_multicast::message::{
-    APPEND_LEN, AggCommit, AppendAck, Arm, ArmMember, Armed, ENVELOPE_LEN, Envelope, Figures, MessageError, NUMBER_MAX,
-    Reject, VERSION,
+    APPEND_LEN, AggCommit, AppendAck, Arm, ArmMember, Armed, ENVELOPE_LEN, Envelope, Figures,
+    MessageError, NUMBER_MAX, Reject, VERSION,
 };
 use hovercraft_multicast::message::{Reader, Writer};
 pub use located::Located;
 pub use read_index::{ReadAck, ReadIndex, ReadQuery, ReadRound};
 pub use repair::{Holding, RepairFetch, RepairReply};
-pub use snapshot::{Behind, CHUNKS_MAX, Hold, Installed, SnapshotChunk, SnapshotFetch, SnapshotMissing};
+pub use snapshot::{
+    Behind, CHUNKS_MAX, Hold, Installed, SnapshotChunk, SnapshotFetch, SnapshotMissing,
+};
 
 use crate::id::{LogIndex, Program, Term};
 use crate::membership::Membership;
@@ -312,7 +314,11 @@ impl Message {
             Self::Append(append) => append.emit(&mut to),
             Self::AppendAck(ack) => ack.emit(&mut to),
             Self::Heartbeat(heartbeat) => {
-                to.u8(if heartbeat.is_copy { 1 } else { 2 * u8::from(heartbeat.is_optional) });
+                to.u8(if heartbeat.is_copy {
+                    1
+                } else {
+                    2 * u8::from(heartbeat.is_optional)
+                });
                 to.u64(heartbeat.last);
                 to.u64(heartbeat.commit);
                 to.u64(heartbeat.time.as_nanos());
@@ -400,13 +406,19 @@ impl Message {
     /// # Errors
     /// See [`MessageError`], which says what is wrong with the bytes.
     pub fn parse(bytes: &Bytes) -> Result<(Envelope, Self), MessageError> {
-        Self::parse_from(&Source { bytes, shared: OnceCell::from(bytes.clone()) })
+        Self::parse_from(&Source {
+            bytes,
+            shared: OnceCell::from(bytes.clone()),
+        })
     }
 
     /// Decodes a message in a borrowed datagram. It is copied only if the result contains bodies.
     #[inline]
     pub(crate) fn parse_borrowed(bytes: &[u8]) -> Result<(Envelope, Self), MessageError> {
-        Self::parse_from(&Source { bytes, shared: OnceCell::new() })
+        Self::parse_from(&Source {
+            bytes,
+            shared: OnceCell::new(),
+        })
     }
 
     fn parse_from(bytes: &Source<'_>) -> Result<(Envelope, Self), MessageError> {
@@ -450,7 +462,9 @@ impl Message {
                     time: Instant::from_nanos(from.number()?),
                 })
             }
-            kind::COMMIT_NOTICE => Self::CommitNotice(CommitNotice { commit: from.number()? }),
+            kind::COMMIT_NOTICE => Self::CommitNotice(CommitNotice {
+                commit: from.number()?,
+            }),
             kind::READ_ROUND => Self::ReadRound(ReadRound::parse(&mut from)?),
             kind::READ_ACK => Self::ReadAck(ReadAck::parse(&mut from)?),
             kind::VOTE => Self::Vote(Vote {
@@ -482,39 +496,74 @@ impl Message {
                     5 => Refusal::NoPeerHello,
                     _ => return Err(MessageError::BadValue("refusal")),
                 };
-                Self::Refused(Refused { reason, boot_id: from.u64()?, process: from.u32()?, stored: from.u64()? })
+                Self::Refused(Refused {
+                    reason,
+                    boot_id: from.u64()?,
+                    process: from.u32()?,
+                    stored: from.u64()?,
+                })
             }
             kind::MEMBERS_QUERY => {
                 let count = usize::from(from.u8()?);
                 if count > STARTS_MAX {
                     return Err(MessageError::BadValue("number of starts"));
                 }
-                let starts = (0..count).map(|_| Ok(Start { process: from.u32()?, loaded: from.number()? }));
-                Self::MembersQuery(MembersQuery { starts: starts.collect::<Result<_, MessageError>>()? })
+                let starts = (0..count).map(|_| {
+                    Ok(Start {
+                        process: from.u32()?,
+                        loaded: from.number()?,
+                    })
+                });
+                Self::MembersQuery(MembersQuery {
+                    starts: starts.collect::<Result<_, MessageError>>()?,
+                })
             }
-            kind::PEER_HELLO_ACK => Self::PeerHelloAck(PeerHelloAck { boot_id: from.u64()?, process: from.u32()? }),
+            kind::PEER_HELLO_ACK => Self::PeerHelloAck(PeerHelloAck {
+                boot_id: from.u64()?,
+                process: from.u32()?,
+            }),
             kind::MEMBERS => {
                 let len = from.u32()? as usize;
-                Self::Members(Membership::parse(from.slice(len)?).ok_or(MessageError::BadValue("membership"))?)
+                Self::Members(
+                    Membership::parse(from.slice(len)?)
+                        .ok_or(MessageError::BadValue("membership"))?,
+                )
             }
             kind::LOCATE => Self::Locate(from.u64()?),
             kind::LOCATED => Self::Located(Located::parse(&mut from)?),
             kind::PROBE => Self::Probe(from.padding()?),
             kind::DEAF => Self::Deaf(from.u8()?),
             kind::PROBED => Self::Probed(from.u16()?),
-            kind::BEHIND => Self::Behind(Behind { min: from.number()? }),
+            kind::BEHIND => Self::Behind(Behind {
+                min: from.number()?,
+            }),
             kind::STATE_HASH => {
-                let (index, replies) = (from.number()?, from.u64()?);
-                let program = Program { version: from.u32()?, build: from.u64()? };
-                let (flags, state) = (from.u8()?, from.u64()?);
-                let (state, is_of_tables) = ((flags & 1 != 0).then_some(state), flags & 2 != 0);
-                Self::StateHash(StateHash { index, replies, state, is_of_tables, program })
+                let index = from.number()?;
+                let replies = from.u64()?;
+                let program = Program {
+                    version: from.u32()?,
+                    build: from.u64()?,
+                };
+                let flags = from.u8()?;
+                let state = from.u64()?;
+                let state = (flags & 1 != 0).then_some(state);
+                let is_of_tables = flags & 2 != 0;
+                Self::StateHash(StateHash {
+                    index,
+                    replies,
+                    state,
+                    is_of_tables,
+                    program,
+                })
             }
             kind::SNAPSHOT_FETCH => Self::SnapshotFetch(SnapshotFetch::parse(&mut from)?),
             kind::SNAPSHOT_CHUNK => Self::SnapshotChunk(SnapshotChunk::parse(bytes, &mut from)?),
             kind::SNAPSHOT_MISSING => Self::SnapshotMissing(SnapshotMissing::parse(&mut from)?),
             kind::HOLD => Self::Hold(Hold::parse(&mut from)?),
-            kind::INSTALLED => Self::Installed(Installed { index: from.number()?, term: from.number()? }),
+            kind::INSTALLED => Self::Installed(Installed {
+                index: from.number()?,
+                term: from.number()?,
+            }),
             kind::REPAIR_FETCH => Self::RepairFetch(RepairFetch::parse(&mut from)?),
             kind::REPAIR_REPLY => Self::RepairReply(RepairReply::parse(bytes, &mut from)?),
             kind::ARM => Self::Arm(Arm::parse(&mut from)?),
@@ -578,15 +627,23 @@ impl Source<'_> {
     /// borrowed datagram.
     fn slice_ref(&self, part: &[u8]) -> Bytes {
         let start = part.as_ptr().addr() - self.bytes.as_ptr().addr();
-        self.shared.get_or_init(|| Bytes::copy_from_slice(self.bytes)).slice(start..start + part.len())
+        self.shared
+            .get_or_init(|| Bytes::copy_from_slice(self.bytes))
+            .slice(start..start + part.len())
     }
 }
 
 /// Whether a datagram between nodes is a heartbeat, a Vote or a Vote reply.
 pub(crate) fn is_urgent(packet: &[u8]) -> bool {
     // An envelope begins with the version and the kind.
-    let has_urgent_kind = |body: &[u8]| matches!(body, [_, kind::HEARTBEAT | kind::VOTE | kind::VOTE_REPLY, ..]);
-    Packet::new_checked(packet).is_ok_and(|packet| packet.is_first() && has_urgent_kind(packet.payload()))
+    let has_urgent_kind = |body: &[u8]| {
+        matches!(
+            body,
+            [_, kind::HEARTBEAT | kind::VOTE | kind::VOTE_REPLY, ..]
+        )
+    };
+    Packet::new_checked(packet)
+        .is_ok_and(|packet| packet.is_first() && has_urgent_kind(packet.payload()))
 }
 
 #[cfg(test)]

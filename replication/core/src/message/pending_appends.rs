@@ -28,7 +28,12 @@ pub struct PendingAppendLimits {
 
 impl Default for PendingAppendLimits {
     fn default() -> Self {
-        Self { count_max: 16_384, entries_max: 32_768, bytes_max: 32 << 20, timeout: Duration::from_millis(1) }
+        Self {
+            count_max: 16_384,
+            entries_max: 32_768,
+            bytes_max: 32 << 20,
+            timeout: Duration::from_millis(1),
+        }
     }
 }
 
@@ -50,7 +55,14 @@ pub struct PendingAppends {
 impl PendingAppends {
     /// Creates an empty buffer.
     pub fn new(limits: PendingAppendLimits) -> Self {
-        Self { limits, term: 0, held: BTreeMap::new(), entries: 0, bytes: 0, unreported: VecDeque::new() }
+        Self {
+            limits,
+            term: 0,
+            held: BTreeMap::new(),
+            entries: 0,
+            bytes: 0,
+            unreported: VecDeque::new(),
+        }
     }
 
     /// Adds an Append of `term`, and drops those of any other term. Returns false if an Append was
@@ -80,7 +92,12 @@ impl PendingAppends {
         // The log needs the first Appends first. A follower that catches up would otherwise fill
         // the buffer with the shared Appends, which are far ahead.
         let mut has_room = true;
-        while let Some(last) = self.held.last_key_value().map(|(prev, _)| *prev).filter(|_| self.is_overfull()) {
+        while let Some(last) = self
+            .held
+            .last_key_value()
+            .map(|(prev, _)| *prev)
+            .filter(|_| self.is_overfull())
+        {
             self.take(last);
             has_room = false;
         }
@@ -91,28 +108,42 @@ impl PendingAppends {
     /// most `PIECE_LEN` bytes) that one of their entries needs.
     pub fn drop_without_bodies(&mut self, oldest: Instant) {
         let is_left_out = |item: &AppendEntry| {
-            item.body.is_none() && item.entry.needs_body() && item.entry.request.body_len as usize <= PIECE_LEN
+            item.body.is_none()
+                && item.entry.needs_body()
+                && item.entry.request.body_len as usize <= PIECE_LEN
         };
         let lacks_body = |append: &Append| append.entries.0.iter().any(is_left_out);
-        let stale = self.held.iter().filter(|(_, (at, append))| *at < oldest && lacks_body(append));
+        let stale = self
+            .held
+            .iter()
+            .filter(|(_, (at, append))| *at < oldest && lacks_body(append));
         for prev in stale.map(|(prev, _)| *prev).collect::<Vec<_>>() {
             self.take(prev);
         }
     }
 
     fn is_overfull(&self) -> bool {
-        let PendingAppendLimits { count_max, entries_max, bytes_max, .. } = self.limits;
+        let PendingAppendLimits {
+            count_max,
+            entries_max,
+            bytes_max,
+            ..
+        } = self.limits;
         self.held.len() > count_max || self.entries > entries_max || self.bytes > bytes_max
     }
 
     /// The last Append that starts before `prev`.
     fn before(&self, prev: LogIndex) -> Option<&Append> {
-        self.held.range(..prev).next_back().map(|(_, (_, append))| append)
+        self.held
+            .range(..prev)
+            .next_back()
+            .map(|(_, (_, append))| append)
     }
 
     /// Returns the buffered Append that contains the entry after `index`.
     pub fn following(&self, index: LogIndex) -> Option<&Append> {
-        self.before(index + 1).filter(|append| append.last() > index)
+        self.before(index + 1)
+            .filter(|append| append.last() > index)
     }
 
     /// Returns a `Reject` for each newly overdue gap between the follower's log and the Appends
@@ -121,35 +152,67 @@ impl PendingAppends {
     ///
     /// `end` is the index and term of the log's last entry. The result is empty unless the buffered
     /// Appends are of `term`.
-    pub fn take_new_gaps(&mut self, now: Instant, term: Term, end: (LogIndex, Term)) -> Vec<Reject> {
-        let due = self.unreported.partition_point(|(at, _)| now.since(*at) >= self.limits.timeout);
+    pub fn take_new_gaps(
+        &mut self,
+        now: Instant,
+        term: Term,
+        end: (LogIndex, Term),
+    ) -> Vec<Reject> {
+        let due = self
+            .unreported
+            .partition_point(|(at, _)| now.since(*at) >= self.limits.timeout);
         let starts: Vec<LogIndex> = self.unreported.drain(..due).map(|(_, prev)| prev).collect();
         let is_held = |prev: &LogIndex| self.term == term && self.held.contains_key(prev);
-        starts.into_iter().filter(is_held).filter_map(|prev| self.gap_before(prev, end)).collect()
+        starts
+            .into_iter()
+            .filter(is_held)
+            .filter_map(|prev| self.gap_before(prev, end))
+            .collect()
     }
 
     /// Returns a rejection for each gap (missing entries before a buffered Append) that has lasted
     /// too long, in log order. Returns none unless the buffered Appends belong to `term`. `end` is
     /// the index and term of the log's last entry.
-    pub fn gaps(&self, now: Instant, term: Term, mut end: (LogIndex, Term)) -> impl Iterator<Item = Reject> {
-        self.held.values().take_while(move |_| self.term == term).filter_map(move |(at, append)| {
-            let (hint, hint_term) = end;
-            end = end.max((append.last(), append.entries_term));
-            let is_overdue = append.prev > hint && now.since(*at) >= self.limits.timeout;
-            is_overdue.then_some(Reject { index: append.prev, hint, hint_term })
-        })
+    pub fn gaps(
+        &self,
+        now: Instant,
+        term: Term,
+        mut end: (LogIndex, Term),
+    ) -> impl Iterator<Item = Reject> {
+        self.held
+            .values()
+            .take_while(move |_| self.term == term)
+            .filter_map(move |(at, append)| {
+                let (hint, hint_term) = end;
+                end = end.max((append.last(), append.entries_term));
+                let is_overdue = append.prev > hint && now.since(*at) >= self.limits.timeout;
+                is_overdue.then_some(Reject {
+                    index: append.prev,
+                    hint,
+                    hint_term,
+                })
+            })
     }
 
     fn gap_before(&self, prev: LogIndex, end: (LogIndex, Term)) -> Option<Reject> {
-        let (hint, hint_term) = self.before(prev).map_or(end, |append| end.max((append.last(), append.entries_term)));
-        (hint < prev).then_some(Reject { index: prev, hint, hint_term })
+        let (hint, hint_term) = self
+            .before(prev)
+            .map_or(end, |append| end.max((append.last(), append.entries_term)));
+        (hint < prev).then_some(Reject {
+            index: prev,
+            hint,
+            hint_term,
+        })
     }
 
     /// Returns when [`Self::take_new_gaps`] may next report a gap, that is, missing entries before
     /// an Append that this follower has buffered. Only gaps after `last`, the last index of the
     /// follower's log, count.
     pub fn next_new_gap(&self, last: LogIndex) -> Option<Instant> {
-        self.unreported.iter().find(|(_, prev)| *prev > last).map(|(at, _)| *at + self.limits.timeout)
+        self.unreported
+            .iter()
+            .find(|(_, prev)| *prev > last)
+            .map(|(at, _)| *at + self.limits.timeout)
     }
 
     /// Removes and returns the first buffered Append, if no gap separates it from `last`, the last
@@ -254,9 +317,16 @@ mod tests {
         let mut held = PendingAppends::new(PendingAppendLimits::default());
         held.hold(Instant::ZERO, 1, append(6, 1));
         assert_eq!(held.next_overdue(5), Some(Instant::ZERO + timeout));
-        assert_eq!(held.next_overdue(6), None, "there is no gap: the Append waits for a body");
+        assert_eq!(
+            held.next_overdue(6),
+            None,
+            "there is no gap: the Append waits for a body"
+        );
         assert_eq!(held.take_overdue(Instant::ZERO + timeout, 1, 6), None);
-        assert_eq!(held.take_overdue(Instant::ZERO + timeout - Duration::from_nanos(1), 1, 5), None);
+        assert_eq!(
+            held.take_overdue(Instant::ZERO + timeout - Duration::from_nanos(1), 1, 5),
+            None
+        );
         assert!(held.take_overdue(Instant::ZERO + timeout, 1, 5).is_some());
     }
 
@@ -270,25 +340,47 @@ mod tests {
 
     #[test]
     fn appends_and_entries_at_the_limit_and_one_past_it() {
-        let mut held =
-            PendingAppends::new(PendingAppendLimits { count_max: 2, entries_max: 5, ..PendingAppendLimits::default() });
+        let mut held = PendingAppends::new(PendingAppendLimits {
+            count_max: 2,
+            entries_max: 5,
+            ..PendingAppendLimits::default()
+        });
         assert!(held.hold(Instant::ZERO, 1, append(1, 2)));
         assert!(held.hold(Instant::ZERO, 1, append(3, 2)));
         assert!(!held.hold(Instant::ZERO, 1, append(5, 1)), "a third Append");
-        assert!(held.hold(Instant::ZERO, 1, append(3, 3)), "the longer replaces the shorter");
+        assert!(
+            held.hold(Instant::ZERO, 1, append(3, 3)),
+            "the longer replaces the shorter"
+        );
         assert_eq!((held.len(), held.entries), (2, 5));
-        assert!(held.hold(Instant::ZERO, 1, append(3, 1)), "contains nothing new");
+        assert!(
+            held.hold(Instant::ZERO, 1, append(3, 1)),
+            "contains nothing new"
+        );
         assert_eq!((held.len(), held.entries), (2, 5));
         assert!(!held.hold(Instant::ZERO, 1, append(1, 3)), "a sixth entry");
-        assert_eq!(held.take_ready(1, 9).map(|first| first.last()), Some(4), "the later Append has made room");
+        assert_eq!(
+            held.take_ready(1, 9).map(|first| first.last()),
+            Some(4),
+            "the later Append has made room"
+        );
         assert!(held.is_empty());
     }
 
     #[test]
     fn bytes_at_the_limit_and_one_past_it() {
-        for (bytes_max, has_room) in [(append(1, 2).encoded_len(), true), (append(1, 2).encoded_len() - 1, false)] {
-            let mut held = PendingAppends::new(PendingAppendLimits { bytes_max, ..PendingAppendLimits::default() });
-            assert_eq!((held.hold(Instant::ZERO, 1, append(1, 2)), held.is_empty()), (has_room, !has_room));
+        for (bytes_max, has_room) in [
+            (append(1, 2).encoded_len(), true),
+            (append(1, 2).encoded_len() - 1, false),
+        ] {
+            let mut held = PendingAppends::new(PendingAppendLimits {
+                bytes_max,
+                ..PendingAppendLimits::default()
+            });
+            assert_eq!(
+                (held.hold(Instant::ZERO, 1, append(1, 2)), held.is_empty()),
+                (has_room, !has_room)
+            );
         }
     }
 
@@ -299,16 +391,34 @@ mod tests {
             held.hold(Instant::ZERO, 1, append(prev, 2));
         }
         let due = held.next_new_gap(2).unwrap();
-        let gaps = [(2, 4), (8, 10)].map(|(hint, index)| Reject { index, hint, hint_term: 1 });
-        assert_eq!([Instant::ZERO, due, due].map(|now| held.take_new_gaps(now, 1, (2, 1))), [&[], &gaps[..], &[]]);
+        let gaps = [(2, 4), (8, 10)].map(|(hint, index)| Reject {
+            index,
+            hint,
+            hint_term: 1,
+        });
+        assert_eq!(
+            [Instant::ZERO, due, due].map(|now| held.take_new_gaps(now, 1, (2, 1))),
+            [&[], &gaps[..], &[]]
+        );
         assert!(held.gaps(due, 1, (2, 1)).eq(gaps) && held.gaps(due, 2, (2, 1)).eq([]));
         held.hold(due, 1, append(8, 2));
         assert!(held.gaps(due, 1, (2, 1)).eq([gaps[0]]));
     }
 
     fn append(prev: LogIndex, entries: usize) -> Append {
-        let entry = AppendEntry { entry: Entry::term_start(), body: None };
+        let entry = AppendEntry {
+            entry: Entry::term_start(),
+            body: None,
+        };
         let entries = AppendEntries(vec![entry; entries]);
-        Append { prev, prev_term: 1, commit: 0, persisted: 0, arm: 0, entries_term: 1, entries }
+        Append {
+            prev,
+            prev_term: 1,
+            commit: 0,
+            persisted: 0,
+            arm: 0,
+            entries_term: 1,
+            entries,
+        }
     }
 }

@@ -86,7 +86,11 @@ impl ReadRound {
                 time: Instant::from_nanos(from.number()?),
             });
         }
-        Ok(Self { round, commit, replies })
+        Ok(Self {
+            round,
+            commit,
+            replies,
+        })
     }
 }
 
@@ -106,7 +110,13 @@ impl ReadAck {
         if needs_entry && number.is_none() {
             return Err(MessageError::BadValue("flag"));
         }
-        Ok(Self { round, query: number.map(|number| ReadQuery { number, needs_entry }) })
+        Ok(Self {
+            round,
+            query: number.map(|number| ReadQuery {
+                number,
+                needs_entry,
+            }),
+        })
     }
 }
 

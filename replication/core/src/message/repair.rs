@@ -67,8 +67,16 @@ impl RepairFetch {
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let (poll, index, term) = (from.u64()?, from.number()?, from.number()?);
-        Ok(Self { poll, index, term, offset: from.u32()?, ends_snapshot: from.bool()? })
+        let poll = from.u64()?;
+        let index = from.number()?;
+        let term = from.number()?;
+        Ok(Self {
+            poll,
+            index,
+            term,
+            offset: from.u32()?,
+            ends_snapshot: from.bool()?,
+        })
     }
 }
 
@@ -83,7 +91,10 @@ impl RepairReply {
             }
             Holding::Compacted => to.u8(1),
             Holding::Unreadable => to.u8(2),
-            Holding::Absent { last_term, has_leader } => {
+            Holding::Absent {
+                last_term,
+                has_leader,
+            } => {
                 to.u8(3);
                 to.u64(*last_term);
                 to.u8((*has_leader).into());
@@ -93,7 +104,10 @@ impl RepairReply {
 
     /// Parses the fields after the envelope. `from` reads `message`, whose memory the result
     /// shares.
-    pub(super) fn parse(message: &super::Source<'_>, from: &mut Reader<'_>) -> Result<Self, MessageError> {
+    pub(super) fn parse(
+        message: &super::Source<'_>,
+        from: &mut Reader<'_>,
+    ) -> Result<Self, MessageError> {
         let fetch = RepairFetch::parse(from)?;
         let holding = match from.u8()? {
             0 => {
@@ -102,7 +116,10 @@ impl RepairReply {
             }
             1 => Holding::Compacted,
             2 => Holding::Unreadable,
-            3 => Holding::Absent { last_term: from.number()?, has_leader: from.bool()? },
+            3 => Holding::Absent {
+                last_term: from.number()?,
+                has_leader: from.bool()?,
+            },
             _ => return Err(MessageError::BadValue("holding")),
         };
         Ok(Self { fetch, holding })

@@ -69,7 +69,9 @@ impl Hold {
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        Ok(Self { after: from.number()?.checked_sub(1) })
+        Ok(Self {
+            after: from.number()?.checked_sub(1),
+        })
     }
 }
 
@@ -94,8 +96,17 @@ impl SnapshotFetch {
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let fetch = Self { id: from.u64()?, min: from.number()?, first: from.number()?, count: from.u32()? };
-        if fetch.count > CHUNKS_MAX { Err(MessageError::BadValue("number of chunks")) } else { Ok(fetch) }
+        let fetch = Self {
+            id: from.u64()?,
+            min: from.number()?,
+            first: from.number()?,
+            count: from.u32()?,
+        };
+        if fetch.count > CHUNKS_MAX {
+            Err(MessageError::BadValue("number of chunks"))
+        } else {
+            Ok(fetch)
+        }
     }
 }
 
@@ -110,16 +121,32 @@ impl SnapshotChunk {
 
     /// Parses the fields after the envelope. `from` reads `message`, whose memory the result
     /// shares.
-    pub(super) fn parse(message: &super::Source<'_>, from: &mut Reader<'_>) -> Result<Self, MessageError> {
+    pub(super) fn parse(
+        message: &super::Source<'_>,
+        from: &mut Reader<'_>,
+    ) -> Result<Self, MessageError> {
         let info = SnapshotInfo::parse(&from.array()?);
-        if info.index >= super::NUMBER_MAX || info.term >= super::NUMBER_MAX || info.id == 0 || info.len == 0 {
+        if info.index >= super::NUMBER_MAX
+            || info.term >= super::NUMBER_MAX
+            || info.id == 0
+            || info.len == 0
+        {
             return Err(MessageError::BadValue("snapshot"));
         }
-        let (number, checksum, len) = (from.number()?, from.u64()?, from.u32()? as usize);
+        let number = from.number()?;
+        let checksum = from.u64()?;
+        let len = from.u32()? as usize;
         if len > CHUNK_LEN {
             return Err(MessageError::BadValue("length of a chunk"));
         }
-        Ok(Self { info, chunk: Chunk { number, checksum, bytes: message.slice_ref(from.slice(len)?) } })
+        Ok(Self {
+            info,
+            chunk: Chunk {
+                number,
+                checksum,
+                bytes: message.slice_ref(from.slice(len)?),
+            },
+        })
     }
 }
 
@@ -131,6 +158,10 @@ impl SnapshotMissing {
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        Ok(Self { id: from.u64()?, written: from.number()?, soon: from.bool()? })
+        Ok(Self {
+            id: from.u64()?,
+            written: from.number()?,
+            soon: from.bool()?,
+        })
     }
 }

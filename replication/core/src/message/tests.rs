@@ -16,12 +16,18 @@ fn a_commit_notice_byte_by_byte() {
         cluster: ClusterId(0x5555_6666_7777_8888),
         stored: 9,
         process: 10,
-        ..Envelope::new(GroupId(0x0102_0304), MemberId::new(NodeId(5), Incarnation(6)), 0x1111_2222_3333_4444, 7)
+        ..Envelope::new(
+            GroupId(0x0102_0304),
+            MemberId::new(NodeId(5), Incarnation(6)),
+            0x1111_2222_3333_4444,
+            7,
+        )
     };
     let bytes = Message::CommitNotice(CommitNotice { commit: 0x99 }).emit(&envelope);
     let expected: [u8; ENVELOPE_LEN + 8] = [
-        9, 4, 0, 5, 0, 0, 0, 6, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22, 0x22, 0x33, 0x33,
-        0x44, 0x44, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 2, 3, 4, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0, 0, 0x99,
+        9, 4, 0, 5, 0, 0, 0, 6, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22,
+        0x22, 0x33, 0x33, 0x44, 0x44, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 2, 3, 4,
+        0, 0, 0, 10, 0, 0, 0, 0, 0, 0, 0, 0x99,
     ];
     assert_eq!(bytes, expected);
 }
@@ -32,13 +38,23 @@ fn another_version_is_refused_before_anything_else_is_read() {
     for theirs in [0, VERSION + 1, 255] {
         let mut bytes = good.clone();
         bytes[0] = theirs;
-        let refused = Err(MessageError::Version { theirs, ours: VERSION });
+        let refused = Err(MessageError::Version {
+            theirs,
+            ours: VERSION,
+        });
         assert_eq!(Message::parse(&bytes.clone().into()), refused);
         // In another version, the bytes after the version number may have another meaning.
         bytes[1..].fill(0xff);
         assert_eq!(Message::parse(&bytes.into()), refused);
-        let text = MessageError::Version { theirs, ours: VERSION }.to_string();
-        assert!(text.contains(&format!("version {theirs}")) && text.contains("upgrade the older"), "{text}");
+        let text = MessageError::Version {
+            theirs,
+            ours: VERSION,
+        }
+        .to_string();
+        assert!(
+            text.contains(&format!("version {theirs}")) && text.contains("upgrade the older"),
+            "{text}"
+        );
     }
 }
 
@@ -51,7 +67,10 @@ fn term_zero_is_refused_because_the_raft_crate_treats_it_as_local() {
         commit: 1,
         time: Instant::from_nanos(1),
     });
-    let bytes = Bytes::from(message.emit(&Envelope { term: 0, ..envelope() }));
+    let bytes = Bytes::from(message.emit(&Envelope {
+        term: 0,
+        ..envelope()
+    }));
     assert_eq!(Message::parse(&bytes), Err(MessageError::BadValue("term")));
 }
 
@@ -75,13 +94,18 @@ fn an_append_with_an_index_but_no_term_before_it_is_refused() {
         entries: AppendEntries::default(),
     };
     let bytes = Bytes::from(Message::Append(append).emit(&envelope()));
-    assert_eq!(Message::parse(&bytes), Err(MessageError::BadValue("previous term")));
+    assert_eq!(
+        Message::parse(&bytes),
+        Err(MessageError::BadValue("previous term"))
+    );
 }
 
 #[test]
 fn items_at_the_limit_and_one_past_it() {
     for (count, good) in [(ITEMS_MAX, true), (ITEMS_MAX + 1, false)] {
-        let forward_ids = ForwardIds { identities: vec![Digest(1); count] };
+        let forward_ids = ForwardIds {
+            identities: vec![Digest(1); count],
+        };
         let bytes = Bytes::from(Message::ForwardIds(forward_ids).emit(&envelope()));
         assert_eq!(Message::parse(&bytes).is_ok(), good, "{count}");
     }
@@ -130,8 +154,8 @@ fn envelope() -> Envelope {
 }
 
 fn any_envelope() -> impl Strategy<Value = Envelope> {
-    let sender =
-        (1..=NodeId::MAX, any::<u32>()).prop_map(|(node, number)| MemberId::new(NodeId(node), Incarnation(number)));
+    let sender = (1..=NodeId::MAX, any::<u32>())
+        .prop_map(|(node, number)| MemberId::new(NodeId(node), Incarnation(number)));
     (any::<[u32; 2]>(), sender, any::<[u64; 3]>(), 1..NUMBER_MAX).prop_map(
         |([group, process], from, [cluster, boot_id, stored], term)| Envelope {
             group: GroupId(group),
@@ -189,22 +213,39 @@ prop_compose! {
 
 fn any_message() -> impl Strategy<Value = Message> {
     let number = || 0..NUMBER_MAX;
-    let append =
-        (1..NUMBER_MAX, 1..1000u64, number(), number(), any::<u64>(), prop::collection::vec(any_append_entry(), 0..5))
-            .prop_map(|(prev, prev_term, commit, persisted, arm, entries)| {
-                Message::Append(Append {
-                    prev,
-                    prev_term,
-                    commit,
-                    persisted,
-                    arm,
-                    entries_term: prev_term + 1,
-                    entries: AppendEntries(entries),
-                })
-            });
-    let reject = (number(), number(), number()).prop_map(|(index, hint, hint_term)| Reject { index, hint, hint_term });
-    let ack = (number(), number(), number(), any::<u64>(), any::<bool>(), prop::option::of(reject)).prop_map(
-        |(matched, applied, commit, arm, heartbeat, reject)| {
+    let append = (
+        1..NUMBER_MAX,
+        1..1000u64,
+        number(),
+        number(),
+        any::<u64>(),
+        prop::collection::vec(any_append_entry(), 0..5),
+    )
+        .prop_map(|(prev, prev_term, commit, persisted, arm, entries)| {
+            Message::Append(Append {
+                prev,
+                prev_term,
+                commit,
+                persisted,
+                arm,
+                entries_term: prev_term + 1,
+                entries: AppendEntries(entries),
+            })
+        });
+    let reject = (number(), number(), number()).prop_map(|(index, hint, hint_term)| Reject {
+        index,
+        hint,
+        hint_term,
+    });
+    let ack = (
+        number(),
+        number(),
+        number(),
+        any::<u64>(),
+        any::<bool>(),
+        prop::option::of(reject),
+    )
+        .prop_map(|(matched, applied, commit, arm, heartbeat, reject)| {
             let is_direct = heartbeat || reject.is_some() || arm == 0;
             let (arm, epoch, clock) = if is_direct { (0, 0, 9) } else { (arm, 3, 0) };
             let of_copy = heartbeat && matched > applied;
@@ -228,26 +269,66 @@ fn any_message() -> impl Strategy<Value = Message> {
                 arrived: if heartbeat { applied } else { 0 },
                 reject,
             })
+        });
+    let vote = (
+        any::<bool>(),
+        any::<bool>(),
+        number(),
+        number(),
+        number(),
+        number(),
+    )
+        .prop_map(|(pre, transfer, last, last_term, commit, commit_term)| {
+            Message::Vote(Vote {
+                pre,
+                transfer,
+                last,
+                last_term,
+                commit,
+                commit_term,
+            })
+        });
+    let reply = (any::<bool>(), any::<bool>(), number(), number()).prop_map(
+        |(pre, reject, commit, commit_term)| {
+            Message::VoteReply(VoteReply {
+                pre,
+                reject,
+                commit,
+                commit_term,
+                boot_id: !commit,
+                process: commit as u32,
+            })
         },
     );
-    let vote = (any::<bool>(), any::<bool>(), number(), number(), number(), number()).prop_map(
-        |(pre, transfer, last, last_term, commit, commit_term)| {
-            Message::Vote(Vote { pre, transfer, last, last_term, commit, commit_term })
-        },
-    );
-    let reply = (any::<bool>(), any::<bool>(), number(), number()).prop_map(|(pre, reject, commit, commit_term)| {
-        Message::VoteReply(VoteReply { pre, reject, commit, commit_term, boot_id: !commit, process: commit as u32 })
-    });
     let items = prop::collection::vec((number(), any::<u128>()), 0..ITEMS_MAX).prop_map(|items| {
-        let item = |(index, identity)| FetchItem { index, identity: Digest(identity), piece: identity as u32 };
-        Message::Fetch(Fetch { items: items.into_iter().map(item).collect() })
+        let item = |(index, identity)| FetchItem {
+            index,
+            identity: Digest(identity),
+            piece: identity as u32,
+        };
+        Message::Fetch(Fetch {
+            items: items.into_iter().map(item).collect(),
+        })
     });
     let body = (any_head(), 0..3 * PIECE_LEN, 0..4u32).prop_map(|(head, len, number)| {
-        Piece::of(RequestHead { body_len: len as u32, ..head }, &vec![7; len].into(), number)
+        Piece::of(
+            RequestHead {
+                body_len: len as u32,
+                ..head
+            },
+            &vec![7; len].into(),
+            number,
+        )
     });
-    let bodies =
-        (prop::collection::vec(body, 0..5), prop::collection::vec(any::<u128>(), 0..5)).prop_map(|(found, missing)| {
-            Message::Bodies(Bodies { found, missing: missing.into_iter().map(Digest).collect() })
+    let bodies = (
+        prop::collection::vec(body, 0..5),
+        prop::collection::vec(any::<u128>(), 0..5),
+    )
+        .prop_map(|(found, missing)| {
+            Message::Bodies(Bodies {
+                found,
+                missing: missing.into_iter().map(Digest).collect(),
+            })
         });
     prop_oneof![
         append,
@@ -268,55 +349,100 @@ fn any_message() -> impl Strategy<Value = Message> {
         number().prop_map(|commit| Message::CommitNotice(CommitNotice { commit })),
         Just(Message::TimeoutNow),
         any::<(u64, u32, u64)>().prop_map(|(boot_id, process, stored)| {
-            Message::Refused(Refused { reason: Refusal::StaleStore, boot_id, process, stored })
-        }),
-        prop::collection::vec((any::<u32>(), number()), 0..=STARTS_MAX).prop_map(|starts| {
-            let starts = starts.into_iter().map(|(process, loaded)| Start { process, loaded }).collect();
-            Message::MembersQuery(MembersQuery { starts })
-        }),
-        any::<(u64, u32)>().prop_map(|(boot_id, process)| Message::PeerHelloAck(PeerHelloAck { boot_id, process })),
-        (number(), any::<(u64, Option<u64>, u32, u64)>()).prop_map(|(index, (replies, state, version, build))| {
-            Message::StateHash(StateHash {
-                index,
-                replies,
-                state,
-                is_of_tables: build % 2 == 1,
-                program: Program { version, build },
+            Message::Refused(Refused {
+                reason: Refusal::StaleStore,
+                boot_id,
+                process,
+                stored,
             })
         }),
+        prop::collection::vec((any::<u32>(), number()), 0..=STARTS_MAX).prop_map(|starts| {
+            let starts = starts
+                .into_iter()
+                .map(|(process, loaded)| Start { process, loaded })
+                .collect();
+            Message::MembersQuery(MembersQuery { starts })
+        }),
+        any::<(u64, u32)>().prop_map(|(boot_id, process)| Message::PeerHelloAck(PeerHelloAck {
+            boot_id,
+            process
+        })),
+        (number(), any::<(u64, Option<u64>, u32, u64)>()).prop_map(
+            |(index, (replies, state, version, build))| {
+                Message::StateHash(StateHash {
+                    index,
+                    replies,
+                    state,
+                    is_of_tables: build % 2 == 1,
+                    program: Program { version, build },
+                })
+            }
+        ),
         snapshot_messages(),
-        prop::collection::vec(any::<u128>(), 0..5)
-            .prop_map(|ids| Message::ForwardIds(ForwardIds { identities: ids.into_iter().map(Digest).collect() })),
+        prop::collection::vec(any::<u128>(), 0..5).prop_map(|ids| Message::ForwardIds(
+            ForwardIds {
+                identities: ids.into_iter().map(Digest).collect()
+            }
+        )),
     ]
 }
 
 fn any_of_aggregator() -> impl Strategy<Value = Message> {
     let number = || 0..NUMBER_MAX;
-    let figures = (1..=NodeId::MAX, number(), number()).prop_map(|(node, matched, applied)| Figures {
-        tag: !matched,
-        id: MemberId::new(NodeId(node), Incarnation(1)),
-        matched,
-        applied,
-    });
+    let figures =
+        (1..=NodeId::MAX, number(), number()).prop_map(|(node, matched, applied)| Figures {
+            tag: !matched,
+            id: MemberId::new(NodeId(node), Incarnation(1)),
+            matched,
+            applied,
+        });
     let members = prop::collection::vec(figures, 0..10);
     prop_oneof![
-        (any::<u64>(), 1..=u64::MAX).prop_map(|(request, arm)| Message::Armed(Armed { request, arm })),
-        (1..=u64::MAX, any::<u64>(), number(), members)
-            .prop_map(|(arm, epoch, commit, members)| Message::AggCommit(AggCommit { arm, epoch, commit, members })),
+        (any::<u64>(), 1..=u64::MAX)
+            .prop_map(|(request, arm)| Message::Armed(Armed { request, arm })),
+        (1..=u64::MAX, any::<u64>(), number(), members).prop_map(
+            |(arm, epoch, commit, members)| Message::AggCommit(AggCommit {
+                arm,
+                epoch,
+                commit,
+                members
+            })
+        ),
     ]
 }
 
 fn snapshot_messages() -> impl Strategy<Value = Message> {
     let number = || 0..NUMBER_MAX;
     let info = (1..=u64::MAX, number(), number(), 1..=u64::MAX);
-    let info = info.prop_map(|(id, index, term, len)| SnapshotInfo { id, index, term, len });
-    let chunk = (info, number(), any::<u64>(), any_body()).prop_map(|(info, number, checksum, bytes)| {
-        Message::SnapshotChunk(SnapshotChunk { info, chunk: Chunk { number, checksum, bytes } })
+    let info = info.prop_map(|(id, index, term, len)| SnapshotInfo {
+        id,
+        index,
+        term,
+        len,
     });
-    let fetch = (any::<u64>(), number(), number(), 0..=CHUNKS_MAX)
-        .prop_map(|(id, min, first, count)| Message::SnapshotFetch(SnapshotFetch { id, min, first, count }));
-    let missing = (any::<u64>(), number(), any::<bool>())
-        .prop_map(|(id, written, soon)| Message::SnapshotMissing(SnapshotMissing { id, written, soon }));
+    let chunk =
+        (info, number(), any::<u64>(), any_body()).prop_map(|(info, number, checksum, bytes)| {
+            Message::SnapshotChunk(SnapshotChunk {
+                info,
+                chunk: Chunk {
+                    number,
+                    checksum,
+                    bytes,
+                },
+            })
+        });
+    let fetch =
+        (any::<u64>(), number(), number(), 0..=CHUNKS_MAX).prop_map(|(id, min, first, count)| {
+            Message::SnapshotFetch(SnapshotFetch {
+                id,
+                min,
+                first,
+                count,
+            })
+        });
+    let missing = (any::<u64>(), number(), any::<bool>()).prop_map(|(id, written, soon)| {
+        Message::SnapshotMissing(SnapshotMissing { id, written, soon })
+    });
     prop_oneof![
         chunk,
         fetch,
@@ -326,51 +452,104 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
         (0..100u16).prop_map(Message::Probe),
         any::<u16>().prop_map(Message::Probed),
         any::<u8>().prop_map(Message::Deaf),
-        (prop::option::of(1..NUMBER_MAX), number(), any::<u32>(), 0..4u16).prop_map(
-            |(round, commit, process, count)| {
+        (
+            prop::option::of(1..NUMBER_MAX),
+            number(),
+            any::<u32>(),
+            0..4u16
+        )
+            .prop_map(|(round, commit, process, count)| {
                 let time = Instant::from_nanos(commit / 3);
-                let reply =
-                    |node| ReadIndex { node: NodeId(node), process, query: commit / 2, index: commit / 5, time };
-                Message::ReadRound(ReadRound { round, commit, replies: (0..count).map(reply).collect() })
-            }
-        ),
-        (prop::option::of(1..NUMBER_MAX), prop::option::of((1..NUMBER_MAX, any::<bool>()))).prop_map(
-            |(round, query)| {
-                let query = query.map(|(number, needs_entry)| ReadQuery { number, needs_entry });
+                let reply = |node| ReadIndex {
+                    node: NodeId(node),
+                    process,
+                    query: commit / 2,
+                    index: commit / 5,
+                    time,
+                };
+                Message::ReadRound(ReadRound {
+                    round,
+                    commit,
+                    replies: (0..count).map(reply).collect(),
+                })
+            }),
+        (
+            prop::option::of(1..NUMBER_MAX),
+            prop::option::of((1..NUMBER_MAX, any::<bool>()))
+        )
+            .prop_map(|(round, query)| {
+                let query = query.map(|(number, needs_entry)| ReadQuery {
+                    number,
+                    needs_entry,
+                });
                 Message::ReadAck(ReadAck { round, query })
+            }),
+        repair_fetch().prop_map(Message::RepairFetch),
+        (repair_fetch(), holding())
+            .prop_map(|(fetch, holding)| Message::RepairReply(RepairReply { fetch, holding })),
+        (any::<u64>(), any::<std::net::IpAddr>(), any::<bool>()).prop_map(
+            |(proof, ip, has_group)| {
+                let at = Address::new(ip, 7400);
+                let addresses = Addresses {
+                    peers: at,
+                    requests: at,
+                    group_requests: has_group.then_some(at),
+                };
+                let name = crate::membership::HostName::parse(&b"node"[..proof as usize % 4]);
+                Message::Located(Located {
+                    proof,
+                    addresses,
+                    name,
+                })
             }
         ),
-        repair_fetch().prop_map(Message::RepairFetch),
-        (repair_fetch(), holding()).prop_map(|(fetch, holding)| Message::RepairReply(RepairReply { fetch, holding })),
-        (any::<u64>(), any::<std::net::IpAddr>(), any::<bool>()).prop_map(|(proof, ip, has_group)| {
-            let at = Address::new(ip, 7400);
-            let addresses = Addresses { peers: at, requests: at, group_requests: has_group.then_some(at) };
-            let name = crate::membership::HostName::parse(&b"node"[..proof as usize % 4]);
-            Message::Located(Located { proof, addresses, name })
-        }),
-        number().prop_map(|after| Message::Hold(Hold { after: after.checked_sub(1) })),
-        (number(), number()).prop_map(|(index, term)| Message::Installed(Installed { index, term })),
+        number().prop_map(|after| Message::Hold(Hold {
+            after: after.checked_sub(1)
+        })),
+        (number(), number())
+            .prop_map(|(index, term)| Message::Installed(Installed { index, term })),
     ]
 }
 
 #[test]
 fn chunks_at_the_limit_and_one_past_it() {
     for (count, good) in [(CHUNKS_MAX, true), (CHUNKS_MAX + 1, false)] {
-        let fetch = SnapshotFetch { id: 1, min: 1, first: 0, count };
+        let fetch = SnapshotFetch {
+            id: 1,
+            min: 1,
+            first: 0,
+            count,
+        };
         let bytes = Bytes::from(Message::SnapshotFetch(fetch).emit(&envelope()));
         assert_eq!(Message::parse(&bytes).is_ok(), good, "{count}");
     }
     for (len, good) in [(CHUNK_LEN, true), (CHUNK_LEN + 1, false)] {
-        let info = SnapshotInfo { id: 1, index: 1, term: 1, len: 1 };
-        let chunk = Chunk { number: 0, checksum: 0, bytes: vec![0; len].into() };
-        let bytes = Bytes::from(Message::SnapshotChunk(SnapshotChunk { info, chunk }).emit(&envelope()));
+        let info = SnapshotInfo {
+            id: 1,
+            index: 1,
+            term: 1,
+            len: 1,
+        };
+        let chunk = Chunk {
+            number: 0,
+            checksum: 0,
+            bytes: vec![0; len].into(),
+        };
+        let bytes =
+            Bytes::from(Message::SnapshotChunk(SnapshotChunk { info, chunk }).emit(&envelope()));
         assert_eq!(Message::parse(&bytes).is_ok(), good, "{len}");
     }
 }
 
 fn repair_fetch() -> impl Strategy<Value = RepairFetch> {
     (any::<(u64, u32, bool)>(), 0..NUMBER_MAX, 0..NUMBER_MAX).prop_map(
-        |((poll, offset, ends_snapshot), index, term)| RepairFetch { poll, index, term, offset, ends_snapshot },
+        |((poll, offset, ends_snapshot), index, term)| RepairFetch {
+            poll,
+            index,
+            term,
+            offset,
+            ends_snapshot,
+        },
     )
 }
 
@@ -379,6 +558,9 @@ fn holding() -> impl Strategy<Value = Holding> {
         prop::collection::vec(any::<u8>(), 0..99).prop_map(|bytes| Holding::Records(bytes.into())),
         Just(Holding::Compacted),
         Just(Holding::Unreadable),
-        (0..NUMBER_MAX, any::<bool>()).prop_map(|(last_term, has_leader)| Holding::Absent { last_term, has_leader }),
+        (0..NUMBER_MAX, any::<bool>()).prop_map(|(last_term, has_leader)| Holding::Absent {
+            last_term,
+            has_leader
+        }),
     ]
 }

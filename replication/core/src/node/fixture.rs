@@ -26,7 +26,9 @@ use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead, identity};
 use crate::log::settings::Settings;
 use crate::membership::{Addresses, Membership};
-use crate::message::{Append, AppendAck, AppendEntries, AppendEntry, Envelope, Message, Vote, VoteReply};
+use crate::message::{
+    Append, AppendAck, AppendEntries, AppendEntry, Envelope, Message, Vote, VoteReply,
+};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::service::Class;
 use crate::storage::Stored;
@@ -63,16 +65,26 @@ impl Parts {
     pub(super) fn new(configure: impl FnOnce(&mut NodeConfig)) -> Self {
         let mut config = NodeConfig::new(member(1), group());
         configure(&mut config);
-        let (config, stored) = (Arc::new(config), Stored::default());
+        let config = Arc::new(config);
+        let stored = Stored::default();
         let mut out = Outbox::new(&config);
         let mut replica = Replica::new(
             &config,
-            Log::new(group()).with_settings(settings()).with_journal(config.durable),
+            Log::new(group())
+                .with_settings(settings())
+                .with_journal(config.durable),
             stored.hard_state,
             stored.number,
             Starts::default(),
         );
-        let mut peers = Peers::new(START, &config, &stored, Starts::default(), &mut replica, &mut out);
+        let mut peers = Peers::new(
+            START,
+            &config,
+            &stored,
+            Starts::default(),
+            &mut replica,
+            &mut out,
+        );
         peers.follow_membership(&mut Context::new(START, replica.raft(), &mut out));
         while out.pop().is_some() {}
         let mut snapshots = Snapshots::new(START, &config, None);
@@ -103,7 +115,15 @@ impl Parts {
         for pre in [true, false] {
             parts.step(|raft| raft.step_vote_reply(member(2), 1, &VoteReply { pre, ..granted() }));
         }
-        let leader = Leader::new(START, &parts.config, START, parts.replica.raft(), 0, &parts.peers, &parts.bodies);
+        let leader = Leader::new(
+            START,
+            &parts.config,
+            START,
+            parts.replica.raft(),
+            0,
+            &parts.peers,
+            &parts.bodies,
+        );
         parts.outputs();
         (parts, leader)
     }
@@ -120,11 +140,19 @@ impl Parts {
 
     /// Lets Raft take a step, and carries out its results. Returns the duties of the role.
     pub(super) fn step(&mut self, step: impl FnOnce(&mut Consensus)) -> Vec<Duty> {
-        let Self { replica, peers, bodies, execution, out, .. } = self;
+        let Self {
+            replica,
+            peers,
+            bodies,
+            execution,
+            out,
+            ..
+        } = self;
         replica.step(step);
         let messages = replica.store(START, bodies, execution, out).into_iter();
-        let duties =
-            messages.filter_map(|message| replica.translate(message, |id| peers.process_of(id), out)).collect();
+        let duties = messages
+            .filter_map(|message| replica.translate(message, |id| peers.process_of(id), out))
+            .collect();
         replica.take_role_change(out);
         duties
     }
@@ -141,7 +169,12 @@ impl Parts {
     pub(super) fn insert_request(&mut self, seq: u64) {
         let (head, body) = request(seq);
         self.bodies
-            .insert(START, crate::requests::unordered::Arrival::at(START), &head, body)
+            .insert(
+                START,
+                crate::requests::unordered::Arrival::at(START),
+                &head,
+                body,
+            )
             .expect("the unordered set has room");
     }
 
@@ -155,13 +188,16 @@ impl Parts {
     pub(super) fn write_batch(&mut self) {
         let limit = self.replica.compaction_limit(self.execution.applied());
         let compacted = self.snapshots.compaction(limit, self.replica.raft().log());
-        self.replica.persist(compacted, self.snapshots.wal_mut(), &mut self.out);
+        self.replica
+            .persist(compacted, self.snapshots.wal_mut(), &mut self.out);
     }
 
     /// Writes the next batch, and reports it persisted.
     pub(super) fn persist(&mut self) {
         self.write_batch();
-        let Some(Output::Persist(batch)) = self.outputs().pop() else { panic!("no batch is written") };
+        let Some(Output::Persist(batch)) = self.outputs().pop() else {
+            panic!("no batch is written")
+        };
         if let Some((index, term)) = self.replica.persisted_up_to(batch.number, &mut self.out) {
             self.step(|raft| raft.persisted_up_to(index, term));
         }
@@ -170,7 +206,8 @@ impl Parts {
 
     /// As a follower, commits the whole log. Returns the work that the applier gets.
     pub(super) fn commit(&mut self) -> Vec<Work> {
-        self.replica.commit_by_notice(self.replica.raft().log().last());
+        self.replica
+            .commit_by_notice(self.replica.raft().log().last());
         self.execution.dispatch(
             LogIndex::MAX,
             self.snapshots.kept(),
@@ -182,10 +219,20 @@ impl Parts {
 
     /// As the leader, counts a follower's reply to a heartbeat, which acknowledges the whole log.
     pub(super) fn acknowledge(&mut self, now: Instant, leader: &mut Leader, from: u16) {
-        let (from, matched) = (member(from), self.replica.raft().log().last());
-        let ack = AppendAck { matched, heartbeat: true, version: 1, ..AppendAck::default() };
+        let from = member(from);
+        let matched = self.replica.raft().log().last();
+        let ack = AppendAck {
+            matched,
+            heartbeat: true,
+            version: 1,
+            ..AppendAck::default()
+        };
         let counted = leader
-            .note_ack(from, &ack, &mut Context::new(now, self.replica.raft(), &mut self.out))
+            .note_ack(
+                from,
+                &ack,
+                &mut Context::new(now, self.replica.raft(), &mut self.out),
+            )
             .expect("a follower");
         self.step(|raft| raft.step_ack(from, 1, &counted));
         leader.replicator_mut().follow_up_on_ack(
@@ -197,15 +244,25 @@ impl Parts {
 
     /// As the leader, sends everything that is new, and returns the messages.
     pub(super) fn replicate(&mut self, now: Instant, leader: &mut Leader) -> Vec<(To, Message)> {
-        leader.replicate(0, &self.peers, &mut Context::new(now, self.replica.raft(), &mut self.out));
+        leader.replicate(
+            0,
+            &self.peers,
+            &mut Context::new(now, self.replica.raft(), &mut self.out),
+        );
         self.sent()
     }
 
     /// Receives a message of one datagram, from the address of the sender in the envelope.
     pub(super) fn receive(&mut self, envelope: Envelope, message: &Message) -> Received {
-        let packet = packet(MessageType::RaftMessage, Policy::Fixed, Extensions::default(), &message.emit(&envelope));
+        let packet = packet(
+            MessageType::RaftMessage,
+            Policy::Fixed,
+            Extensions::default(),
+            &message.emit(&envelope),
+        );
         let from = addresses(envelope.from.node().0).peers;
-        self.peers.receive(START, from, &packet, &mut self.replica, &mut self.out)
+        self.peers
+            .receive(START, from, &packet, &mut self.replica, &mut self.out)
     }
 
     /// Empties the outbox.
@@ -216,20 +273,33 @@ impl Parts {
     /// Empties the outbox, and returns the messages to other nodes. Each must fit one datagram.
     pub(super) fn sent(&mut self) -> Vec<(To, Message)> {
         let sent = self.outputs().into_iter().filter_map(|output| {
-            let Output::Peers { to, packet } = output else { return None };
+            let Output::Peers { to, packet } = output else {
+                return None;
+            };
             let to = match to {
                 Destination::Peer { node, .. } => To::Member(node.0),
                 Destination::Group => To::Group,
                 Destination::Aggregator { .. } => To::Aggregator,
             };
-            Some((to, Message::parse(&packet.slice(HEADER_LEN..)).expect("a whole message").1))
+            Some((
+                to,
+                Message::parse(&packet.slice(HEADER_LEN..))
+                    .expect("a whole message")
+                    .1,
+            ))
         });
         sent.collect()
     }
 
     /// Empties the outbox, and returns the work for the applier.
     pub(super) fn work(&mut self) -> Vec<Work> {
-        let work = |output| if let Output::Apply(work) = output { Some(work) } else { None };
+        let work = |output| {
+            if let Output::Apply(work) = output {
+                Some(work)
+            } else {
+                None
+            }
+        };
         self.outputs().into_iter().filter_map(work).collect()
     }
 }
@@ -248,7 +318,11 @@ pub(super) const fn address(port: u16) -> Address {
 }
 
 pub(super) fn addresses(id: u16) -> Addresses {
-    Addresses { peers: address(7000 + id), requests: address(8000 + id), group_requests: None }
+    Addresses {
+        peers: address(7000 + id),
+        requests: address(8000 + id),
+        group_requests: None,
+    }
 }
 
 /// The voters 1, 2 and 3.
@@ -258,7 +332,11 @@ pub(super) fn group() -> Membership {
 
 /// The settings of a complete cluster.
 pub(super) fn settings() -> Settings {
-    Settings { cluster: ClusterId(1 << 32 | 1), ..Settings::default() }.with_service_version(1)
+    Settings {
+        cluster: ClusterId(1 << 32 | 1),
+        ..Settings::default()
+    }
+    .with_service_version(1)
 }
 
 /// The envelope of a member in term 1. Its boot id is its node id.
@@ -267,58 +345,127 @@ pub(super) fn envelope(from: u16) -> Envelope {
 }
 
 /// The only datagram of a short R2P2 message.
-pub(super) fn packet(kind: MessageType, policy: Policy, extensions: Extensions, body: &[u8]) -> Bytes {
-    MessageHead { kind, policy, rid: 1, extensions }.packets(body, 1472).unwrap().remove(0)
+pub(super) fn packet(
+    kind: MessageType,
+    policy: Policy,
+    extensions: Extensions,
+    body: &[u8],
+) -> Bytes {
+    MessageHead {
+        kind,
+        policy,
+        rid: 1,
+        extensions,
+    }
+    .packets(body, 1472)
+    .unwrap()
+    .remove(0)
 }
 
 /// A write of 5 bytes in session 7.
 pub(super) fn request(seq: u64) -> (RequestHead, Bytes) {
-    let (session, body) = (Some(Session { client: 7, seq, first_unacked: 1 }), Bytes::from_static(b"write"));
+    let session = Some(Session {
+        client: 7,
+        seq,
+        first_unacked: 1,
+    });
+    let body = Bytes::from_static(b"write");
     let identity = identity(&DigestKey::default(), CLIENT, 0, session.as_ref(), 0, &body);
-    (RequestHead { client: CLIENT, session, identity, body_len: 5, ..RequestHead::NONE }, body)
+    (
+        RequestHead {
+            client: CLIENT,
+            session,
+            identity,
+            body_len: 5,
+            ..RequestHead::NONE
+        },
+        body,
+    )
 }
 
 /// The entry that orders the [`request`] with this seq.
 pub(super) fn entry(seq: u64, replier: u16) -> AppendEntry {
-    let entry =
-        Entry { kind: EntryKind::Request, replier: NodeId(replier), request: request(seq).0, ..Entry::term_start() };
+    let entry = Entry {
+        kind: EntryKind::Request,
+        replier: NodeId(replier),
+        request: request(seq).0,
+        ..Entry::term_start()
+    };
     AppendEntry { entry, body: None }
 }
 
 /// The entry that changes the membership to `next`.
 pub(super) fn membership_entry(next: &Membership) -> AppendEntry {
     let body = Bytes::from(next.emit());
-    AppendEntry { entry: Entry::membership(body.len(), START), body: Some(body) }
+    AppendEntry {
+        entry: Entry::membership(body.len(), START),
+        body: Some(body),
+    }
 }
 
 /// Entries without contents.
 pub(super) fn blanks(count: usize) -> Vec<AppendEntry> {
-    vec![AppendEntry { entry: Entry::term_start(), body: None }; count]
+    vec![
+        AppendEntry {
+            entry: Entry::term_start(),
+            body: None
+        };
+        count
+    ]
 }
 
 /// An Append of term 1 that commits nothing.
 pub(super) fn append(prev: LogIndex, entries: Vec<AppendEntry>) -> Append {
     let entries = AppendEntries(entries);
-    Append { prev, prev_term: prev.min(1), commit: 0, persisted: 0, arm: 0, entries_term: 1, entries }
+    Append {
+        prev,
+        prev_term: prev.min(1),
+        commit: 0,
+        persisted: 0,
+        arm: 0,
+        entries_term: 1,
+        entries,
+    }
 }
 
 /// The request of a candidate with an empty log for a vote, or with `pre` for a pre-vote.
 pub(super) fn vote(pre: bool) -> Vote {
-    Vote { pre, transfer: false, last: 0, last_term: 0, commit: 0, commit_term: 0 }
+    Vote {
+        pre,
+        transfer: false,
+        last: 0,
+        last_term: 0,
+        commit: 0,
+        commit_term: 0,
+    }
 }
 
 /// A vote for a process whose boot id and number are 0.
 pub(super) fn granted() -> VoteReply {
-    VoteReply { pre: false, reject: false, commit: 0, commit_term: 0, boot_id: 0, process: 0 }
+    VoteReply {
+        pre: false,
+        reject: false,
+        commit: 0,
+        commit_term: 0,
+        boot_id: 0,
+        process: 0,
+    }
 }
 
 /// Asserts that a `check` method has found the broken invariant whose text contains `words`.
 #[track_caller]
 pub(super) fn assert_broken(checked: Result<(), String>, words: &str) {
-    assert!(checked.as_ref().is_err_and(|text| text.contains(words)), "{checked:?}");
+    assert!(
+        checked.as_ref().is_err_and(|text| text.contains(words)),
+        "{checked:?}"
+    );
 }
 
 /// Takes the body `read` for a read.
 pub(super) fn classify(_: u32, body: &[u8]) -> Class {
-    if body == b"read" { Class::Read } else { Class::Write }
+    if body == b"read" {
+        Class::Read
+    } else {
+        Class::Write
+    }
 }

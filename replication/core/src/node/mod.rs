@@ -113,7 +113,8 @@ use self::admin::changes::{Change, Changes};
 use self::admin::report::Report;
 use self::context::context;
 use self::handlers::{
-    commands, direct_reads, elections, messages, repairing, replication, snapshot_store, timeouts, unreplicated,
+    commands, direct_reads, elections, messages, repairing, replication, snapshot_store, timeouts,
+    unreplicated,
 };
 use self::output::Outbox;
 use self::output::deadline::Deadline;
@@ -124,7 +125,8 @@ use self::recovery::restore::Restoration;
 use self::requests::intake::Intake;
 use self::roles::leader::Leader;
 use crate::admin::{
-    AdminCommand, AdminMessage, AdminReply, Applicant, Chunk, MembersReport, Query, RefusalReason, SnapshotsReport,
+    AdminCommand, AdminMessage, AdminReply, Applicant, Chunk, MembersReport, Query, RefusalReason,
+    SnapshotsReport,
 };
 use crate::applier::digests::StateDigest;
 use crate::applier::{ApplyReport, ExecutedReads, Halt, LocalReadId};
@@ -140,13 +142,17 @@ use crate::storage::{DiskSpace, Journal, MemoryJournal, StorageError, Stored};
 pub use hovercraft_multicast::CounterValue;
 pub use output::histogram::Histogram;
 pub use output::status::{
-    Damage, Difference, ElectionStatus, LAG_MAX, MissingRoom, NotReady, PeerStatus, Queue, QuotaStatus, STALL_MAX,
-    StatusReport, Waits,
+    Damage, Difference, ElectionStatus, LAG_MAX, MissingRoom, NotReady, PeerStatus, Queue,
+    QuotaStatus, STALL_MAX, StatusReport, Waits,
 };
-pub use output::{AdminRequest, ChangedReplies, CommandError, Counters, Destination, Output, StopReason};
+pub use output::{
+    AdminRequest, ChangedReplies, CommandError, Counters, Destination, Output, StopReason,
+};
 pub use requests::local_reads::{LOCAL_READS_MAX, LocalRead};
 pub use roles::clocks::CLOCK_JUMP_MAX;
-pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
+pub use snapshots::{
+    Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot,
+};
 
 /// A client request counts as stale once it has waited this long in the socket's receive queue.
 /// Such a request may have been appended to the log and executed long before this node reads it.
@@ -175,8 +181,14 @@ impl Node {
     /// Creates a node with an empty log that has not heard any other node. `classify` is the
     /// [classifier](crate::service::Machine::classifier) of the service.
     pub fn new(now: Instant, config: NodeConfig, classify: fn(u32, &[u8]) -> Class) -> Self {
-        Self::restart(now, config, classify, Stored::default(), &mut MemoryJournal::default())
-            .expect("an empty store is valid")
+        Self::restart(
+            now,
+            config,
+            classify,
+            Stored::default(),
+            &mut MemoryJournal::default(),
+        )
+        .expect("an empty store is valid")
     }
 
     /// Creates a node that continues from its storage, whose records it reads from `journal`.
@@ -211,13 +223,17 @@ impl Node {
         restoration.read(now, journal)?;
         let is_complete = restoration.needed().is_none();
         let (restored, state) = match config.mode {
-            _ if !is_complete => {
-                (restoration.interim(), State::Repairing(Box::new(Repair::new(config, restoration, &mut out)?)))
-            }
+            _ if !is_complete => (
+                restoration.interim(),
+                State::Repairing(Box::new(Repair::new(config, restoration, &mut out)?)),
+            ),
             Mode::Unreplicated => (restoration.finish().0, State::Unreplicated),
             _ => (restoration.finish().0, State::Running),
         };
-        Ok(Self { state, parts: Parts::new(now, config, classify, stored, restored, is_complete, out) })
+        Ok(Self {
+            state,
+            parts: Parts::new(now, config, classify, stored, restored, is_complete, out),
+        })
     }
 
     /// The next output for the driver; [`Output::Timeout`] if there is nothing to do at present.
@@ -276,7 +292,8 @@ impl Node {
             State::Unreplicated => unreplicated::settle(parts),
             State::Repairing(repair) => {
                 if repairing::settle(parts, repair)
-                    && let State::Repairing(repair) = std::mem::replace(&mut self.state, State::Running)
+                    && let State::Repairing(repair) =
+                        std::mem::replace(&mut self.state, State::Running)
                 {
                     repairing::finish(parts, *repair);
                 }
@@ -295,7 +312,10 @@ impl Node {
     /// Returns the earliest timer among all components of the node.
     fn deadline(&self) -> Deadline {
         let rare = self.parts.steady.unwrap_or_else(|| self.rare_deadline());
-        let deadline = rare.or(self.parts.intake.server().next_timeout(), "forget incomplete requests");
+        let deadline = rare.or(
+            self.parts.intake.server().next_timeout(),
+            "forget incomplete requests",
+        );
         timeouts::next_of_operations(&self.parts, deadline)
     }
 
@@ -330,7 +350,14 @@ impl Node {
     /// Handles a datagram from a socket to which clients send requests. `arrived` is the time at
     /// which the datagram reached the socket; the node measures the socket's queueing delay from
     /// it. `via` says whether the datagram came by unicast or to the group's address.
-    pub fn handle_client_packet(&mut self, now: Instant, arrived: Instant, via: Via, from: Address, packet: &[u8]) {
+    pub fn handle_client_packet(
+        &mut self,
+        now: Instant,
+        arrived: Instant,
+        via: Via,
+        from: Address,
+        packet: &[u8],
+    ) {
         if !self.takes_routine_input(now) {
             return;
         }
@@ -341,11 +368,19 @@ impl Node {
         // A follower may leave multicast requests in the socket until an Append arrives
         // (`can_bodies_wait`), so their wait is no sign of load.
         let is_load = via == Via::Unicast || self.parts.raft().other_leader().is_none();
-        self.parts.load.note_socket_wait(now, now.since(arrived), is_load);
+        self.parts
+            .load
+            .note_socket_wait(now, now.since(arrived), is_load);
 
         let parts = &mut self.parts;
-        let mut incoming =
-            parts.intake.handle_packet(arrived.min(now), via, from, packet, &parts.bodies, context!(parts));
+        let mut incoming = parts.intake.handle_packet(
+            arrived.min(now),
+            via,
+            from,
+            packet,
+            &parts.bodies,
+            context!(parts),
+        );
         let is_new = match (&mut incoming, &self.state) {
             (Some(incoming), State::Running) => replication::handle_incoming(parts, incoming),
             (Some(incoming), State::Unreplicated) => {
@@ -385,11 +420,22 @@ impl Node {
             return;
         }
         let parts = &mut self.parts;
-        match (parts.peers.receive(now, from, packet, &mut parts.replica, &mut parts.out), &mut self.state) {
-            (Received::Member(from, term, message), State::Running) => messages::handle(parts, from, term, message),
-            (Received::Aggregator(term, message), State::Running) => messages::handle_aggregator(parts, term, message),
+        match (
+            parts
+                .peers
+                .receive(now, from, packet, &mut parts.replica, &mut parts.out),
+            &mut self.state,
+        ) {
+            (Received::Member(from, term, message), State::Running) => {
+                messages::handle(parts, from, term, message)
+            }
+            (Received::Aggregator(term, message), State::Running) => {
+                messages::handle_aggregator(parts, term, message)
+            }
             (Received::PeerHelloAck, State::Running) => {
-                parts.follower.commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
+                parts
+                    .follower
+                    .commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
                 parts.unsettle();
             }
             (Received::Member(from, _, message), State::Repairing(repair)) => {
@@ -421,7 +467,13 @@ impl Node {
     /// failed. If the process is alive after all, this node will hear from it again.
     pub fn handle_peer_gone(&mut self, now: Instant, member: MemberId, boot_id: u64) {
         let has_group = !self.is_stopped() && !matches!(self.state, State::Unreplicated);
-        if has_group && self.parts.peers.accepts_exit(member, boot_id, &mut self.parts.out) && self.takes_input(now) {
+        if has_group
+            && self
+                .parts
+                .peers
+                .accepts_exit(member, boot_id, &mut self.parts.out)
+            && self.takes_input(now)
+        {
             elections::handle_exit(&mut self.parts, member);
         }
     }
@@ -473,11 +525,16 @@ impl Node {
     /// progress. The caller repeats the call for a short time, and drains the node's outputs after
     /// each. Then it calls [`Self::resign`].
     pub fn store_last_hash(&mut self) -> bool {
-        if !self.parts.config.durable || self.repair().is_some() || !self.takes_input(self.parts.now) {
+        if !self.parts.config.durable
+            || self.repair().is_some()
+            || !self.takes_input(self.parts.now)
+        {
             return true;
         }
         self.parts.replica.hurry_hashes();
-        self.parts.execution.confirm_before_stop(context!(self.parts))
+        self.parts
+            .execution
+            .confirm_before_stop(context!(self.parts))
     }
 
     /// Prepares this node for being stopped. A leader hands leadership to the follower with the
@@ -487,8 +544,13 @@ impl Node {
     /// leads, but at most for an election timeout, after which the transfer has failed. In any case
     /// it must drain the outputs: the node may have to tell routers that it leaves.
     pub fn resign(&mut self, now: Instant) -> bool {
-        self.parts.intake.forwarders().leave_routers(&mut self.parts.out);
-        let Some(to) = self.changes(now).successor() else { return false };
+        self.parts
+            .intake
+            .forwarders()
+            .leave_routers(&mut self.parts.out);
+        let Some(to) = self.changes(now).successor() else {
+            return false;
+        };
         tracing::info!(node = %self.me().node(), to = %to.node(), "stopping; transferring leadership");
         self.carry_out(Change::Transfer(to)).is_ok()
     }
@@ -529,7 +591,9 @@ impl Node {
         self.parts.load.note_applied(at, index);
         match self.state {
             State::Running => replication::handle_applied(&mut self.parts, at, index),
-            State::Unreplicated | State::Repairing(_) => _ = self.parts.execution.handle_applied(at, index),
+            State::Unreplicated | State::Repairing(_) => {
+                _ = self.parts.execution.handle_applied(at, index)
+            }
         }
     }
 
@@ -551,17 +615,28 @@ impl Node {
     /// still needed for a new state hash, a panic of the service, or an apply report that [is
     /// urgent](ApplyReport::is_urgent_after).
     pub fn awaits_applied(&self) -> bool {
-        self.parts.steady.is_none() || matches!(self.state, State::Running) && replication::awaits_applied(&self.parts)
+        self.parts.steady.is_none()
+            || matches!(self.state, State::Running) && replication::awaits_applied(&self.parts)
     }
 
     /// Handles the result of [`Applier::apply_report`](crate::applier::Applier::apply_report). The
     /// driver passes it together with the applied index.
     pub fn handle_apply_report(&mut self, apply_report: ApplyReport) {
-        self.parts.snapshots.handle_table_growth(apply_report.table_growth);
-        self.parts.execution.backlog_mut().set_cold(apply_report.is_cold);
-        self.parts.intake.quota_mut().set_used(apply_report.table_usage);
+        self.parts
+            .snapshots
+            .handle_table_growth(apply_report.table_growth);
+        self.parts
+            .execution
+            .backlog_mut()
+            .set_cold(apply_report.is_cold);
+        self.parts
+            .intake
+            .quota_mut()
+            .set_used(apply_report.table_usage);
         let before = self.parts.time.set_apply_report(apply_report);
-        if apply_report.is_urgent_after(&before) || apply_report != before && self.parts.steady.is_none() {
+        if apply_report.is_urgent_after(&before)
+            || apply_report != before && self.parts.steady.is_none()
+        {
             self.parts.unsettle();
         }
     }
@@ -573,7 +648,11 @@ impl Node {
     /// replica, so if the nodes stopped, no leader could commit the decision to skip the entry
     /// (docs/internals/protocol/divergence.md#panics).
     pub fn handle_halted(&mut self, halt: Option<Halt>) {
-        if self.parts.execution.handle_halted(halt, &mut self.parts.out) {
+        if self
+            .parts
+            .execution
+            .handle_halted(halt, &mut self.parts.out)
+        {
             self.parts.unsettle();
             if let Some(leader) = &mut self.parts.leader {
                 leader.set_halted(halt.is_some());
@@ -598,7 +677,9 @@ impl Node {
             return;
         }
         match &mut self.state {
-            State::Repairing(repair) => repairing::handle_snapshot_store(&mut self.parts, repair, event),
+            State::Repairing(repair) => {
+                repairing::handle_snapshot_store(&mut self.parts, repair, event)
+            }
             State::Running | State::Unreplicated => snapshot_store::handle(&mut self.parts, event),
         }
     }
@@ -614,24 +695,38 @@ impl Node {
             Ok(AdminMessage::Query(Query::Status)) => return Some(Query::Status),
             Ok(AdminMessage::Query(Query::Members)) => self.members_report().encode(),
             Ok(AdminMessage::Query(Query::Service)) => self.report().service().encode(),
-            Ok(AdminMessage::Query(Query::Snapshots)) => {
-                SnapshotsReport { snapshots: self.snapshots().collect() }.encode()
+            Ok(AdminMessage::Query(Query::Snapshots)) => SnapshotsReport {
+                snapshots: self.snapshots().collect(),
             }
+            .encode(),
             // Without its whole log, the node may not know that this operator's key is revoked.
             Ok(AdminMessage::Command(AdminCommand::Chunk(_) | AdminCommand::Entries(_), _))
                 if self.repair().is_some() =>
             {
-                AdminReply::refused(RefusalReason::Busy, "this node is repairing its data; choose another one").encode()
+                AdminReply::refused(
+                    RefusalReason::Busy,
+                    "this node is repairing its data; choose another one",
+                )
+                .encode()
             }
             Ok(AdminMessage::Command(AdminCommand::Chunk(Chunk { id, number }), _)) => {
-                self.parts.snapshots.read_for_operator(now, request, id, number, &mut self.parts.out);
+                self.parts.snapshots.read_for_operator(
+                    now,
+                    request,
+                    id,
+                    number,
+                    &mut self.parts.out,
+                );
                 return None;
             }
             Ok(AdminMessage::Command(AdminCommand::Entries(query), _)) => {
                 commands::read_entries(&mut self.parts, query)
             }
             Ok(AdminMessage::Command(command, seen)) => {
-                let done = self.changes(now).command(&command, seen).and_then(|change| self.carry_out(change));
+                let done = self
+                    .changes(now)
+                    .command(&command, seen)
+                    .and_then(|change| self.carry_out(change));
                 let reply = self.changes(now).reply(done);
                 tracing::info!(node = %self.me().node(), from = %request.from, ?command, ?reply, "admin");
                 reply.encode()
@@ -645,7 +740,9 @@ impl Node {
     /// Sends `report` as the reply to an operator's request from [`Output::Admin`]. Use it for
     /// requests that [`Node::serve_admin`] does not answer itself, but leaves to the caller.
     pub fn answer_admin(&mut self, request: &AdminRequest, report: &[u8]) {
-        self.parts.out.respond_to_admin(request, self.committed_membership().epoch, report);
+        self.parts
+            .out
+            .respond_to_admin(request, self.committed_membership().epoch, report);
     }
 
     /// Adds a node to the group as a learner. Call it repeatedly until it returns the identity of
@@ -653,7 +750,11 @@ impl Node {
     ///
     /// An earlier incarnation of the node is removed first, if the leader no longer hears it
     /// (docs/internals/protocol/restart.md).
-    pub fn admit(&mut self, now: Instant, applicant: &Applicant) -> Result<Option<MemberId>, CommandError> {
+    pub fn admit(
+        &mut self,
+        now: Instant,
+        applicant: &Applicant,
+    ) -> Result<Option<MemberId>, CommandError> {
         let change = self.changes(now).admit(applicant)?;
         self.carry_out(change)
     }
@@ -678,12 +779,21 @@ impl Node {
     }
 
     /// Transfers leadership to a voter: to the node `to`, or to the follower with the longest log.
-    pub fn request_transfer(&mut self, now: Instant, to: Option<NodeId>) -> Result<(), CommandError> {
+    pub fn request_transfer(
+        &mut self,
+        now: Instant,
+        to: Option<NodeId>,
+    ) -> Result<(), CommandError> {
         self.change(now, |changes| changes.transfer(to))
     }
 
     /// Changes the setting with this name for the whole cluster.
-    pub fn change_setting(&mut self, now: Instant, name: &str, value: u64) -> Result<(), CommandError> {
+    pub fn change_setting(
+        &mut self,
+        now: Instant,
+        name: &str,
+        value: u64,
+    ) -> Result<(), CommandError> {
         self.change(now, |changes| changes.set(name, value))
     }
 
@@ -705,7 +815,11 @@ impl Node {
     /// # Errors
     /// [`CommandError::CannotRelease`] if the service's version cannot change even without these
     /// nodes, or if one of them responds while an upgrade is pending.
-    pub fn release_upgrade(&mut self, now: Instant, without: &[NodeId]) -> Result<(), CommandError> {
+    pub fn release_upgrade(
+        &mut self,
+        now: Instant,
+        without: &[NodeId],
+    ) -> Result<(), CommandError> {
         self.change(now, |changes| changes.release_upgrade(without))
     }
 
@@ -716,7 +830,12 @@ impl Node {
     /// # Errors
     /// [`CommandError::CannotSkip`] if a member has executed the entry or may have done so, or if
     /// there is no such request.
-    pub fn skip_entry(&mut self, now: Instant, index: LogIndex, position: u8) -> Result<(), CommandError> {
+    pub fn skip_entry(
+        &mut self,
+        now: Instant,
+        index: LogIndex,
+        position: u8,
+    ) -> Result<(), CommandError> {
         self.change(now, |changes| changes.skip(index, position))
     }
 
@@ -736,7 +855,8 @@ impl Node {
     /// Takes a snapshot as soon as possible. Returns false if it would contain nothing new, or if
     /// the node is unreplicated or is repairing its storage.
     pub fn take_snapshot(&mut self) -> bool {
-        matches!(self.state, State::Running) && commands::want_snapshot(&mut self.parts, LogIndex::MAX)
+        matches!(self.state, State::Running)
+            && commands::want_snapshot(&mut self.parts, LogIndex::MAX)
     }
 
     /// Describes the data that this node could not read when it started. `None` if there is none,
@@ -768,7 +888,9 @@ impl Node {
     /// a member, returns that member's id once the addition is committed.
     fn carry_out(&mut self, change: Change) -> Result<Option<MemberId>, CommandError> {
         match (&mut self.state, change) {
-            (State::Repairing(repair), change) => repairing::carry_out(&mut self.parts, repair, &change)?,
+            (State::Repairing(repair), change) => {
+                repairing::carry_out(&mut self.parts, repair, &change)?
+            }
             (State::Unreplicated, Change::AcceptTime) => unreplicated::accept_time(&mut self.parts),
             (_, change) => return commands::carry_out(&mut self.parts, change),
         }
@@ -786,7 +908,13 @@ impl Node {
     /// suspended. If `time` makes a large jump relative to `uptime`, the node does not follow the
     /// jump (docs/internals/protocol/clusters.md#time-of-day).
     pub fn set_time_of_day(&mut self, now: Instant, uptime: Duration, time: UnixTime) {
-        self.parts.time.set_time_of_day(now, uptime, time, self.parts.leader.as_ref(), &mut self.parts.out);
+        self.parts.time.set_time_of_day(
+            now,
+            uptime,
+            time,
+            self.parts.leader.as_ref(),
+            &mut self.parts.out,
+        );
     }
 
     /// Handles a measurement of a durable node's disk
@@ -798,13 +926,17 @@ impl Node {
     pub fn handle_disk_space(&mut self, space: DiskSpace) {
         self.parts.intake.quota_mut().set_disk(space);
         if !self.is_stopped() {
-            self.parts.snapshots.handle_disk_space(self.parts.now, space, &mut self.parts.out);
+            self.parts
+                .snapshots
+                .handle_disk_space(self.parts.now, space, &mut self.parts.out);
         }
     }
 
     /// Number of bytes of disk space that this node lacks for a snapshot that it must receive.
     pub fn missing_for_snapshot(&self) -> u64 {
-        self.parts.transfer.missing_room(self.parts.snapshots.disk())
+        self.parts
+            .transfer
+            .missing_room(self.parts.snapshots.disk())
     }
 
     /// Handles the addresses that the configuration or a name server currently gives for a node.
@@ -828,7 +960,9 @@ impl Node {
     /// (`forwarders`), as a name server has resolved them.
     pub fn handle_role_addresses(&mut self, aggregator: Option<Address>, forwarders: Vec<Address>) {
         self.parts.out.set_aggregator(aggregator);
-        self.parts.intake.set_forwarders(forwarders, &mut self.parts.out);
+        self.parts
+            .intake
+            .set_forwarders(forwarders, &mut self.parts.out);
         self.parts.unsettle();
     }
 
@@ -836,7 +970,9 @@ impl Node {
     /// fragmentation. `seal_len` is the number of bytes that encryption and authentication add to
     /// each packet. The first call also starts path MTU probing.
     pub fn set_packet_limit(&mut self, limit: usize, seal_len: usize) {
-        self.parts.peers.set_packet_limit(limit, seal_len, &mut self.parts.out);
+        self.parts
+            .peers
+            .set_packet_limit(limit, seal_len, &mut self.parts.out);
     }
 
     /// Sends the next round of path MTU probes, if it is due. Returns whether it was due.
@@ -863,7 +999,11 @@ impl Node {
 
     /// Role of this node in its term. An unreplicated node leads itself.
     pub fn role(&self) -> Role {
-        if matches!(self.state, State::Unreplicated) { Role::Leader } else { self.consensus().role() }
+        if matches!(self.state, State::Unreplicated) {
+            Role::Leader
+        } else {
+            self.consensus().role()
+        }
     }
 
     /// The cluster to which this node belongs, as far as it is known.
@@ -909,7 +1049,9 @@ impl Node {
     /// earlier state. The caller keeps the evidence, and passes it to the node after a restart
     /// ([`NodeConfig::stale_store`](crate::NodeConfig::stale_store)).
     pub fn stale_store(&self) -> Option<StaleStore> {
-        self.parts.peers.stale_store_on_disk(self.parts.replica.persisted_batch())
+        self.parts
+            .peers
+            .stale_store_on_disk(self.parts.replica.persisted_batch())
     }
 
     /// Index of the damaged entry that this node is repairing; `None` once its log is complete.
@@ -1001,7 +1143,11 @@ impl Node {
     }
 
     fn repair(&self) -> Option<&Repair> {
-        if let State::Repairing(repair) = &self.state { Some(repair) } else { None }
+        if let State::Repairing(repair) = &self.state {
+            Some(repair)
+        } else {
+            None
+        }
     }
 
     /// Returns the length and the limit of each queue of this node. The call is cheap, because all

@@ -87,15 +87,33 @@ impl Parts {
         config: &Arc<NodeConfig>,
         classify: fn(u32, &[u8]) -> Class,
         stored: Stored,
-        Restored { log, sessionless, wal }: Restored,
+        Restored {
+            log,
+            sessionless,
+            wal,
+        }: Restored,
         is_log_complete: bool,
         mut out: Outbox,
     ) -> Self {
         let snapshot = stored.snapshot.as_ref().map(|(info, _)| *info);
-        let start = Start { process: config.process(), loaded: stored.number };
-        let starts: Starts = stored.starts.iter().chain([start]).filter(|_| config.durable).collect();
+        let start = Start {
+            process: config.process(),
+            loaded: stored.number,
+        };
+        let starts: Starts = stored
+            .starts
+            .iter()
+            .chain([start])
+            .filter(|_| config.durable)
+            .collect();
         let execution = Execution::new(config, is_log_complete.then_some(&log));
-        let mut replica = Replica::new(config, log, stored.hard_state, stored.number, starts.clone());
+        let mut replica = Replica::new(
+            config,
+            log,
+            stored.hard_state,
+            stored.number,
+            starts.clone(),
+        );
         let mut parts = Self {
             config: Arc::clone(config),
             now,
@@ -123,14 +141,25 @@ impl Parts {
             replica,
             out,
         };
-        stored.damaged_snapshots.iter().for_each(|info| parts.snapshots.replace(*info, &mut parts.out));
+        stored
+            .damaged_snapshots
+            .iter()
+            .for_each(|info| parts.snapshots.replace(*info, &mut parts.out));
         parts.begin(stored, wal);
         parts
     }
 
     /// Resumes normal operation after this node has repaired its damaged storage. Reinitializes the
     /// node's components from the restored log and from `stored`.
-    pub(super) fn resume(&mut self, Restored { log, sessionless, wal }: Restored, stored: Stored) {
+    pub(super) fn resume(
+        &mut self,
+        Restored {
+            log,
+            sessionless,
+            wal,
+        }: Restored,
+        stored: Stored,
+    ) {
         self.execution = Execution::new(&self.config, Some(&log));
         self.bodies = Bodies::new(&self.config, sessionless);
         self.replica.resume(log);
@@ -141,13 +170,18 @@ impl Parts {
     /// Initialises all components from the restored log. Execution begins only if the log is
     /// complete.
     fn begin(&mut self, stored: Stored, wal: Wal) {
-        if stored.snapshot.as_ref().is_some_and(|(info, _)| stored.log.is_replaced_by((info.index, info.term))) {
+        if stored
+            .snapshot
+            .as_ref()
+            .is_some_and(|(info, _)| stored.log.is_replaced_by((info.index, info.term)))
+        {
             self.replica.await_snapshot_in_journal();
         }
         let log = self.replica.raft().log();
         let fits = self.execution.can_execute_all(log, &mut self.out);
         if self.is_log_complete {
-            self.execution.expect_hashes(stored.hashes, log, &mut self.out);
+            self.execution
+                .expect_hashes(stored.hashes, log, &mut self.out);
             self.snapshots.resume(wal);
             if fits && let Some((info, _)) = stored.snapshot {
                 self.snapshots.remove_leftovers(info, &mut self.out);
@@ -156,8 +190,10 @@ impl Parts {
         } else {
             self.out.withhold_replies(true);
         }
-        self.peers.follow_request_max(self.replica.raft().settings());
-        self.intake.follow_settings(self.peers.cluster(), self.replica.raft().settings());
+        self.peers
+            .follow_request_max(self.replica.raft().settings());
+        self.intake
+            .follow_settings(self.peers.cluster(), self.replica.raft().settings());
         self.follow_membership();
     }
 }
@@ -178,7 +214,10 @@ impl Parts {
 
     /// Lets Raft take a step, and carries out its results.
     pub(super) fn step(&mut self, step: impl FnOnce(&mut Consensus)) {
-        verify!(self.is_log_complete, "Raft takes no step with an incomplete log");
+        verify!(
+            self.is_log_complete,
+            "Raft takes no step with an incomplete log"
+        );
         self.replica.step(step);
         self.advance();
     }
@@ -186,7 +225,10 @@ impl Parts {
     /// Proposes entries. Returns whether Raft has taken them; it does not during a leader transfer.
     pub(super) fn propose(&mut self, entries: Vec<AppendEntry>) -> bool {
         let is_taken = self.replica.propose(entries);
-        assert!(!is_taken || self.replica.is_term_safe(), "a leader proposes only in a persisted term");
+        assert!(
+            !is_taken || self.replica.is_term_safe(),
+            "a leader proposes only in a persisted term"
+        );
         if is_taken {
             self.advance();
         }
@@ -196,16 +238,39 @@ impl Parts {
     /// Processes Raft's output: stores the new log entries and sends the messages. Then reacts to
     /// any change of the cluster settings, this node's role or the membership.
     pub(super) fn advance(&mut self) {
-        let mut messages = self.replica.store(self.now, &mut self.bodies, &mut self.execution, &mut self.out);
+        let mut messages = self.replica.store(
+            self.now,
+            &mut self.bodies,
+            &mut self.execution,
+            &mut self.out,
+        );
         for message in messages.drain(..) {
-            match (self.replica.translate(message, |id| self.peers.process_of(id), &mut self.out), &mut self.leader) {
-                (Some(Duty::Probe { to, prev }), Some(leader)) => leader.replicator_mut().owe_probe(to, prev),
+            match (
+                self.replica
+                    .translate(message, |id| self.peers.process_of(id), &mut self.out),
+                &mut self.leader,
+            ) {
+                (Some(Duty::Probe { to, prev }), Some(leader)) => {
+                    leader.replicator_mut().owe_probe(to, prev)
+                }
                 (Some(Duty::Heartbeat), Some(leader)) => leader.replicator_mut().owe_heartbeat(),
                 (Some(Duty::Acknowledge), _) => self.follower.owe_ack(),
                 (Some(Duty::AnswerHeartbeat), _) => self.follower.owe_heartbeat_ack(),
                 (Some(Duty::Reject { to, term, reject }), _) => {
-                    let ack = self.follower.make_ack(&self.replica, &self.execution, &self.time, context!(self));
-                    self.out.send(to, term, &Message::AppendAck(AppendAck { reject: Some(reject), ..ack }));
+                    let ack = self.follower.make_ack(
+                        &self.replica,
+                        &self.execution,
+                        &self.time,
+                        context!(self),
+                    );
+                    self.out.send(
+                        to,
+                        term,
+                        &Message::AppendAck(AppendAck {
+                            reject: Some(reject),
+                            ..ack
+                        }),
+                    );
                 }
                 (Some(Duty::Probe { .. } | Duty::Heartbeat), None) | (None, _) => {}
             }
@@ -223,7 +288,8 @@ impl Parts {
             self.unsettle();
         }
         self.peers.follow_settings(&mut self.replica, &mut self.out);
-        self.intake.follow_settings(self.peers.cluster(), self.replica.raft().settings());
+        self.intake
+            .follow_settings(self.peers.cluster(), self.replica.raft().settings());
         if let Some(before) = self.replica.take_role_change(&mut self.out) {
             self.follow_role(before);
         }
@@ -235,32 +301,45 @@ impl Parts {
     /// Updates all components after the term or role has changed from `before`. Drops or creates
     /// the leader state as needed.
     fn follow_role(&mut self, before: (Term, Role)) {
-        let (now, raft, applied) = (self.now, self.replica.raft(), self.execution.applied());
+        let now = self.now;
+        let raft = self.replica.raft();
+        let applied = self.execution.applied();
         self.election.follow_role(before, context!(self));
         self.follower.reset();
         self.bodies.forget_missing();
         self.reads.restart_queries();
         verify!(
-            self.follower.is_reset() && self.bodies.missing() == 0 && !self.reads.depends_on_leader(),
+            self.follower.is_reset()
+                && self.bodies.missing() == 0
+                && !self.reads.depends_on_leader(),
             "no statement of the last leader, and no query to it, outlasts its term"
         );
         if let Some(leader) = self.leader.take() {
             self.time.step_down(now, before.0, leader.time(now));
-            self.election.note_stall_as_leader(now.since(self.next_tick));
+            self.election
+                .note_stall_as_leader(now.since(self.next_tick));
         }
         if raft.is_leader() {
             self.follower.drop_pending();
             self.bodies.expire(now, true, &mut self.out);
             let time = self.time.begin_to_lead(now, raft.log(), applied);
-            let leader =
-                self.leader.insert(Leader::new(now, &self.config, time, raft, applied, &self.peers, &self.bodies));
+            let leader = self.leader.insert(Leader::new(
+                now,
+                &self.config,
+                time,
+                raft,
+                applied,
+                &self.peers,
+                &self.bodies,
+            ));
             leader.set_halted(self.execution.halted().is_some());
             if let Some(gone) = self.election.suspected_leader() {
                 leader.inherit_from(gone, raft.log(), self.out.cluster());
             }
         }
         self.follow_holds();
-        self.intake.set_acknowledging(self.acknowledges_handshakes());
+        self.intake
+            .set_acknowledging(self.acknowledges_handshakes());
     }
 
     /// If this node leads, tells its log replication which snapshot each follower is currently
@@ -268,7 +347,10 @@ impl Parts {
     pub(super) fn follow_holds(&mut self) {
         if let Some(leader) = &mut self.leader {
             let raft = self.replica.raft();
-            self.snapshots.disk().holds().for_each(|(member, index)| leader.handle_receiving(member, index, raft));
+            self.snapshots
+                .disk()
+                .holds()
+                .for_each(|(member, index)| leader.handle_receiving(member, index, raft));
         }
     }
 
@@ -282,7 +364,8 @@ impl Parts {
         if let Some(leader) = &mut self.leader {
             leader.set_members(self.now, self.peers.members(), self.replica.raft());
         }
-        self.intake.set_acknowledging(self.acknowledges_handshakes());
+        self.intake
+            .set_acknowledging(self.acknowledges_handshakes());
     }
 
     /// Whether this node is responsible for acknowledging the first packet of a multi-packet
@@ -299,9 +382,19 @@ impl Parts {
     /// runs unreplicated.
     pub(super) fn observe_load(&mut self, pending: Option<usize>) {
         let dispatched = self.execution.dispatched();
-        let last = if self.config.mode == Mode::Unreplicated { dispatched } else { self.raft().log().last() };
-        let at = Progress { last, dispatched, applied: self.execution.applied(), pending };
-        self.load.observe(self.now, at, self.replica.raft(), self.out.counters());
+        let last = if self.config.mode == Mode::Unreplicated {
+            dispatched
+        } else {
+            self.raft().log().last()
+        };
+        let at = Progress {
+            last,
+            dispatched,
+            applied: self.execution.applied(),
+            pending,
+        };
+        self.load
+            .observe(self.now, at, self.replica.raft(), self.out.counters());
     }
 }
 
@@ -310,7 +403,8 @@ impl Parts {
     /// Takes a new local read, and acts on it immediately.
     pub(super) fn read_locally(&mut self, read: LocalRead) {
         let readable = self.check_readable();
-        self.local_reads.add(read, readable, &self.execution, context!(self));
+        self.local_reads
+            .add(read, readable, &self.execution, context!(self));
         self.advance_local_reads();
     }
 
@@ -318,7 +412,8 @@ impl Parts {
     #[inline(never)]
     pub(super) fn advance_local_reads(&mut self) {
         let readable = self.check_readable();
-        self.local_reads.advance(readable, &self.execution, context!(self));
+        self.local_reads
+            .advance(readable, &self.execution, context!(self));
         self.steady = self.steady.map(|deadline| self.with_local_reads(deadline));
     }
 
@@ -331,7 +426,8 @@ impl Parts {
         if !self.is_log_complete || self.peers.stale_store().is_some() {
             return Err(Unavailable::Repairing);
         }
-        self.execution.check_readable(self.raft().log(), self.peers.cluster())
+        self.execution
+            .check_readable(self.raft().log(), self.peers.cluster())
     }
 }
 
@@ -340,8 +436,24 @@ impl Parts {
     /// Returns a read-only view of this node, used to decide whether the membership, the settings
     /// or the leader may change. Operators' commands are one source of such changes.
     pub(super) fn changes(&self) -> Changes<'_> {
-        let Self { config, replica, leader, peers, execution, snapshots, .. } = self;
-        Changes { now: self.now, config, replica, leader: leader.as_ref(), peers, execution, snapshots }
+        let Self {
+            config,
+            replica,
+            leader,
+            peers,
+            execution,
+            snapshots,
+            ..
+        } = self;
+        Changes {
+            now: self.now,
+            config,
+            replica,
+            leader: leader.as_ref(),
+            peers,
+            execution,
+            snapshots,
+        }
     }
 
     /// Returns the view from which an archiver's queries are answered.
@@ -357,9 +469,25 @@ impl Parts {
 
     /// Returns a read-only view of this node's components, from which its status report is built.
     pub(super) fn report<'a>(&'a self, repair: Option<&'a Repair>) -> Report<'a> {
-        let Self { config, election, peers, intake, bodies, execution, time, load, out, .. } = self;
-        let (raft, leader) = (self.raft(), self.leader.as_ref());
-        let snapshot = self.execution.trusted(self.snapshots.restorable()).last().map_or(0, |info| info.index);
+        let Self {
+            config,
+            election,
+            peers,
+            intake,
+            bodies,
+            execution,
+            time,
+            load,
+            out,
+            ..
+        } = self;
+        let raft = self.raft();
+        let leader = self.leader.as_ref();
+        let snapshot = self
+            .execution
+            .trusted(self.snapshots.restorable())
+            .last()
+            .map_or(0, |info| info.index);
         let disk = self.snapshots.disk();
         let missing_room = MissingRoom::find(
             self.transfer.missing_room(disk),
@@ -387,16 +515,24 @@ impl Parts {
     /// Returns the length and the limit of each of the node's bounded queues; see
     /// [`Node::queues`](super::Node::queues).
     pub(super) fn queues(&self) -> impl Iterator<Item = Queue> {
-        [self.replica.queue(), self.transfer.queue(), self.reads.queue(), self.time.queue()]
-            .into_iter()
-            .chain([LogReader::queue(self.raft().log()), self.local_reads.queue()])
-            .chain(self.follower.queues())
-            .chain(self.bodies.queues())
-            .chain(self.intake.queues())
-            .chain(self.peers.queues())
-            .chain(self.execution.queues())
-            .chain(self.snapshots.queues())
-            .chain(self.leader.iter().flat_map(Leader::queues))
+        [
+            self.replica.queue(),
+            self.transfer.queue(),
+            self.reads.queue(),
+            self.time.queue(),
+        ]
+        .into_iter()
+        .chain([
+            LogReader::queue(self.raft().log()),
+            self.local_reads.queue(),
+        ])
+        .chain(self.follower.queues())
+        .chain(self.bodies.queues())
+        .chain(self.intake.queues())
+        .chain(self.peers.queues())
+        .chain(self.execution.queues())
+        .chain(self.snapshots.queues())
+        .chain(self.leader.iter().flat_map(Leader::queues))
     }
 
     /// Checks the invariants of all parts.
@@ -407,7 +543,9 @@ impl Parts {
             "the leader's state does not fit the role {:?}",
             raft.role()
         );
-        self.leader.iter().try_for_each(|leader| leader.check(self.peers.members(), raft))?;
+        self.leader
+            .iter()
+            .try_for_each(|leader| leader.check(self.peers.members(), raft))?;
         self.replica.check()?;
         self.follower.check(raft)?;
         self.election.check(raft)?;

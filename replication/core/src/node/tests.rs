@@ -18,14 +18,15 @@ use crate::id::{GroupId, LogIndex, NodeId, Term};
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::{Member, MemberRole, Membership};
 use crate::message::{
-    Append, AppendAck, AppendEntries, AppendEntry, Behind, Bodies, Envelope, ForwardIds, Heartbeat, Installed, Message,
-    Piece, RepairFetch, SnapshotChunk, SnapshotFetch,
+    Append, AppendAck, AppendEntries, AppendEntry, Behind, Bodies, Envelope, ForwardIds, Heartbeat,
+    Installed, Message, Piece, RepairFetch, SnapshotChunk, SnapshotFetch,
 };
 use crate::node::output::{Destination, Output};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::service::Class;
 use crate::snapshot::{
-    MemorySnapshotStore, Reader, Sealed, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
+    MemorySnapshotStore, Reader, Sealed, SnapshotInfo, SnapshotStore, SnapshotStoreEvent,
+    SnapshotStoreWork,
 };
 use crate::storage::MemoryJournal;
 use crate::storage::{HardState, Persist, StorageError, Stored, StoredRecord};
@@ -43,7 +44,9 @@ fn a_stale_leader_is_not_followed_behind_a_snapshot() {
     let (info, mut giving) = snapshot(6, 2, 4);
     core.hear_behind(6);
     let said = core.transfer(3, info, &mut giving);
-    assert!(said.iter().any(|output| matches!(output, Output::Apply(Work::Install(installed)) if *installed == info)));
+    assert!(said.iter().any(
+        |output| matches!(output, Output::Apply(Work::Install(installed)) if *installed == info)
+    ));
     let persists: Vec<&Persist> = said
         .iter()
         .filter_map(|output| match output {
@@ -51,20 +54,39 @@ fn a_stale_leader_is_not_followed_behind_a_snapshot() {
             _ => None,
         })
         .collect();
-    assert!(persists.iter().any(|batch| batch.compacted == Some((6, 2))), "{persists:?}");
-    assert!(persists.iter().any(|batch| batch.hard_state == Some(HardState { term: 4, vote: None })), "{persists:?}");
-    assert_eq!((core.node.consensus().term(), core.node.consensus().commit()), (4, 6));
+    assert!(
+        persists.iter().any(|batch| batch.compacted == Some((6, 2))),
+        "{persists:?}"
+    );
+    assert!(
+        persists.iter().any(|batch| batch.hard_state
+            == Some(HardState {
+                term: 4,
+                vote: None
+            })),
+        "{persists:?}"
+    );
+    assert_eq!(
+        (core.node.consensus().term(), core.node.consensus().commit()),
+        (4, 6)
+    );
     // The leader of term 2 has other entries at the indices of the snapshot.
     core.append(2, 2, (4, 1), &[2, 2, 2, 2]);
     let log = core.node.consensus().log();
-    assert_eq!((log.last(), log.term_at(6)), (6, Some(2)), "the Append is refused");
-    // The node recognises a copy of a sessionless request that was ordered before the snapshot.
-    assert!(
-        core.node
-            .parts
-            .bodies
-            .was_ordered(core.now, &RequestHead { client: SESSIONLESS, identity: Digest(77), ..RequestHead::NONE })
+    assert_eq!(
+        (log.last(), log.term_at(6)),
+        (6, Some(2)),
+        "the Append is refused"
     );
+    // The node recognises a copy of a sessionless request that was ordered before the snapshot.
+    assert!(core.node.parts.bodies.was_ordered(
+        core.now,
+        &RequestHead {
+            client: SESSIONLESS,
+            identity: Digest(77),
+            ..RequestHead::NONE
+        }
+    ));
 }
 
 /// If the log has the last entry of a snapshot, it stays. The entries behind that may have been
@@ -75,9 +97,20 @@ fn a_snapshot_whose_last_entry_is_in_the_log_leaves_the_log_as_it_is() {
     let (info, mut giving) = snapshot(6, 2, 2);
     core.hear_behind(6);
     let said = core.transfer(3, info, &mut giving);
-    assert!(!said.iter().any(|output| matches!(output, Output::Apply(Work::Install(_)))));
+    assert!(
+        !said
+            .iter()
+            .any(|output| matches!(output, Output::Apply(Work::Install(_))))
+    );
     let consensus = core.node.consensus();
-    assert_eq!((consensus.commit(), consensus.log().first(), consensus.log().last()), (6, 1, 8));
+    assert_eq!(
+        (
+            consensus.commit(),
+            consensus.log().first(),
+            consensus.log().last()
+        ),
+        (6, 1, 8)
+    );
     assert_eq!(core.node.counters().snapshots_outdated, 1);
 }
 
@@ -87,7 +120,13 @@ fn a_node_that_is_elected_while_its_snapshot_is_checked_does_not_install_it() {
     core.outputs();
     core.seal_snapshot(90);
     assert!(core.node.consensus().is_leader());
-    assert_eq!((core.node.counters().snapshots_installed, core.node.counters().snapshots_outdated), (0, 1));
+    assert_eq!(
+        (
+            core.node.counters().snapshots_installed,
+            core.node.counters().snapshots_outdated
+        ),
+        (0, 1)
+    );
 }
 
 /// The majority runs another build, so this node may have the last correct state.
@@ -96,7 +135,10 @@ fn a_snapshot_does_not_replace_a_state_whose_repair_is_held() {
     let mut core = Core::new(&[1], 2);
     core.diverge_from_build(7);
     core.seal_snapshot(6);
-    assert_eq!((core.node.diverged_at(), core.node.consensus().log().last()), (Some(1), 1));
+    assert_eq!(
+        (core.node.diverged_at(), core.node.consensus().log().last()),
+        (Some(1), 1)
+    );
     assert_eq!(core.node.counters().snapshots_outdated, 1);
 }
 
@@ -109,8 +151,19 @@ fn a_chunk_is_not_sent_if_the_state_has_diverged_while_it_was_read() {
     let chunk = core.snapshot_store.read(info.id, 0).unwrap().unwrap();
 
     core.diverge_from_build(0);
-    core.node.handle_snapshot_store(core.now, SnapshotStoreEvent::Read { to: Reader::Peer(NodeId(3)), info, chunk });
-    assert!(core.sent().iter().any(|(_, message)| matches!(message, Message::SnapshotMissing(_))));
+    core.node.handle_snapshot_store(
+        core.now,
+        SnapshotStoreEvent::Read {
+            to: Reader::Peer(NodeId(3)),
+            info,
+            chunk,
+        },
+    );
+    assert!(
+        core.sent()
+            .iter()
+            .any(|(_, message)| matches!(message, Message::SnapshotMissing(_)))
+    );
     assert_eq!(core.node.counters().snapshot_chunks_sent, 0);
 }
 
@@ -118,17 +171,50 @@ fn a_chunk_is_not_sent_if_the_state_has_diverged_while_it_was_read() {
 /// again, they would be executed twice.
 #[test]
 fn requests_from_before_a_restart_are_not_ordered_again_after_a_snapshot() {
-    let head = RequestHead { client: SESSIONLESS, rid: 5, identity: Digest(5), body_len: 1, ..RequestHead::NONE };
-    let entry = Entry { kind: EntryKind::Request, request: head, ..Entry::term_start() };
-    let old = StoredRecord { term: 1, entry: entry.to_bytes(), body: Bytes::from_static(b"x") };
-    let hard_state = HardState { term: 2, vote: None };
-    let node = restarted(config(group()), Stored { hard_state, ..Stored::default() }, (0, 0), vec![old; 3]).unwrap();
-    let mut core = Core { node, snapshot_store: MemorySnapshotStore::new(), now: Instant::ZERO };
+    let head = RequestHead {
+        client: SESSIONLESS,
+        rid: 5,
+        identity: Digest(5),
+        body_len: 1,
+        ..RequestHead::NONE
+    };
+    let entry = Entry {
+        kind: EntryKind::Request,
+        request: head,
+        ..Entry::term_start()
+    };
+    let old = StoredRecord {
+        term: 1,
+        entry: entry.to_bytes(),
+        body: Bytes::from_static(b"x"),
+    };
+    let hard_state = HardState {
+        term: 2,
+        vote: None,
+    };
+    let node = restarted(
+        config(group()),
+        Stored {
+            hard_state,
+            ..Stored::default()
+        },
+        (0, 0),
+        vec![old; 3],
+    )
+    .unwrap();
+    let mut core = Core {
+        node,
+        snapshot_store: MemorySnapshotStore::new(),
+        now: Instant::ZERO,
+    };
     core.hear_heartbeat(2);
     let (info, mut giving) = snapshot(6, 2, 2);
     core.hear_behind(6);
     core.transfer(3, info, &mut giving);
-    assert_eq!((core.node.consensus().commit(), core.node.unordered().len()), (6, 0));
+    assert_eq!(
+        (core.node.consensus().commit(), core.node.unordered().len()),
+        (6, 0)
+    );
 }
 
 /// If one snapshot followed the other, a slow applier would never execute an entry, and a snapshot
@@ -140,9 +226,14 @@ fn the_next_transfer_waits_until_the_last_snapshot_is_installed() {
     core.hear_behind(6);
     core.transfer(3, info, &mut giving);
     core.hear_behind(90);
-    let asks = |core: &mut Core| core.sent().iter().any(|(_, message)| matches!(message, Message::SnapshotFetch(_)));
+    let asks = |core: &mut Core| {
+        core.sent()
+            .iter()
+            .any(|(_, message)| matches!(message, Message::SnapshotFetch(_)))
+    };
     assert!(!asks(&mut core));
-    core.node.handle_snapshot_store(core.now, SnapshotStoreEvent::Installed(info));
+    core.node
+        .handle_snapshot_store(core.now, SnapshotStoreEvent::Installed(info));
     core.hear_behind(90);
     assert!(asks(&mut core));
 }
@@ -160,8 +251,16 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
     }
     for _ in 0..100 {
         for output in core.outputs() {
-            let Output::SnapshotStore(work) = output else { continue };
-            match carry_out(&mut core.snapshot_store, (&mut MemoryJournal::default(), None), work).unwrap() {
+            let Output::SnapshotStore(work) = output else {
+                continue;
+            };
+            match carry_out(
+                &mut core.snapshot_store,
+                (&mut MemoryJournal::default(), None),
+                work,
+            )
+            .unwrap()
+            {
                 Some(sealed @ SnapshotStoreEvent::Sealed { .. }) => held.push(sealed),
                 Some(event) => core.node.handle_snapshot_store(core.now, event),
                 None => {}
@@ -169,20 +268,43 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
         }
     }
     // In the meantime the node has caught up by Appends. It learns of both before it settles.
-    let item = || AppendEntry { entry: Entry::term_start(), body: None };
+    let item = || AppendEntry {
+        entry: Entry::term_start(),
+        body: None,
+    };
     let entries = AppendEntries((0..4).map(|_| item()).collect());
-    let append = Append { prev: 3, prev_term: 1, commit: 0, persisted: 0, arm: 0, entries_term: 2, entries };
+    let append = Append {
+        prev: 3,
+        prev_term: 1,
+        commit: 0,
+        persisted: 0,
+        arm: 0,
+        entries_term: 2,
+        entries,
+    };
     core.receive(2, 2, &Message::Append(append));
     core.node.handle_snapshot_store(core.now, held.remove(0));
     let batches = |core: &mut Core| -> Vec<Persist> {
         let said = core.outputs().into_iter();
-        said.filter_map(|output| if let Output::Persist(batch) = output { Some(batch) } else { None }).collect()
+        said.filter_map(|output| {
+            if let Output::Persist(batch) = output {
+                Some(batch)
+            } else {
+                None
+            }
+        })
+        .collect()
     };
     let first = batches(&mut core);
     assert_eq!((first[0].first, first[0].compacted), (4, None));
     core.node.handle_persisted(core.now, first[0].number);
     let later = batches(&mut core);
-    assert!(later.iter().any(|batch| batch.compacted == Some((6, 2)) && batch.records.is_empty()), "{later:?}");
+    assert!(
+        later
+            .iter()
+            .any(|batch| batch.compacted == Some((6, 2)) && batch.records.is_empty()),
+        "{later:?}"
+    );
 }
 
 /// A member that was paused acknowledges to a node that no longer leads. That node has never heard
@@ -206,12 +328,31 @@ fn a_damaged_chunk_is_dropped_and_can_arrive_again() {
     let chunk = giving.read(info.id, 0).unwrap().unwrap();
     let mut bytes = chunk.bytes.to_vec();
     bytes[9] ^= 4;
-    let damaged = crate::snapshot::Chunk { bytes: bytes.into(), ..chunk.clone() };
-    core.receive(3, 2, &Message::SnapshotChunk(SnapshotChunk { info, chunk: damaged }));
-    assert!(!core.outputs().iter().any(|output| matches!(output, Output::SnapshotStore(_))));
+    let damaged = crate::snapshot::Chunk {
+        bytes: bytes.into(),
+        ..chunk.clone()
+    };
+    core.receive(
+        3,
+        2,
+        &Message::SnapshotChunk(SnapshotChunk {
+            info,
+            chunk: damaged,
+        }),
+    );
+    assert!(
+        !core
+            .outputs()
+            .iter()
+            .any(|output| matches!(output, Output::SnapshotStore(_)))
+    );
     assert_eq!(core.node.counters().snapshot_chunks_ignored_damaged, 1);
     core.receive(3, 2, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
-    assert!(core.outputs().iter().any(|output| matches!(output, Output::SnapshotStore(SnapshotStoreWork::Receive(_)))));
+    assert!(
+        core.outputs()
+            .iter()
+            .any(|output| matches!(output, Output::SnapshotStore(SnapshotStoreWork::Receive(_))))
+    );
 }
 
 /// With a window of three chunks, at most three are asked for at once.
@@ -221,7 +362,8 @@ fn the_window_is_never_exceeded_and_a_silent_source_is_replaced() {
     config.limits.snapshots.chunks_in_flight_max = 3;
     let mut core = Core::following(config, &[1], 2);
     core.hear_behind(6);
-    let (mut asked, mut to) = (Vec::new(), Vec::new());
+    let mut asked = Vec::new();
+    let mut to = Vec::new();
     for _ in 0..400 {
         for (node, message) in core.sent() {
             if let Message::SnapshotFetch(SnapshotFetch { count, .. }) = message {
@@ -233,7 +375,11 @@ fn the_window_is_never_exceeded_and_a_silent_source_is_replaced() {
         core.node.handle_timeout(core.now);
     }
     assert!(asked.iter().all(|count| *count <= 3), "{asked:?}");
-    assert_eq!(to[..5], [NodeId(3); 5], "five attempts with the follower first; the leader comes last");
+    assert_eq!(
+        to[..5],
+        [NodeId(3); 5],
+        "five attempts with the follower first; the leader comes last"
+    );
     assert!(to.contains(&NodeId(2)), "{to:?}");
     assert!(core.node.counters().snapshot_sources_changed > 1);
 }
@@ -250,10 +396,13 @@ fn a_new_leader_may_accept_an_older_snapshot() {
     core.outputs();
     core.now += std::time::Duration::from_secs(2);
     core.node.handle_timeout(core.now);
-    let fetches = core.sent().into_iter().filter_map(|(_, message)| match message {
-        Message::SnapshotFetch(fetch) => Some(fetch.min),
-        _ => None,
-    });
+    let fetches = core
+        .sent()
+        .into_iter()
+        .filter_map(|(_, message)| match message {
+            Message::SnapshotFetch(fetch) => Some(fetch.min),
+            _ => None,
+        });
     assert_eq!(fetches.collect::<Vec<_>>(), [6]);
 }
 
@@ -264,17 +413,48 @@ fn a_leader_counts_an_installed_snapshot_only_if_its_log_has_the_last_entry() {
     assert!(core.node.consensus().is_leader());
     let matched = |core: &Core| core.node.status(core.now).peers[0].matched;
     core.receive(2, 2, &Message::Installed(Installed { index: 2, term: 7 }));
-    assert_eq!((matched(&core), core.node.counters().snapshot_reports_ignored), (0, 1));
-    core.receive(2, 2, &Message::Installed(Installed { index: 900, term: 2 }));
-    assert_eq!((matched(&core), core.node.counters().snapshot_reports_ignored), (0, 2));
+    assert_eq!(
+        (
+            matched(&core),
+            core.node.counters().snapshot_reports_ignored
+        ),
+        (0, 1)
+    );
+    core.receive(
+        2,
+        2,
+        &Message::Installed(Installed {
+            index: 900,
+            term: 2,
+        }),
+    );
+    assert_eq!(
+        (
+            matched(&core),
+            core.node.counters().snapshot_reports_ignored
+        ),
+        (0, 2)
+    );
     core.receive(2, 2, &Message::Installed(Installed { index: 2, term: 1 }));
-    assert_eq!((matched(&core), core.node.counters().snapshot_reports_ignored), (2, 2));
+    assert_eq!(
+        (
+            matched(&core),
+            core.node.counters().snapshot_reports_ignored
+        ),
+        (2, 2)
+    );
 }
 
 #[test]
 fn a_leader_steps_down_for_a_damaged_member_of_a_later_term() {
     let mut core = Core::leading_a_learner(&[1]);
-    let fetch = Message::RepairFetch(RepairFetch { poll: 0, index: 9, term: 1, offset: 0, ends_snapshot: false });
+    let fetch = Message::RepairFetch(RepairFetch {
+        poll: 0,
+        index: 9,
+        term: 1,
+        offset: 0,
+        ends_snapshot: false,
+    });
     for (term, leads) in [(2, true), (3, false)] {
         core.receive(2, term, &fetch);
         assert_eq!(core.node.consensus().is_leader(), leads);
@@ -284,7 +464,11 @@ fn a_leader_steps_down_for_a_damaged_member_of_a_later_term() {
 #[test]
 fn a_leader_ignores_and_counts_an_append_of_its_own_term() {
     let mut core = Core::leading_a_learner(&[1]);
-    let rival = Append { prev_term: 2, entries_term: 2, ..append(2, blanks(1)) };
+    let rival = Append {
+        prev_term: 2,
+        entries_term: 2,
+        ..append(2, blanks(1))
+    };
     core.receive(2, 2, &Message::Append(rival));
     assert!(core.node.consensus().is_leader());
     assert_eq!(core.node.consensus().log().last(), 2);
@@ -299,17 +483,40 @@ fn a_fetched_sessionless_write_is_not_ordered_twice() {
         let mut core = Core::leading_a_learner(&[1]);
         let parts = &mut core.node.parts;
         let body = Bytes::from_static(b"write");
-        let mut head = RequestHead { client: SESSIONLESS, rid: 5, body_len: 5, ..RequestHead::NONE };
+        let mut head = RequestHead {
+            client: SESSIONLESS,
+            rid: 5,
+            body_len: 5,
+            ..RequestHead::NONE
+        };
         head.identity = parts.bodies.identity_of(&head, &body);
         if was_ordered {
             let mut in_snapshot = SessionlessDedup::new(parts.config.limits.plain);
             in_snapshot.remember(core.now, SESSIONLESS, head.identity);
-            parts.bodies.restore(core.now, in_snapshot, std::iter::empty(), &mut parts.out);
+            parts
+                .bodies
+                .restore(core.now, in_snapshot, std::iter::empty(), &mut parts.out);
         }
 
-        core.receive(2, 2, &Message::ForwardIds(ForwardIds { identities: vec![head.identity] }));
-        core.receive(2, 2, &Message::Bodies(Bodies { found: vec![Piece::of(head, &body, 0)], missing: Vec::new() }));
-        assert_eq!((core.node.counters().bodies_fetched, core.node.pending()), (1, pending));
+        core.receive(
+            2,
+            2,
+            &Message::ForwardIds(ForwardIds {
+                identities: vec![head.identity],
+            }),
+        );
+        core.receive(
+            2,
+            2,
+            &Message::Bodies(Bodies {
+                found: vec![Piece::of(head, &body, 0)],
+                missing: Vec::new(),
+            }),
+        );
+        assert_eq!(
+            (core.node.counters().bodies_fetched, core.node.pending()),
+            (1, pending)
+        );
     }
 }
 
@@ -317,10 +524,22 @@ fn a_fetched_sessionless_write_is_not_ordered_twice() {
 fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
     let (info, mut snapshot_store) = snapshot(3, 2, 4);
     let meta = snapshot_store.open(info.id).unwrap().unwrap().meta;
-    let hard_state = HardState { term: 3, vote: Some(member(2)) };
+    let hard_state = HardState {
+        term: 3,
+        vote: Some(member(2)),
+    };
     let restart = |base, terms: &[Term], has_snapshot: bool| {
         let snapshot = has_snapshot.then(|| (info, meta.clone()));
-        restarted(config(group()), Stored { hard_state, snapshot, ..Stored::default() }, base, records(terms))
+        restarted(
+            config(group()),
+            Stored {
+                hard_state,
+                snapshot,
+                ..Stored::default()
+            },
+            base,
+            records(terms),
+        )
     };
     // Entry before the journal, terms of its records, whether there is a snapshot of entry 3; first
     // and last index of the restored log.
@@ -334,8 +553,19 @@ fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
     ] {
         let mut node = restart(base, terms, has_snapshot).unwrap();
         let log = node.consensus().log();
-        assert_eq!((log.first(), log.last()), (first, last), "{base:?} {terms:?}");
-        let expected = if has_snapshot { HardState { term: 4, vote: None } } else { hard_state };
+        assert_eq!(
+            (log.first(), log.last()),
+            (first, last),
+            "{base:?} {terms:?}"
+        );
+        let expected = if has_snapshot {
+            HardState {
+                term: 4,
+                vote: None,
+            }
+        } else {
+            hard_state
+        };
         assert_eq!(
             node.consensus().hard_state(),
             expected,
@@ -350,7 +580,11 @@ fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
     }
     for (base, has_snapshot) in [((1, 1), false), ((4, 2), true)] {
         let node = restart(base, &[2, 3], has_snapshot).unwrap();
-        assert_eq!(node.damaged_at(), Some(base.0), "the snapshot before the journal is lost");
+        assert_eq!(
+            node.damaged_at(),
+            Some(base.0),
+            "the snapshot before the journal is lost"
+        );
     }
 }
 
@@ -361,22 +595,55 @@ fn an_unknown_record_is_no_damage_behind_the_change_to_a_later_format() {
         let mut settings = settings();
         settings.service = settings.service.with_format(format).into();
         let body = settings.emit();
-        let change = StoredRecord { term: 1, entry: Entry::settings(body.len(), Instant::ZERO).to_bytes(), body };
-        let unknown = StoredRecord { term: 1, entry: change.entry.map(|_| 0xff), body: Bytes::new() };
-        let stored = Stored { hard_state: HardState { term: 1, vote: None }, ..Stored::default() };
+        let change = StoredRecord {
+            term: 1,
+            entry: Entry::settings(body.len(), Instant::ZERO).to_bytes(),
+            body,
+        };
+        let unknown = StoredRecord {
+            term: 1,
+            entry: change.entry.map(|_| 0xff),
+            body: Bytes::new(),
+        };
+        let stored = Stored {
+            hard_state: HardState {
+                term: 1,
+                vote: None,
+            },
+            ..Stored::default()
+        };
         restarted(config(group()), stored, (0, 0), vec![change, unknown]).err()
     };
-    assert!(matches!(restart(crate::Format::NEWEST), Some(StorageError::Damaged(_))));
-    assert!(matches!(restart(crate::Format::NEWEST.next()), Some(StorageError::Version { .. })));
+    assert!(matches!(
+        restart(crate::Format::NEWEST),
+        Some(StorageError::Damaged(_))
+    ));
+    assert!(matches!(
+        restart(crate::Format::NEWEST.next()),
+        Some(StorageError::Version { .. })
+    ));
 }
 
 #[test]
 fn an_unreplicated_node_takes_no_snapshot_of_another_node() {
-    let mut core = Core::following(NodeConfig { mode: Mode::Unreplicated, durable: false, ..config(group()) }, &[], 2);
+    let mut core = Core::following(
+        NodeConfig {
+            mode: Mode::Unreplicated,
+            durable: false,
+            ..config(group())
+        },
+        &[],
+        2,
+    );
     let (info, mut giving) = snapshot(6, 2, 2);
     core.hear_behind(6);
     let said = core.transfer(3, info, &mut giving);
-    assert!(!said.iter().any(|output| matches!(output, Output::Apply(Work::Install(_)))), "{said:?}");
+    assert!(
+        !said
+            .iter()
+            .any(|output| matches!(output, Output::Apply(Work::Install(_)))),
+        "{said:?}"
+    );
     assert_eq!(core.node.consensus().leader(), None);
 }
 
@@ -389,12 +656,17 @@ fn restarted(
 ) -> Result<Node, StorageError> {
     let mut journal = MemoryJournal::default();
     journal.put_compacted(base);
-    (base.0 + 1..).zip(records).for_each(|(index, record)| journal.put_record(index, record));
+    (base.0 + 1..)
+        .zip(records)
+        .for_each(|(index, record)| journal.put_record(index, record));
     Node::restart(
         Instant::ZERO,
         config,
         |_, _| Class::Write,
-        Stored { log: journal.terms().clone(), ..stored },
+        Stored {
+            log: journal.terms().clone(),
+            ..stored
+        },
         &mut journal,
     )
 }
@@ -415,9 +687,19 @@ impl Core {
     /// The only voter, which has campaigned for term 2. Node 2 is its learner.
     fn leading_a_learner(terms: &[Term]) -> Self {
         let mut membership = Membership::of_voters([(member(1), addresses(1))]);
-        let learner = Member { role: MemberRole::Learner { promote: false }, addresses: addresses(2) };
+        let learner = Member {
+            role: MemberRole::Learner { promote: false },
+            addresses: addresses(2),
+        };
         membership.members.insert(member(2), learner);
-        let mut core = Self::with(NodeConfig { durable: false, ..config(membership) }, terms, 1);
+        let mut core = Self::with(
+            NodeConfig {
+                durable: false,
+                ..config(membership)
+            },
+            terms,
+            1,
+        );
         core.node.campaign(core.now);
         core
     }
@@ -431,23 +713,49 @@ impl Core {
 
     fn with(config: NodeConfig, terms: &[Term], term: Term) -> Self {
         let hard_state = HardState { term, vote: None };
-        let node = restarted(config, Stored { hard_state, ..Stored::default() }, (0, 0), records(terms)).unwrap();
-        Self { node, snapshot_store: MemorySnapshotStore::new(), now: Instant::ZERO }
+        let node = restarted(
+            config,
+            Stored {
+                hard_state,
+                ..Stored::default()
+            },
+            (0, 0),
+            records(terms),
+        )
+        .unwrap();
+        Self {
+            node,
+            snapshot_store: MemorySnapshotStore::new(),
+            now: Instant::ZERO,
+        }
     }
 
     fn receive(&mut self, from: u16, term: Term, message: &Message) {
         let envelope = Envelope::new(GroupId(1), member(from), from.into(), term);
-        let (kind, extensions) = (MessageType::RaftMessage, Extensions::default());
-        let head = MessageHead { kind, policy: Policy::Fixed, rid: 1, extensions };
+        let kind = MessageType::RaftMessage;
+        let extensions = Extensions::default();
+        let head = MessageHead {
+            kind,
+            policy: Policy::Fixed,
+            rid: 1,
+            extensions,
+        };
         write_packets(&head, &message.emit(&envelope), 60_000, &mut |packet| {
-            self.node.handle_peer_packet(self.now, addresses(from).peers, &packet);
+            self.node
+                .handle_peer_packet(self.now, addresses(from).peers, &packet);
         })
         .unwrap();
     }
 
     /// Node 2 sends a heartbeat as the leader of `term`.
     fn hear_heartbeat(&mut self, term: Term) {
-        let heartbeat = Heartbeat { is_copy: false, is_optional: false, last: 0, commit: 0, time: Instant::ZERO };
+        let heartbeat = Heartbeat {
+            is_copy: false,
+            is_optional: false,
+            last: 0,
+            commit: 0,
+            time: Instant::ZERO,
+        };
         self.receive(2, term, &Message::Heartbeat(heartbeat));
     }
 
@@ -456,21 +764,47 @@ impl Core {
         self.receive(2, 2, &Message::Behind(Behind { min }));
     }
 
-    fn append(&mut self, from: u16, term: Term, (prev, prev_term): (LogIndex, Term), terms: &[Term]) {
-        let item = || AppendEntry { entry: Entry::term_start(), body: None };
+    fn append(
+        &mut self,
+        from: u16,
+        term: Term,
+        (prev, prev_term): (LogIndex, Term),
+        terms: &[Term],
+    ) {
+        let item = || AppendEntry {
+            entry: Entry::term_start(),
+            body: None,
+        };
         let entries = AppendEntries(terms.iter().map(|_| item()).collect());
         let entries_term = terms.first().copied().unwrap_or(prev_term);
-        let append = Append { prev, prev_term, commit: 0, persisted: 0, arm: 0, entries_term, entries };
+        let append = Append {
+            prev,
+            prev_term,
+            commit: 0,
+            persisted: 0,
+            arm: 0,
+            entries_term,
+            entries,
+        };
         self.receive(from, term, &Message::Append(append));
         self.outputs();
     }
 
     /// Nodes 2 and 3, which run `build`, report another hash of entry 1 than this node of build 0.
     fn diverge_from_build(&mut self, build: u64) {
-        let own = StateDigest { index: 1, version: 1, replies: 1, state: None, is_of_tables: false };
+        let own = StateDigest {
+            index: 1,
+            version: 1,
+            replies: 1,
+            state: None,
+            is_of_tables: false,
+        };
         self.node.handle_digest(self.now, own);
 
-        let program = Program { build, ..self.node.parts.config.program() };
+        let program = Program {
+            build,
+            ..self.node.parts.config.program()
+        };
         let other = Message::StateHash(StateDigest { replies: 2, ..own }.comparable(program));
         for from in [2, 3] {
             self.receive(from, 2, &other);
@@ -481,41 +815,69 @@ impl Core {
     fn seal_snapshot(&mut self, index: LogIndex) {
         let (info, mut giving) = snapshot(index, 2, 2);
         let meta = giving.open(info.id).unwrap().map(|opened| opened.meta);
-        self.node.handle_snapshot_store(self.now, SnapshotStoreEvent::Sealed { sealed: Sealed::Whole(info), meta });
+        self.node.handle_snapshot_store(
+            self.now,
+            SnapshotStoreEvent::Sealed {
+                sealed: Sealed::Whole(info),
+                meta,
+            },
+        );
     }
 
     /// All outputs of the node at present.
     fn outputs(&mut self) -> Vec<Output> {
-        let next = || Some(self.node.poll_output(self.now)).filter(|next| !matches!(next, Output::Timeout(..)));
+        let next = || {
+            Some(self.node.poll_output(self.now))
+                .filter(|next| !matches!(next, Output::Timeout(..)))
+        };
         std::iter::from_fn(next).collect()
     }
 
     /// The messages that the node sends at present.
     fn sent(&mut self) -> Vec<(NodeId, Message)> {
-        let sent = self.outputs().into_iter().filter_map(|output| match output {
-            Output::Peers { to: Destination::Peer { node, .. }, packet } => {
-                let body = packet.slice(r2p2::wire::HEADER_LEN..);
-                Some((node, Message::parse(&body).ok()?.1))
-            }
-            _ => None,
-        });
+        let sent = self
+            .outputs()
+            .into_iter()
+            .filter_map(|output| match output {
+                Output::Peers {
+                    to: Destination::Peer { node, .. },
+                    packet,
+                } => {
+                    let body = packet.slice(r2p2::wire::HEADER_LEN..);
+                    Some((node, Message::parse(&body).ok()?.1))
+                }
+                _ => None,
+            });
         sent.collect()
     }
 
     /// Sends the node a complete snapshot from the member `from`, and lets the snapshot store work.
     /// Returns all other outputs.
-    fn transfer(&mut self, from: u16, info: SnapshotInfo, giving: &mut MemorySnapshotStore) -> Vec<Output> {
+    fn transfer(
+        &mut self,
+        from: u16,
+        info: SnapshotInfo,
+        giving: &mut MemorySnapshotStore,
+    ) -> Vec<Output> {
         let mut said = Vec::new();
         for number in 0..info.chunks() {
             let chunk = giving.read(info.id, number).unwrap().unwrap();
-            self.receive(from, 2, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
+            self.receive(
+                from,
+                2,
+                &Message::SnapshotChunk(SnapshotChunk { info, chunk }),
+            );
         }
         for _ in 0..100 {
             for output in self.outputs() {
                 match output {
                     Output::SnapshotStore(work) => {
-                        if let Some(event) =
-                            carry_out(&mut self.snapshot_store, (&mut MemoryJournal::default(), None), work).unwrap()
+                        if let Some(event) = carry_out(
+                            &mut self.snapshot_store,
+                            (&mut MemoryJournal::default(), None),
+                            work,
+                        )
+                        .unwrap()
                         {
                             self.node.handle_snapshot_store(self.now, event);
                         }
@@ -531,20 +893,36 @@ impl Core {
 /// A snapshot that another node has taken in the term `known_in`.
 fn snapshot(index: LogIndex, term: Term, known_in: Term) -> (SnapshotInfo, MemorySnapshotStore) {
     let sessionless = vec![(SESSIONLESS, Digest(77), std::time::Duration::ZERO)];
-    let meta =
-        Meta { index, term, known_in, log_time: Instant::ZERO, membership: group(), settings: settings(), sessionless };
+    let meta = Meta {
+        index,
+        term,
+        known_in,
+        log_time: Instant::ZERO,
+        membership: group(),
+        settings: settings(),
+        sessionless,
+    };
     let mut snapshot_store = MemorySnapshotStore::new();
-    let info = snapshot_store.put(index, term, &meta.emit(), Box::new(vec![7; 30_000])).unwrap();
+    let info = snapshot_store
+        .put(index, term, &meta.emit(), Box::new(vec![7; 30_000]))
+        .unwrap();
     (info, snapshot_store)
 }
 
 fn config(membership: Membership) -> NodeConfig {
-    NodeConfig { durable: true, ..NodeConfig::new(member(1), membership) }
+    NodeConfig {
+        durable: true,
+        ..NodeConfig::new(member(1), membership)
+    }
 }
 
 fn records(terms: &[Term]) -> Vec<StoredRecord> {
     terms
         .iter()
-        .map(|term| StoredRecord { term: *term, entry: Entry::term_start().to_bytes(), body: Bytes::new() })
+        .map(|term| StoredRecord {
+            term: *term,
+            entry: Entry::term_start().to_bytes(),
+            body: Bytes::new(),
+        })
         .collect()
 }

@@ -98,13 +98,23 @@ pub struct Missing {
 impl Missing {
     /// Describes the missing request body of the log entry at `index`.
     pub fn of_entry(head: &RequestHead, index: LogIndex) -> Self {
-        Self { identity: head.identity, index, len: Some(head.body_len as usize), ask_first: None }
+        Self {
+            identity: head.identity,
+            index,
+            len: Some(head.body_len as usize),
+            ask_first: None,
+        }
     }
 
     /// Describes a request body that the leader lacks and has to fetch. The follower `by` has
     /// received the request, and has reported its `identity` to the leader.
     pub fn of_forward_ids(identity: Digest, by: MemberId) -> Self {
-        Self { identity, index: 0, len: None, ask_first: Some(by) }
+        Self {
+            identity,
+            index: 0,
+            len: None,
+            ask_first: Some(by),
+        }
     }
 
     /// The hash that identifies the request whose body is missing.
@@ -221,7 +231,16 @@ impl Fetcher {
 
     /// Records that this node lacks a request body and must fetch it from another node. Returns
     /// false if too many bodies are missing already.
-    pub fn want(&mut self, now: Instant, Missing { identity, index, len, ask_first }: Missing) -> bool {
+    pub fn want(
+        &mut self,
+        now: Instant,
+        Missing {
+            identity,
+            index,
+            len,
+            ask_first,
+        }: Missing,
+    ) -> bool {
         if let Some(wanted) = self.wanted.get_mut(&identity) {
             let waits = self.waiting.remove(&wanted.place()).is_some();
             wanted.index = wanted.index.max(index);
@@ -237,8 +256,18 @@ impl Fetcher {
         self.ticket += 1;
         let due = (now + timeout, self.ticket);
         self.first.insert(due, identity);
-        self.wanted
-            .insert(identity, Wanted { index, due, len, ask_first, holder: None, next: 0, arrived: BTreeMap::new() });
+        self.wanted.insert(
+            identity,
+            Wanted {
+                index,
+                due,
+                len,
+                ask_first,
+                holder: None,
+                next: 0,
+                arrived: BTreeMap::new(),
+            },
+        );
         true
     }
 
@@ -250,10 +279,14 @@ impl Fetcher {
         if self.wanted.is_empty() {
             return false;
         }
-        let Some(wanted) = self.wanted.remove(identity) else { return false };
+        let Some(wanted) = self.wanted.remove(identity) else {
+            return false;
+        };
         self.first.remove(&wanted.due);
         self.waiting.remove(&wanted.place());
-        for question in (0..wanted.next).filter_map(|number| self.questions.remove(&(*identity, number))) {
+        for question in
+            (0..wanted.next).filter_map(|number| self.questions.remove(&(*identity, number)))
+        {
             self.again.remove(&question.due);
             self.flow.forget(question.len);
         }
@@ -263,18 +296,25 @@ impl Fetcher {
     /// Handles a body piece from the node `from`, and adapts the congestion window and that node's
     /// timeout. A body that is now complete is no longer fetched.
     pub fn received(&mut self, now: Instant, from: MemberId, piece: Piece) -> Fetched {
-        let (identity, len) = (piece.head.identity, piece.head.body_len as usize);
-        let Some(wanted) = self.wanted.get(&identity) else { return Fetched::Unwanted };
+        let identity = piece.head.identity;
+        let len = piece.head.body_len as usize;
+        let Some(wanted) = self.wanted.get(&identity) else {
+            return Fetched::Unwanted;
+        };
         if piece.is_whole() {
             self.answered(now, from, (identity, 0));
             self.done(&identity);
             return Fetched::Whole(piece.bytes);
         }
-        let fits = wanted.len.map_or(len <= MESSAGE_LEN_MAX, |wanted| wanted == len);
+        let fits = wanted
+            .len
+            .map_or(len <= MESSAGE_LEN_MAX, |wanted| wanted == len);
         if !(fits && self.answered(now, from, (identity, piece.number))) {
             return Fetched::Unwanted;
         }
-        let Some(wanted) = self.wanted.get_mut(&identity) else { return Fetched::Unwanted };
+        let Some(wanted) = self.wanted.get_mut(&identity) else {
+            return Fetched::Unwanted;
+        };
         if wanted.len.replace(len).is_none() {
             self.waiting.insert(wanted.place(), identity);
         }
@@ -292,15 +332,23 @@ impl Fetcher {
     /// Notes that the node `from` has sent `piece` of a missing request body, and updates the
     /// retransmission timeouts. Returns whether a request for that piece was in flight.
     fn answered(&mut self, now: Instant, from: MemberId, piece: PieceId) -> bool {
-        let Some(question) = self.questions.remove(&piece) else { return false };
+        let Some(question) = self.questions.remove(&piece) else {
+            return false;
+        };
         self.again.remove(&question.due);
-        let mut times = question.asked.iter().filter(|(peer, _)| *peer == from).map(|(_, at)| *at);
+        let mut times = question
+            .asked
+            .iter()
+            .filter(|(peer, _)| *peer == from)
+            .map(|(_, at)| *at);
         let Some((sent, source)) = times.next().zip(self.sources.get_mut(&from)) else {
             self.flow.forget(question.len);
             return true;
         };
         let was_retransmitted = times.next().is_some();
-        source.round_trip.answered(now.since(sent), was_retransmitted);
+        source
+            .round_trip
+            .answered(now.since(sent), was_retransmitted);
         let queue = if was_retransmitted {
             Queueing::Begun
         } else {
@@ -312,7 +360,10 @@ impl Fetcher {
         // body.
         let due = now + now.since(sent) / 4;
         for (id, earlier) in self.questions.range_mut((piece.0, 0)..piece) {
-            let is_overtaken = earlier.asked.last().is_some_and(|(peer, at)| *peer == from && *at <= sent);
+            let is_overtaken = earlier
+                .asked
+                .last()
+                .is_some_and(|(peer, at)| *peer == from && *at <= sent);
             if is_overtaken && due < earlier.due.0 {
                 self.again.remove(&earlier.due);
                 self.ticket += 1;
@@ -325,11 +376,17 @@ impl Fetcher {
         // The path works again, so the other pieces of the body do not wait out the backoff of an
         // outage. They count as asked for twice, which still tells that a reply is ambiguous.
         let slowness = self.wanted.get(&piece.0).map_or(1, Wanted::slowness);
-        let timeout = self.limits.retry(1).saturating_mul(slowness).max(source.round_trip.timeout());
+        let timeout = self
+            .limits
+            .retry(1)
+            .saturating_mul(slowness)
+            .max(source.round_trip.timeout());
         for (id, other) in self.questions.range_mut((piece.0, 0)..=(piece.0, u32::MAX)) {
             // Fewer requests are usual if the nearest node lacks the body, or the round trip is
             // long.
-            let [_, _, _, _, .., (_, last)] = other.asked[..] else { continue };
+            let [_, _, _, _, .., (_, last)] = other.asked[..] else {
+                continue;
+            };
             other.asked.drain(..other.asked.len() - 2);
             self.again.remove(&other.due);
             self.ticket += 1;
@@ -346,7 +403,9 @@ impl Fetcher {
     /// A leader abandons the fetch if `from` is the follower that told it about the request in a
     /// ForwardIds message. Any follower that still has the request will report it again.
     pub fn not_there(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
-        let Some(wanted) = self.wanted.get_mut(identity) else { return false };
+        let Some(wanted) = self.wanted.get_mut(identity) else {
+            return false;
+        };
         if wanted.ask_first == Some(from) {
             return self.done(identity);
         }
@@ -355,8 +414,13 @@ impl Fetcher {
             source.passed_over_until = now + PASSED_OVER_FOR;
         }
         let is_long = wanted.slowness() > 1;
-        for (piece, question) in self.questions.range_mut((*identity, 0)..=(*identity, u32::MAX)) {
-            if question.asked.last().is_none_or(|(peer, _)| *peer != from) || question.timeout.take().is_none() {
+        for (piece, question) in self
+            .questions
+            .range_mut((*identity, 0)..=(*identity, u32::MAX))
+        {
+            if question.asked.last().is_none_or(|(peer, _)| *peer != from)
+                || question.timeout.take().is_none()
+            {
                 continue;
             }
             // Only in the first three rounds. If no node seems to have the body, the retry timeout
@@ -381,7 +445,8 @@ impl Fetcher {
 
     /// Stops fetching all bodies.
     pub fn clear(&mut self) {
-        self.flow.forget(self.questions.values().map(|question| question.len).sum());
+        self.flow
+            .forget(self.questions.values().map(|question| question.len).sum());
         self.wanted.clear();
         self.first.clear();
         self.waiting.clear();
@@ -393,8 +458,14 @@ impl Fetcher {
     pub fn next_due(&self) -> Option<Instant> {
         let again = self.again.first_key_value().map(|((at, _), _)| *at);
         let first = self.first.first_key_value().map(|((at, _), _)| *at);
-        let waiting = self.waiting.first_key_value().and_then(|(_, identity)| self.wanted.get(identity));
-        let new = first.into_iter().chain(waiting.map(|wanted| wanted.due.0)).filter(|_| self.has_room());
+        let waiting = self
+            .waiting
+            .first_key_value()
+            .and_then(|(_, identity)| self.wanted.get(identity));
+        let new = first
+            .into_iter()
+            .chain(waiting.map(|wanted| wanted.due.0))
+            .filter(|_| self.has_room());
         again.into_iter().chain(new).min()
     }
 
@@ -413,14 +484,22 @@ impl Fetcher {
         // All first requests of a round go to the same peer, which makes one Fetch and one reply
         // instead of many.
         let offset = self.draw_near(now, peers);
-        while let Some(first) = self.first.first_entry().filter(|first| first.key().0 <= now) {
+        while let Some(first) = self
+            .first
+            .first_entry()
+            .filter(|first| first.key().0 <= now)
+        {
             let identity = first.remove();
             if let Some(wanted) = self.wanted.get(&identity) {
                 self.waiting.insert(wanted.place(), identity);
             }
         }
         while let Some(id @ (identity, piece)) = self.pop_due(now) {
-            let Some((wanted, question)) = self.wanted.get_mut(&identity).zip(self.questions.get_mut(&id)) else {
+            let Some((wanted, question)) = self
+                .wanted
+                .get_mut(&identity)
+                .zip(self.questions.get_mut(&id))
+            else {
                 continue;
             };
             let last = question.asked.last().copied();
@@ -430,7 +509,11 @@ impl Fetcher {
                 source.round_trip.timed_out(timeout);
                 // A timeout from before the first reply may be shorter than the round trip. Taken
                 // for a loss, it would end the doubling of the window.
-                if source.delay.base().is_some_and(|base| now.since(sent) > base) {
+                if source
+                    .delay
+                    .base()
+                    .is_some_and(|base| now.since(sent) > base)
+                {
                     self.flow.lost(now, sent, question.len);
                 }
             }
@@ -439,24 +522,41 @@ impl Fetcher {
                 continue;
             }
             // A holder that has sent nothing during a whole timeout may have failed.
-            wanted.holder.take_if(|(holder, heard)| last.is_some_and(|(peer, sent)| peer == *holder && *heard <= sent));
-            let known = wanted.ask_first.filter(|_| last.is_none()).or(wanted.holder.map(|(holder, _)| holder));
+            wanted.holder.take_if(|(holder, heard)| {
+                last.is_some_and(|(peer, sent)| peer == *holder && *heard <= sent)
+            });
+            let known = wanted
+                .ask_first
+                .filter(|_| last.is_none())
+                .or(wanted.holder.map(|(holder, _)| holder));
             let peer = match known {
                 Some(peer) if peers.contains(&peer) => peer,
                 _ => next_peer(peers, offset, last.map(|(peer, _)| peer)),
             };
-            let timeout = self.sources.get(&peer).map_or(self.limits.retry_min, |source| source.round_trip.timeout());
-            let retry = self.limits.retry(question.asked.len()).saturating_mul(wanted.slowness()).max(timeout);
+            let timeout = self
+                .sources
+                .get(&peer)
+                .map_or(self.limits.retry_min, |source| source.round_trip.timeout());
+            let retry = self
+                .limits
+                .retry(question.asked.len())
+                .saturating_mul(wanted.slowness())
+                .max(timeout);
             question.asked.push((peer, now));
             question.timeout = Some(timeout);
-            requests.entry(peer).or_default().push(FetchItem { index: wanted.index, identity, piece });
+            requests.entry(peer).or_default().push(FetchItem {
+                index: wanted.index,
+                identity,
+                piece,
+            });
             let jitter = retry.mul_f64(self.rng.random_range(0.0..0.5));
             self.ticket += 1;
             question.due = (now + retry + jitter, self.ticket);
             self.again.insert(question.due, id);
         }
         let fetches = requests.into_iter().flat_map(|(peer, items)| {
-            let chunks: Vec<Vec<FetchItem>> = items.chunks(ITEMS_MAX).map(<[FetchItem]>::to_vec).collect();
+            let chunks: Vec<Vec<FetchItem>> =
+                items.chunks(ITEMS_MAX).map(<[FetchItem]>::to_vec).collect();
             chunks.into_iter().map(move |items| (peer, Fetch { items }))
         });
         fetches.collect()
@@ -467,7 +567,11 @@ impl Fetcher {
     /// recently lacked a requested body. Also drops the round-trip estimates of all nodes that are
     /// not in `peers`.
     fn draw_near(&mut self, now: Instant, peers: &[MemberId]) -> usize {
-        let FetchLimits { retry_min, retry_max, .. } = self.limits;
+        let FetchLimits {
+            retry_min,
+            retry_max,
+            ..
+        } = self.limits;
         self.sources.retain(|member, _| peers.contains(member));
         let new = || Source {
             round_trip: RoundTrip::new(retry_min, retry_min, retry_max),
@@ -480,7 +584,9 @@ impl Fetcher {
         };
         let ranks: Vec<(bool, Duration)> = peers.iter().map(rank).collect();
         let (lacks, least) = ranks.iter().copied().min().unwrap_or_default();
-        let near: Vec<usize> = (0..peers.len()).filter(|at| ranks[*at] <= (lacks, least + least / 2)).collect();
+        let near: Vec<usize> = (0..peers.len())
+            .filter(|at| ranks[*at] <= (lacks, least + least / 2))
+            .collect();
         near[self.rng.random_range(0..near.len())]
     }
 
@@ -506,7 +612,10 @@ impl Fetcher {
         let is_sound = |(id, question): (&PieceId, &Question)| {
             self.wanted.contains_key(&id.0) && self.again.get(&question.due) == Some(id)
         };
-        invariant!(self.questions.iter().all(is_sound), "a piece in flight is not missing, or has no timeout");
+        invariant!(
+            self.questions.iter().all(is_sound),
+            "a piece in flight is not missing, or has no timeout"
+        );
         Ok(())
     }
 
@@ -518,19 +627,29 @@ impl Fetcher {
 
     /// Returns the next piece to request: one whose timeout has passed, or else a new one.
     fn pop_due(&mut self, now: Instant) -> Option<PieceId> {
-        if let Some(again) = self.again.first_entry().filter(|again| again.key().0 <= now) {
+        if let Some(again) = self
+            .again
+            .first_entry()
+            .filter(|again| again.key().0 <= now)
+        {
             return Some(again.remove());
         }
         let has_room = self.has_room();
         let first = self.waiting.first_entry().filter(|_| has_room)?;
         let identity = *first.get();
         let wanted = self.wanted.get_mut(&identity)?;
-        let (id, len) = ((identity, wanted.next), Piece::range(wanted.len.unwrap_or(ASSUMED_LEN), wanted.next).len());
+        let id = (identity, wanted.next);
+        let len = Piece::range(wanted.len.unwrap_or(ASSUMED_LEN), wanted.next).len();
         wanted.next += 1;
         if wanted.next as usize >= wanted.pieces() {
             first.remove();
         }
-        let question = Question { due: (now, 0), len: HEAD_LEN + len, asked: Vec::new(), timeout: None };
+        let question = Question {
+            due: (now, 0),
+            len: HEAD_LEN + len,
+            asked: Vec::new(),
+            timeout: None,
+        };
         self.flow.sent(now, question.len);
         self.questions.insert(id, question);
         Some(id)
@@ -559,7 +678,10 @@ impl Wanted {
     /// Sort key among the bodies that wait to be requested: by log index, and after all others if
     /// the index is unknown.
     fn place(&self) -> (LogIndex, u64) {
-        (self.index.checked_sub(1).unwrap_or(LogIndex::MAX), self.due.1)
+        (
+            self.index.checked_sub(1).unwrap_or(LogIndex::MAX),
+            self.due.1,
+        )
     }
 }
 
@@ -595,7 +717,14 @@ mod tests {
         assert_eq!(due, Instant::ZERO + FetchLimits::default().timeout);
         let first = fetcher.ask(due, &peers());
         assert_eq!(first.len(), 1);
-        assert_eq!(first[0].1.items, [FetchItem { index: 9, identity: Digest(1), piece: 0 }]);
+        assert_eq!(
+            first[0].1.items,
+            [FetchItem {
+                index: 9,
+                identity: Digest(1),
+                piece: 0
+            }]
+        );
         let due = fetcher.next_due().unwrap();
         let second = fetcher.ask(due, &peers());
         assert_ne!(first[0].0, second[0].0);
@@ -616,49 +745,97 @@ mod tests {
 
     #[test]
     fn a_body_of_a_forwarded_id_is_put_together_from_pieces_in_any_order() {
-        let (mut fetcher, now, peer) = (Fetcher::new(FetchLimits::default(), 1), Instant::ZERO, peers()[1]);
+        let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
+        let now = Instant::ZERO;
+        let peer = peers()[1];
         let body: Bytes = (0..2 * PIECE_LEN + 1).map(|at| (at % 251) as u8).collect();
-        let head = RequestHead { identity: Digest(1), body_len: body.len() as u32, ..RequestHead::NONE };
+        let head = RequestHead {
+            identity: Digest(1),
+            body_len: body.len() as u32,
+            ..RequestHead::NONE
+        };
         fetcher.want(now, Missing::of_forward_ids(Digest(1), peer));
         let mut exchange = |numbers: &[u32]| {
-            let asked = fetcher.ask(now, &peers()).into_iter().flat_map(|(_, fetch)| fetch.items);
-            let results = numbers.iter().map(|number| fetcher.received(now, peer, Piece::of(head, &body, *number)));
-            (asked.map(|item| item.piece).collect::<Vec<_>>(), results.collect::<Vec<_>>())
+            let asked = fetcher
+                .ask(now, &peers())
+                .into_iter()
+                .flat_map(|(_, fetch)| fetch.items);
+            let results = numbers
+                .iter()
+                .map(|number| fetcher.received(now, peer, Piece::of(head, &body, *number)));
+            (
+                asked.map(|item| item.piece).collect::<Vec<_>>(),
+                results.collect::<Vec<_>>(),
+            )
         };
-        assert_eq!(exchange(&[1, 0]), (vec![0], vec![Fetched::Unwanted, Fetched::Part]));
-        let results = vec![Fetched::Part, Fetched::Unwanted, Fetched::Unwanted, Fetched::Whole(body.clone())];
+        assert_eq!(
+            exchange(&[1, 0]),
+            (vec![0], vec![Fetched::Unwanted, Fetched::Part])
+        );
+        let results = vec![
+            Fetched::Part,
+            Fetched::Unwanted,
+            Fetched::Unwanted,
+            Fetched::Whole(body.clone()),
+        ];
         assert_eq!(exchange(&[2, 2, 3, 1]), (vec![1, 2], results));
         assert_eq!((fetcher.len(), fetcher.in_flight()), (0, 0));
     }
 
     #[test]
     fn an_overtaken_piece_is_asked_for_again_without_its_timeout() {
-        let (mut fetcher, peer) = (Fetcher::new(FetchLimits::default(), 1), &peers()[..1]);
+        let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
+        let peer = &peers()[..1];
         let body = Bytes::from(vec![0; 16 * PIECE_LEN]);
-        let head = RequestHead { identity: Digest(1), body_len: body.len() as u32, ..RequestHead::NONE };
+        let head = RequestHead {
+            identity: Digest(1),
+            body_len: body.len() as u32,
+            ..RequestHead::NONE
+        };
         fetcher.want(Instant::ZERO, Missing::of_entry(&head, 1));
-        let (asked, round_trip) = (fetcher.next_due().unwrap(), Duration::from_millis(8));
+        let asked = fetcher.next_due().unwrap();
+        let round_trip = Duration::from_millis(8);
         assert!(fetcher.ask(asked, peer)[0].1.items.len() > 1);
         fetcher.received(asked + round_trip, peer[0], Piece::of(head, &body, 1));
         let mut asks_for_first = |at| {
-            let mut items = fetcher.ask(at, peer).into_iter().flat_map(|(_, fetch)| fetch.items);
+            let mut items = fetcher
+                .ask(at, peer)
+                .into_iter()
+                .flat_map(|(_, fetch)| fetch.items);
             items.any(|item| item.piece == 0)
         };
-        assert_eq!([round_trip, round_trip * 5 / 4].map(|time| asks_for_first(asked + time)), [false, true]);
+        assert_eq!(
+            [round_trip, round_trip * 5 / 4].map(|time| asks_for_first(asked + time)),
+            [false, true]
+        );
     }
 
     #[test]
     fn the_first_piece_after_an_outage_ends_the_backoff_of_the_others() {
-        let (mut fetcher, peer) = (Fetcher::new(FetchLimits::default(), 1), &peers()[..1]);
+        let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
+        let peer = &peers()[..1];
         let body = Bytes::from(vec![0; 16 * PIECE_LEN]);
-        let head = RequestHead { identity: Digest(1), body_len: body.len() as u32, ..RequestHead::NONE };
+        let head = RequestHead {
+            identity: Digest(1),
+            body_len: body.len() as u32,
+            ..RequestHead::NONE
+        };
         fetcher.want(Instant::ZERO, Missing::of_entry(&head, 1));
         let mut asked = Instant::ZERO;
-        while fetcher.questions.is_empty() || fetcher.questions.values().any(|question| question.asked.len() < 6) {
+        while fetcher.questions.is_empty()
+            || fetcher
+                .questions
+                .values()
+                .any(|question| question.asked.len() < 6)
+        {
             asked = fetcher.next_due().unwrap();
             fetcher.ask(asked, peer);
         }
-        fetcher.received(asked + Duration::from_millis(1), peer[0], Piece::of(head, &body, 0));
+        fetcher.received(
+            asked + Duration::from_millis(1),
+            peer[0],
+            Piece::of(head, &body, 0),
+        );
         let is_soon = |question: &Question| question.due.0 < asked + Duration::from_millis(150);
         assert!(fetcher.in_flight() > 0 && fetcher.questions.values().all(is_soon));
     }
@@ -689,14 +866,24 @@ mod tests {
 
     #[test]
     fn requests_in_flight_at_the_limit_and_one_past_it() {
-        let limits = FetchLimits { in_flight_max: 2, timeout: Duration::ZERO, ..FetchLimits::default() };
+        let limits = FetchLimits {
+            in_flight_max: 2,
+            timeout: Duration::ZERO,
+            ..FetchLimits::default()
+        };
         let mut fetcher = Fetcher::new(limits, 1);
         for id in 1..=3 {
             fetcher.want(Instant::ZERO, missing(id, 0));
         }
-        let asked: usize = fetcher.ask(Instant::ZERO, &peers()).iter().map(|(_, fetch)| fetch.items.len()).sum();
+        let asked: usize = fetcher
+            .ask(Instant::ZERO, &peers())
+            .iter()
+            .map(|(_, fetch)| fetch.items.len())
+            .sum();
         assert_eq!(asked, 2);
-        let retry = fetcher.next_due().expect("a body in flight is requested again although another waits");
+        let retry = fetcher
+            .next_due()
+            .expect("a body in flight is requested again although another waits");
         assert!(retry > Instant::ZERO);
         assert!(!fetcher.ask(retry, &peers()).is_empty());
         fetcher.done(&Digest(1));
@@ -707,7 +894,11 @@ mod tests {
     /// Entries later in the log cannot be accepted before earlier ones.
     #[test]
     fn bodies_are_requested_in_log_order() {
-        let limits = FetchLimits { in_flight_max: 1, timeout: Duration::ZERO, ..FetchLimits::default() };
+        let limits = FetchLimits {
+            in_flight_max: 1,
+            timeout: Duration::ZERO,
+            ..FetchLimits::default()
+        };
         let mut fetcher = Fetcher::new(limits, 1);
         for (id, index) in [(1, 0), (5, 0), (2, 8), (3, 7), (4, 9)] {
             fetcher.want(Instant::ZERO, missing(id, index));
@@ -722,29 +913,50 @@ mod tests {
             fetcher.done(&asked);
             Some(asked.0)
         };
-        assert_eq!([(); 6].map(|()| next()), [Some(3), Some(2), Some(4), Some(1), Some(5), None]);
+        assert_eq!(
+            [(); 6].map(|()| next()),
+            [Some(3), Some(2), Some(4), Some(1), Some(5), None]
+        );
     }
 
     #[test]
     fn a_body_that_no_node_has_is_given_up() {
-        let limits = FetchLimits { in_flight_max: 1, timeout: Duration::ZERO, ..FetchLimits::default() };
+        let limits = FetchLimits {
+            in_flight_max: 1,
+            timeout: Duration::ZERO,
+            ..FetchLimits::default()
+        };
         let mut fetcher = Fetcher::new(limits, 1);
         fetcher.want(Instant::ZERO, missing(1, 0));
         fetcher.want(Instant::ZERO, missing(2, 0));
         let mut asked = Vec::new();
         while let Some(due) = fetcher.next_due() {
-            asked.extend(fetcher.ask(due, &peers()).into_iter().flat_map(|(_, fetch)| fetch.items));
+            asked.extend(
+                fetcher
+                    .ask(due, &peers())
+                    .into_iter()
+                    .flat_map(|(_, fetch)| fetch.items),
+            );
         }
         assert!(fetcher.is_empty());
         for id in [1, 2] {
-            let rounds = asked.iter().filter(|item| item.identity == Digest(id)).count();
+            let rounds = asked
+                .iter()
+                .filter(|item| item.identity == Digest(id))
+                .count();
             assert_eq!(rounds, ROUNDS_MAX);
         }
     }
 
     #[test]
     fn missing_bodies_at_the_limit_and_one_past_it() {
-        let mut fetcher = Fetcher::new(FetchLimits { wanted_max: 2, ..FetchLimits::default() }, 1);
+        let mut fetcher = Fetcher::new(
+            FetchLimits {
+                wanted_max: 2,
+                ..FetchLimits::default()
+            },
+            1,
+        );
         assert!(fetcher.want(Instant::ZERO, missing(1, 0)));
         assert!(fetcher.want(Instant::ZERO, missing(2, 0)));
         assert!(!fetcher.want(Instant::ZERO, missing(3, 0)));
@@ -753,17 +965,35 @@ mod tests {
 
     #[test]
     fn the_window_counts_bytes_and_grows_and_the_timeout_follows_the_round_trip() {
-        let mut fetcher = Fetcher::new(FetchLimits { timeout: Duration::ZERO, ..FetchLimits::default() }, 1);
+        let mut fetcher = Fetcher::new(
+            FetchLimits {
+                timeout: Duration::ZERO,
+                ..FetchLimits::default()
+            },
+            1,
+        );
         (1..200).for_each(|id| {
-            _ = fetcher.want(Instant::ZERO, Missing { len: Some(PIECE_LEN - HEAD_LEN), ..missing(id, id as u64) })
+            _ = fetcher.want(
+                Instant::ZERO,
+                Missing {
+                    len: Some(PIECE_LEN - HEAD_LEN),
+                    ..missing(id, id as u64)
+                },
+            )
         });
-        let (round_trip, peer) = (Duration::from_millis(60), peers()[0]);
+        let round_trip = Duration::from_millis(60);
+        let peer = peers()[0];
         let flights = [0, 1, 2].map(|round| {
             let now = Instant::ZERO + round_trip * round;
-            let items: Vec<FetchItem> =
-                fetcher.ask(now, &[peer]).into_iter().flat_map(|(_, fetch)| fetch.items).collect();
+            let items: Vec<FetchItem> = fetcher
+                .ask(now, &[peer])
+                .into_iter()
+                .flat_map(|(_, fetch)| fetch.items)
+                .collect();
             assert_eq!(fetcher.next_due() > Some(now + round_trip), round > 0);
-            items.iter().for_each(|item| _ = fetcher.received(now + round_trip, peer, whole(item.identity)));
+            items.iter().for_each(|item| {
+                _ = fetcher.received(now + round_trip, peer, whole(item.identity))
+            });
             items.len()
         });
         assert_eq!(flights, [16, 32, 64]);
@@ -771,7 +1001,13 @@ mod tests {
 
     #[test]
     fn a_distant_peer_is_not_asked_first() {
-        let mut fetcher = Fetcher::new(FetchLimits { timeout: Duration::ZERO, ..FetchLimits::default() }, 1);
+        let mut fetcher = Fetcher::new(
+            FetchLimits {
+                timeout: Duration::ZERO,
+                ..FetchLimits::default()
+            },
+            1,
+        );
         let [near, far] = peers();
         fetcher.want(Instant::ZERO, Missing::of_forward_ids(Digest(0), far));
         fetcher.ask(Instant::ZERO, &peers());
@@ -787,20 +1023,29 @@ mod tests {
     /// `answer` gets a node and the number of a piece. It returns whether the node has it, or
     /// `None` for silence.
     fn fetch_long_body(mut answer: impl FnMut(u16, u32) -> Option<bool>) -> bool {
-        let peers: Vec<MemberId> = (2..10).map(|node| MemberId::new(NodeId(node), Incarnation(1))).collect();
+        let peers: Vec<MemberId> = (2..10)
+            .map(|node| MemberId::new(NodeId(node), Incarnation(1)))
+            .collect();
         let body = Bytes::from(vec![7; 64 * PIECE_LEN]);
-        let head = RequestHead { identity: Digest(1), body_len: body.len() as u32, ..RequestHead::NONE };
-        let (mut fetcher, mut now) = (Fetcher::new(FetchLimits::default(), 1), Instant::ZERO);
+        let head = RequestHead {
+            identity: Digest(1),
+            body_len: body.len() as u32,
+            ..RequestHead::NONE
+        };
+        let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
+        let mut now = Instant::ZERO;
         fetcher.want(now, Missing::of_entry(&head, 1));
         while let Some(due) = fetcher.next_due() {
             now = now.max(due);
             for (peer, fetch) in fetcher.ask(now, &peers) {
                 for item in fetch.items {
                     match answer(peer.node().0, item.piece) {
-                        Some(true) => match fetcher.received(now, peer, Piece::of(head, &body, item.piece)) {
-                            Fetched::Whole(whole) => return whole == body,
-                            Fetched::Part | Fetched::Unwanted => {}
-                        },
+                        Some(true) => {
+                            match fetcher.received(now, peer, Piece::of(head, &body, item.piece)) {
+                                Fetched::Whole(whole) => return whole == body,
+                                Fetched::Part | Fetched::Unwanted => {}
+                            }
+                        }
                         Some(false) => _ = fetcher.not_there(now, peer, &item.identity),
                         None => {}
                     }
@@ -811,11 +1056,24 @@ mod tests {
     }
 
     fn missing(id: u128, index: LogIndex) -> Missing {
-        Missing::of_entry(&RequestHead { identity: Digest(id), ..RequestHead::NONE }, index)
+        Missing::of_entry(
+            &RequestHead {
+                identity: Digest(id),
+                ..RequestHead::NONE
+            },
+            index,
+        )
     }
 
     fn whole(identity: Digest) -> Piece {
-        Piece::of(RequestHead { identity, ..RequestHead::NONE }, &Bytes::new(), 0)
+        Piece::of(
+            RequestHead {
+                identity,
+                ..RequestHead::NONE
+            },
+            &Bytes::new(),
+            0,
+        )
     }
 
     fn peers() -> [MemberId; 2] {

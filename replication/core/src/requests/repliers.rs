@@ -150,7 +150,12 @@ impl Queue {
             applied: 0,
             answered_until: Instant::ZERO,
             last_chosen: 0,
-            window: Window::new(WindowLimits { unit: min, initial: min, min, max: queue_max }),
+            window: Window::new(WindowLimits {
+                unit: min,
+                initial: min,
+                min,
+                max: queue_max,
+            }),
             bound: min,
             timed: None,
             reported: 0,
@@ -171,7 +176,11 @@ impl Queue {
     /// Number of the operations that the leader has assigned to this node to answer, and that it
     /// has probably not answered yet.
     fn len(&self, now: Instant) -> usize {
-        if now < self.answered_until { 0 } else { self.operations }
+        if now < self.answered_until {
+            0
+        } else {
+            self.operations
+        }
     }
 
     fn remove(&mut self, owed: Owed) {
@@ -196,13 +205,26 @@ impl Queue {
         }
         let committed = timed.committed.unwrap_or(now);
         // An entry may wait for a sync of the disks that has just begun, and then for its own.
-        let (to_commit, base) = (committed.since(sent), self.commit_delay.base().unwrap_or_default());
+        let to_commit = committed.since(sent);
+        let base = self.commit_delay.base().unwrap_or_default();
         let to_commit = to_commit.saturating_sub(base).max(to_commit.min(base));
         let queue = Queueing::observe(&mut self.commit_delay, now, to_commit);
-        let queue = queue.max(Queueing::observe(&mut self.report_delay, now, now.since(committed)));
+        let queue = queue.max(Queueing::observe(
+            &mut self.report_delay,
+            now,
+            now.since(committed),
+        ));
         self.is_late = now.since(committed) > WORK_MAX;
         let cost = std::mem::take(&mut self.reported).min(self.bound);
-        queue.adapt(&mut self.window, now, InFlight { sent, cost, total: self.bound });
+        queue.adapt(
+            &mut self.window,
+            now,
+            InFlight {
+                sent,
+                cost,
+                total: self.bound,
+            },
+        );
         (self.bound, self.timed) = (self.window.size(), None);
     }
 }
@@ -218,7 +240,10 @@ impl Repliers {
         queue_max: usize,
         seed: u64,
     ) -> Self {
-        let queues = nodes.into_iter().map(|node| Queue::new(node, queue_max)).collect();
+        let queues = nodes
+            .into_iter()
+            .map(|node| Queue::new(node, queue_max))
+            .collect();
         Self {
             choice,
             first: leader,
@@ -275,21 +300,37 @@ impl Repliers {
     ) -> Option<NodeId> {
         let work_max = self.work_max.min(self.queue_max);
         let room = |queue: &Queue| queue.has_room(work_max) && eligible(queue.node);
-        let idle = self.queues.iter().all(|queue| queue.len(now) == 0 || !eligible(queue.node));
-        let run = self.run.filter(|run| !idle && Some(run.client) == writer && run.len < RUN_MAX && now <= run.until);
+        let idle = self
+            .queues
+            .iter()
+            .all(|queue| queue.len(now) == 0 || !eligible(queue.node));
+        let run = self.run.filter(|run| {
+            !idle && Some(run.client) == writer && run.len < RUN_MAX && now <= run.until
+        });
         let picked = match self.choice {
             ReplierChoice::Jbsq => {
-                match run.and_then(|run| self.queues.iter().position(|queue| queue.node == run.node && room(queue))) {
+                match run.and_then(|run| {
+                    self.queues
+                        .iter()
+                        .position(|queue| queue.node == run.node && room(queue))
+                }) {
                     Some(at) => self.queues.get_mut(at),
                     None => self
                         .queues
                         .iter_mut()
                         .filter(|queue| room(queue))
-                        .min_by_key(|queue| (queue.len(now), idle && queue.node != self.first, queue.last_chosen)),
+                        .min_by_key(|queue| {
+                            (
+                                queue.len(now),
+                                idle && queue.node != self.first,
+                                queue.last_chosen,
+                            )
+                        }),
                 }
             }
             ReplierChoice::Random => {
-                let mut able: Vec<&mut Queue> = self.queues.iter_mut().filter(|queue| room(queue)).collect();
+                let mut able: Vec<&mut Queue> =
+                    self.queues.iter_mut().filter(|queue| room(queue)).collect();
                 if able.is_empty() {
                     None
                 } else {
@@ -300,8 +341,16 @@ impl Repliers {
         }?;
         self.chosen += 1;
         picked.last_chosen = self.chosen;
-        let (node, len) = (picked.node, run.filter(|run| run.node == picked.node).map_or(0, |run| run.len));
-        self.run = writer.map(|client| Run { client, node, len: len + 1, until: now + RUN_GAP_MAX });
+        let node = picked.node;
+        let len = run
+            .filter(|run| run.node == picked.node)
+            .map_or(0, |run| run.len);
+        self.run = writer.map(|client| Run {
+            client,
+            node,
+            len: len + 1,
+            until: now + RUN_GAP_MAX,
+        });
         Some(node)
     }
 
@@ -319,8 +368,12 @@ impl Repliers {
     /// follower's link.
     pub fn choose_in_turn(&mut self, eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let work_max = self.work_max.min(self.queue_max);
-        let able = self.queues.iter_mut().filter(|queue| queue.has_room(work_max) && eligible(queue.node));
-        let picked = able.min_by_key(|queue| (queue.is_late && queue.operations > 0, queue.last_chosen))?;
+        let able = self
+            .queues
+            .iter_mut()
+            .filter(|queue| queue.has_room(work_max) && eligible(queue.node));
+        let picked =
+            able.min_by_key(|queue| (queue.is_late && queue.operations > 0, queue.last_chosen))?;
         self.chosen += 1;
         (picked.last_chosen, self.run) = (self.chosen, None);
         Some(picked.node)
@@ -340,11 +393,20 @@ impl Repliers {
             && index > queue.applied
         {
             let weight = operations.min(reads + 1);
-            queue.owed.push_back(Owed { index, operations, weight, has_reads: reads > 0 });
+            queue.owed.push_back(Owed {
+                index,
+                operations,
+                weight,
+                has_reads: reads > 0,
+            });
             queue.answered_until = Instant::ZERO;
             queue.operations += usize::from(operations);
             queue.weight += usize::from(weight);
-            queue.timed.get_or_insert(Timed { index, ordered: None, committed: None });
+            queue.timed.get_or_insert(Timed {
+                index,
+                ordered: None,
+                committed: None,
+            });
         }
     }
 
@@ -361,7 +423,9 @@ impl Repliers {
                 (queue.commit_delay, queue.report_delay) = Default::default();
             }
         }
-        self.queues.iter_mut().for_each(|queue| queue.measure(now, commit));
+        self.queues
+            .iter_mut()
+            .for_each(|queue| queue.measure(now, commit));
     }
 
     /// Sets how many unanswered operations the leader may assign to one node, which must send their
@@ -373,7 +437,10 @@ impl Repliers {
     /// every keep-alive would then take a second.
     #[inline]
     pub fn limit_work(&mut self, capacity: impl FnOnce(Duration) -> usize) {
-        let commit = self.queues.iter().find_map(|queue| queue.commit_delay.base());
+        let commit = self
+            .queues
+            .iter()
+            .find_map(|queue| queue.commit_delay.base());
         self.work_max = capacity(WORK_MAX + commit.unwrap_or_default());
     }
 
@@ -399,8 +466,13 @@ impl Repliers {
     /// busy, and a lone client's next write would always be assigned to another node.
     pub fn acknowledged(&mut self, node: NodeId, matched: LogIndex, due: Instant) {
         let is_first = node == self.first;
-        if let Some(queue) = self.queue(node).filter(|queue| is_first && queue.owed.len() == 1)
-            && queue.owed.front().is_some_and(|owed| owed.index <= matched && !owed.has_reads)
+        if let Some(queue) = self
+            .queue(node)
+            .filter(|queue| is_first && queue.owed.len() == 1)
+            && queue
+                .owed
+                .front()
+                .is_some_and(|owed| owed.index <= matched && !owed.has_reads)
             && queue.answered_until == Instant::ZERO
         {
             queue.answered_until = due;
@@ -411,7 +483,11 @@ impl Repliers {
     pub fn applied(&mut self, now: Instant, node: NodeId, index: LogIndex) {
         if let Some(queue) = self.queue(node) {
             queue.applied = queue.applied.max(index);
-            while let Some(&owed) = queue.owed.front().filter(|owed| owed.index <= queue.applied) {
+            while let Some(&owed) = queue
+                .owed
+                .front()
+                .filter(|owed| owed.index <= queue.applied)
+            {
                 queue.owed.pop_front();
                 queue.remove(owed);
                 queue.reported += usize::from(owed.operations);
@@ -422,7 +498,10 @@ impl Repliers {
 
     /// Number of operations that `node` has yet to answer.
     pub fn owed(&self, node: NodeId) -> usize {
-        self.queues.iter().find(|queue| queue.node == node).map_or(0, |queue| queue.operations)
+        self.queues
+            .iter()
+            .find(|queue| queue.node == node)
+            .map_or(0, |queue| queue.operations)
     }
 
     /// Whether a node other than `me` still has to reply to a client for a log entry after index
@@ -430,9 +509,14 @@ impl Repliers {
     pub fn others_owe(&self, me: NodeId, told: LogIndex, commit: LogIndex) -> bool {
         let owes = |queue: &Queue| {
             let first = queue.owed.partition_point(|owed| owed.index <= told);
-            queue.owed.get(first).is_some_and(|owed| owed.index <= commit)
+            queue
+                .owed
+                .get(first)
+                .is_some_and(|owed| owed.index <= commit)
         };
-        self.queues.iter().any(|queue| queue.node != me && owes(queue))
+        self.queues
+            .iter()
+            .any(|queue| queue.node != me && owes(queue))
     }
 
     fn queue(&mut self, node: NodeId) -> Option<&mut Queue> {
@@ -446,11 +530,15 @@ mod tests {
 
     #[test]
     fn the_writes_of_a_bundle_count_once_for_the_least_size_of_a_queue() {
-        for (reads, queue_max, entries) in [(0, 1024, 32), (7, 1024, 4), (16, 1024, 2), (0, 100, 7)] {
-            let mut repliers = Repliers::new(NodeId(1), [NodeId(1)], ReplierChoice::Jbsq, queue_max, 0);
+        for (reads, queue_max, entries) in [(0, 1024, 32), (7, 1024, 4), (16, 1024, 2), (0, 100, 7)]
+        {
+            let mut repliers =
+                Repliers::new(NodeId(1), [NodeId(1)], ReplierChoice::Jbsq, queue_max, 0);
             let announce = |index: &u64| {
                 let chosen = repliers.choose(Instant::ZERO, None, |_| true);
-                chosen.map(|node| repliers.announce(node, *index, 16, reads)).is_some()
+                chosen
+                    .map(|node| repliers.announce(node, *index, 16, reads))
+                    .is_some()
             };
             assert_eq!((1..).take_while(announce).count(), entries);
         }
@@ -460,7 +548,9 @@ mod tests {
     fn a_bundle_counts_with_all_its_operations_in_a_run() {
         let mut repliers = Repliers::new(NodeId(1), [1, 2].map(NodeId), ReplierChoice::Jbsq, 32, 0);
         let chosen = [(1, 4), (2, 4), (3, 1)].map(|(index, operations)| {
-            let node = repliers.choose(Instant::ZERO, Some(Address::NONE), |_| true).unwrap();
+            let node = repliers
+                .choose(Instant::ZERO, Some(Address::NONE), |_| true)
+                .unwrap();
             repliers.announce(node, index, operations, operations);
             node.0
         });
@@ -469,10 +559,14 @@ mod tests {
 
     #[test]
     fn behind_a_full_link_the_nodes_take_turns_although_their_queues_differ() {
-        let mut repliers = Repliers::new(NodeId(1), [1, 2, 3].map(NodeId), ReplierChoice::Jbsq, 2, 0);
+        let mut repliers =
+            Repliers::new(NodeId(1), [1, 2, 3].map(NodeId), ReplierChoice::Jbsq, 2, 0);
         repliers.announce(NodeId(2), 1, 1, 1);
         repliers.announce(NodeId(3), 2, 2, 2);
-        assert_eq!([(); 4].map(|()| repliers.choose_in_turn(|_| true).unwrap().0), [1, 2, 1, 2]);
+        assert_eq!(
+            [(); 4].map(|()| repliers.choose_in_turn(|_| true).unwrap().0),
+            [1, 2, 1, 2]
+        );
     }
 
     #[test]
@@ -480,7 +574,10 @@ mod tests {
         let mut repliers = jbsq(4);
         repliers.set_first(NodeId(2));
         for index in 1..=3 {
-            assert_eq!(repliers.choose(Instant::ZERO, None, |_| true), Some(NodeId(2)));
+            assert_eq!(
+                repliers.choose(Instant::ZERO, None, |_| true),
+                Some(NodeId(2))
+            );
             repliers.announce(NodeId(2), index, 1, 1);
             repliers.applied(Instant::ZERO, NodeId(2), index);
         }
@@ -489,12 +586,17 @@ mod tests {
     #[test]
     fn an_acknowledged_write_counts_as_answered_until_its_report_is_due() {
         let due = Instant::from_nanos(9);
-        for (reads, matched, now, chosen) in [(0, 1, 8, 2), (0, 1, 9, 1), (0, 0, 8, 1), (1, 1, 8, 1)] {
+        for (reads, matched, now, chosen) in
+            [(0, 1, 8, 2), (0, 1, 9, 1), (0, 0, 8, 1), (1, 1, 8, 1)]
+        {
             let mut repliers = jbsq(4);
             repliers.set_first(NodeId(2));
             repliers.announce(NodeId(2), 1, 1, reads);
             repliers.acknowledged(NodeId(2), matched, due);
-            assert_eq!(repliers.choose(Instant::from_nanos(now), None, |_| true), Some(NodeId(chosen)));
+            assert_eq!(
+                repliers.choose(Instant::from_nanos(now), None, |_| true),
+                Some(NodeId(chosen))
+            );
         }
     }
 
@@ -539,11 +641,21 @@ mod tests {
     fn a_run_ends_when_its_node_is_not_eligible_and_when_all_queues_are_empty() {
         let writer = Some(Address::v4([127, 0, 0, 1].into(), 7));
         let mut repliers = jbsq(2);
-        assert_eq!(repliers.choose(Instant::ZERO, writer, |node| node == NodeId(3)), Some(NodeId(3)));
+        assert_eq!(
+            repliers.choose(Instant::ZERO, writer, |node| node == NodeId(3)),
+            Some(NodeId(3))
+        );
         repliers.announce(NodeId(3), 1, 1, 1);
-        assert_eq!(repliers.choose(Instant::ZERO, writer, |_| true), Some(NodeId(3)));
+        assert_eq!(
+            repliers.choose(Instant::ZERO, writer, |_| true),
+            Some(NodeId(3))
+        );
         repliers.announce(NodeId(3), 2, 1, 1);
-        assert_eq!(repliers.choose(Instant::ZERO, writer, |_| true), Some(NodeId(1)), "the queue of n3 is full");
+        assert_eq!(
+            repliers.choose(Instant::ZERO, writer, |_| true),
+            Some(NodeId(1)),
+            "the queue of n3 is full"
+        );
         repliers.applied(Instant::ZERO, NodeId(3), 2);
         repliers.set_first(NodeId(2));
         assert_eq!(
@@ -558,14 +670,20 @@ mod tests {
         let mut repliers = jbsq(2);
         let only_two = |node| node == NodeId(2);
         for index in [5, 6] {
-            assert_eq!(repliers.choose(Instant::ZERO, None, only_two), Some(NodeId(2)));
+            assert_eq!(
+                repliers.choose(Instant::ZERO, None, only_two),
+                Some(NodeId(2))
+            );
             repliers.announce(NodeId(2), index, 1, 1);
         }
         assert_eq!(repliers.choose(Instant::ZERO, None, only_two), None);
         repliers.applied(Instant::ZERO, NodeId(2), 4);
         assert_eq!(repliers.choose(Instant::ZERO, None, only_two), None);
         repliers.applied(Instant::ZERO, NodeId(2), 5);
-        assert_eq!(repliers.choose(Instant::ZERO, None, only_two), Some(NodeId(2)));
+        assert_eq!(
+            repliers.choose(Instant::ZERO, None, only_two),
+            Some(NodeId(2))
+        );
         assert_eq!(repliers.owed(NodeId(2)), 1);
     }
 
@@ -585,7 +703,12 @@ mod tests {
         let mut repliers = Repliers::new(NodeId(1), nodes, ReplierChoice::Random, 1000, 7);
         let mut counts = [0; 4];
         for _ in 0..300 {
-            counts[usize::from(repliers.choose(Instant::ZERO, None, |node| node != NodeId(3)).unwrap().0)] += 1;
+            counts[usize::from(
+                repliers
+                    .choose(Instant::ZERO, None, |node| node != NodeId(3))
+                    .unwrap()
+                    .0,
+            )] += 1;
         }
         assert!(counts[1] > 100 && counts[2] > 100, "{counts:?}");
         assert_eq!(counts[3], 0);
@@ -594,18 +717,33 @@ mod tests {
     /// Keeps the queue of one node full for 9 s. A commit takes `commit_ms`, and the node executes
     /// `rate` entries in each millisecond. Returns the greatest length of the queue.
     fn longest_queue(queue_max: usize, commit_ms: usize, rate: u64) -> usize {
-        let (mut repliers, node) = (jbsq(queue_max), NodeId(1));
-        let (mut lasts, mut last, mut applied, mut longest) = (Vec::new(), 0, 0, 0);
+        let mut repliers = jbsq(queue_max);
+        let node = NodeId(1);
+        let mut lasts = Vec::new();
+        let mut last = 0;
+        let mut applied = 0;
+        let mut longest = 0;
         for millis in 0..9000usize {
             let commit = millis.checked_sub(commit_ms).map_or(0, |then| lasts[then]);
             applied = commit.min(applied + rate);
-            repliers.applied(Instant::ZERO + Duration::from_millis(millis as u64), node, applied);
-            while repliers.choose(Instant::ZERO, None, |other| other == node).is_some() {
+            repliers.applied(
+                Instant::ZERO + Duration::from_millis(millis as u64),
+                node,
+                applied,
+            );
+            while repliers
+                .choose(Instant::ZERO, None, |other| other == node)
+                .is_some()
+            {
                 last += 1;
                 repliers.announce(node, last, 1, 1);
             }
             lasts.push(last);
-            repliers.measure(Instant::ZERO + Duration::from_millis(millis as u64), commit, 2);
+            repliers.measure(
+                Instant::ZERO + Duration::from_millis(millis as u64),
+                commit,
+                2,
+            );
             longest = longest.max(repliers.owed(node));
         }
         longest
@@ -616,10 +754,20 @@ mod tests {
         assert_eq!(longest_queue(500, 30, 1000), 500);
         // The delay of the shortest queue becomes the base, and the margin above it fits a few
         // more.
-        assert!(longest_queue(500, 1, 1) <= QUEUE_MIN * 3 / 2, "{}", longest_queue(500, 1, 1));
+        assert!(
+            longest_queue(500, 1, 1) <= QUEUE_MIN * 3 / 2,
+            "{}",
+            longest_queue(500, 1, 1)
+        );
     }
 
     fn jbsq(queue_max: usize) -> Repliers {
-        Repliers::new(NodeId(1), [1, 2, 3].map(NodeId), ReplierChoice::Jbsq, queue_max, 1)
+        Repliers::new(
+            NodeId(1),
+            [1, 2, 3].map(NodeId),
+            ReplierChoice::Jbsq,
+            queue_max,
+            1,
+        )
     }
 }

@@ -43,7 +43,11 @@ pub struct SessionlessDedupLimits {
 
 impl Default for SessionlessDedupLimits {
     fn default() -> Self {
-        Self { newer_max: 16_384, age_max: Duration::from_secs(6), count_max: 1 << 20 }
+        Self {
+            newer_max: 16_384,
+            age_max: Duration::from_secs(6),
+            count_max: 1 << 20,
+        }
     }
 }
 
@@ -110,10 +114,12 @@ impl SessionlessDedup {
     pub fn knows(&mut self, now: Instant, client: Address, identity: &Digest) -> bool {
         self.forget(now);
         !mutated!(PlainCopyOrdered)
-            && self
-                .known
-                .get(identity)
-                .is_some_and(|number| guard!("sessionless-copy-already-ordered", self.is_recent(client, *number)))
+            && self.known.get(identity).is_some_and(|number| {
+                guard!(
+                    "sessionless-copy-already-ordered",
+                    self.is_recent(client, *number)
+                )
+            })
     }
 
     /// Notes that this follower has received a read's log entry before the client's own datagram
@@ -133,7 +139,9 @@ impl SessionlessDedup {
     /// Whether this request is a read whose log entry reached this follower before the client's own
     /// datagram, as noted by [`Self::expect_copy`]. Returns true at most once for each noted read.
     pub fn take_expected(&mut self, now: Instant, identity: &Digest) -> bool {
-        self.overtaken.remove(identity).is_some_and(|at| now.since(at) < OVERTAKEN_FOR)
+        self.overtaken
+            .remove(identity)
+            .is_some_and(|at| now.since(at) < OVERTAKEN_FOR)
     }
 
     /// Forgets a request whose log entry another leader has overwritten, so that a retransmission
@@ -145,7 +153,11 @@ impl SessionlessDedup {
     /// Iterates over at most `count` of the newest writes that are remembered for deduplication,
     /// oldest first. Each item is the client's address, the hash that identifies the request, and
     /// the write's age at `now`.
-    pub fn newest(&self, now: Instant, count: usize) -> impl Iterator<Item = (Address, Digest, Duration)> {
+    pub fn newest(
+        &self,
+        now: Instant,
+        count: usize,
+    ) -> impl Iterator<Item = (Address, Digest, Duration)> {
         let skipped = self.oldest_first.len().saturating_sub(count);
         let newest = self.oldest_first.iter().skip(skipped);
         let known = newest.filter(|(_, client, identity, number)| {
@@ -167,12 +179,16 @@ impl SessionlessDedup {
     /// Whether a request is so recent that the client cannot have reused its 16-bit request id.
     /// `number` is the request's position in the count of requests from the client's IP address.
     fn is_recent(&self, client: Address, number: u64) -> bool {
-        self.hosts.get(&client.ip()).is_some_and(|host| host.requests - number < self.limits.newer_max)
+        self.hosts
+            .get(&client.ip())
+            .is_some_and(|host| host.requests - number < self.limits.newer_max)
     }
 
     fn forget(&mut self, now: Instant) {
         while let Some((at, client, identity, number)) = self.oldest_first.front().copied() {
-            if self.oldest_first.len() <= self.limits.count_max && now.since(at) < self.limits.age_max {
+            if self.oldest_first.len() <= self.limits.count_max
+                && now.since(at) < self.limits.age_max
+            {
                 return;
             }
             self.oldest_first.pop_front();
@@ -199,8 +215,10 @@ mod tests {
 
     #[test]
     fn newer_requests_at_the_limit_and_one_past_it() {
-        let mut memory =
-            SessionlessDedup::new(SessionlessDedupLimits { newer_max: 3, ..SessionlessDedupLimits::default() });
+        let mut memory = SessionlessDedup::new(SessionlessDedupLimits {
+            newer_max: 3,
+            ..SessionlessDedupLimits::default()
+        });
         for id in 1..=3 {
             memory.remember(Instant::ZERO, CLIENT, Digest(id));
         }
@@ -212,8 +230,10 @@ mod tests {
 
     #[test]
     fn another_hosts_requests_do_not_count() {
-        let mut memory =
-            SessionlessDedup::new(SessionlessDedupLimits { newer_max: 3, ..SessionlessDedupLimits::default() });
+        let mut memory = SessionlessDedup::new(SessionlessDedupLimits {
+            newer_max: 3,
+            ..SessionlessDedupLimits::default()
+        });
         memory.remember(Instant::ZERO, CLIENT, Digest(1));
         for id in 2..=9 {
             memory.remember(Instant::ZERO, Address::new([10, 0, 0, 2], 1), Digest(id));
@@ -253,21 +273,29 @@ mod tests {
         memory.withdraw(&Digest(3));
         let listed: Vec<_> = memory.newest(Instant::from_nanos(10), 3).collect();
         let age = Duration::from_nanos;
-        assert_eq!(listed, [(CLIENT, Digest(2), age(8)), (CLIENT, Digest(4), age(6))]);
+        assert_eq!(
+            listed,
+            [(CLIENT, Digest(2), age(8)), (CLIENT, Digest(4), age(6))]
+        );
     }
 
     #[test]
     fn one_copy_of_an_overtaken_read_is_expected_within_the_limits() {
         let mut memory = SessionlessDedup::new(SessionlessDedupLimits::default());
         (0..=OVERTAKEN_MAX as u128).for_each(|id| memory.expect_copy(Instant::ZERO, Digest(id)));
-        assert_eq!([0, 1, 1].map(|id| memory.take_expected(Instant::ZERO, &Digest(id))), [false, true, false]);
+        assert_eq!(
+            [0, 1, 1].map(|id| memory.take_expected(Instant::ZERO, &Digest(id))),
+            [false, true, false]
+        );
         assert!(!memory.take_expected(Instant::ZERO + OVERTAKEN_FOR, &Digest(2)));
     }
 
     #[test]
     fn memory_is_bounded() {
-        let mut memory =
-            SessionlessDedup::new(SessionlessDedupLimits { count_max: 5, ..SessionlessDedupLimits::default() });
+        let mut memory = SessionlessDedup::new(SessionlessDedupLimits {
+            count_max: 5,
+            ..SessionlessDedupLimits::default()
+        });
         for id in 0..100 {
             memory.remember(Instant::ZERO, CLIENT, Digest(id));
         }

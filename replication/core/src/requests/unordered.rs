@@ -37,7 +37,11 @@ pub struct UnorderedLimits {
 
 impl Default for UnorderedLimits {
     fn default() -> Self {
-        Self { count_max: 65_536, bytes_max: 64 << 20, age_max: Duration::from_secs(3) }
+        Self {
+            count_max: 65_536,
+            bytes_max: 64 << 20,
+            age_max: Duration::from_secs(3),
+        }
     }
 }
 
@@ -58,7 +62,12 @@ impl Arrival {
     /// Creates the arrival record of a request that this node got at `now`, but not directly from
     /// the client. Such a request has no deadline.
     pub const fn at(now: Instant) -> Self {
-        Self { began: now, queued: now, deadline: Instant::FAR_FUTURE, is_link_full: false }
+        Self {
+            began: now,
+            queued: now,
+            deadline: Instant::FAR_FUTURE,
+            is_link_full: false,
+        }
     }
 }
 
@@ -139,15 +148,28 @@ impl UnorderedSet {
     ///
     /// [`Full`] if the set would exceed its limit on requests or bytes, or the part of it allowed
     /// for the client's authentication key. The set is then unchanged.
-    pub fn insert(&mut self, now: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Result<u64, Full> {
+    pub fn insert(
+        &mut self,
+        now: Instant,
+        arrival: Arrival,
+        head: &RequestHead,
+        body: Bytes,
+    ) -> Result<u64, Full> {
         if !self.counts.admits(head.key, 1, self.limits.count_max)
-            || !self.bytes.admits(head.key, body.len(), self.limits.bytes_max)
+            || !self
+                .bytes
+                .admits(head.key, body.len(), self.limits.bytes_max)
         {
             return Err(Full);
         }
         let waiting = self.begin_stay(now, arrival, head, body);
-        let replaced = self.by_identity.insert(head.identity, self.waiting.push_back(waiting));
-        verify!(replaced.is_none(), "the caller has checked that the request is not in the set");
+        let replaced = self
+            .by_identity
+            .insert(head.identity, self.waiting.push_back(waiting));
+        verify!(
+            replaced.is_none(),
+            "the caller has checked that the request is not in the set"
+        );
         Ok(self.stays)
     }
 
@@ -160,7 +182,8 @@ impl UnorderedSet {
     pub fn put_back(&mut self, at: Instant, head: RequestHead, body: Bytes) {
         if !self.contains(&head.identity) {
             let waiting = self.begin_stay(at, Arrival::at(at), &head, body);
-            self.by_identity.insert(head.identity, self.waiting.push_front(waiting));
+            self.by_identity
+                .insert(head.identity, self.waiting.push_front(waiting));
         }
     }
 
@@ -169,15 +192,25 @@ impl UnorderedSet {
     /// of such requests.
     pub fn insert_needed(&mut self, now: Instant, head: RequestHead, body: Bytes) {
         if !self.contains(&head.identity) {
-            let waiting = Waiting { is_ordered: true, ..self.begin_stay(now, Arrival::at(now), &head, body) };
-            self.by_identity.insert(head.identity, self.waiting.push_back(waiting));
+            let waiting = Waiting {
+                is_ordered: true,
+                ..self.begin_stay(now, Arrival::at(now), &head, body)
+            };
+            self.by_identity
+                .insert(head.identity, self.waiting.push_back(waiting));
         }
     }
 
     /// Creates the record of a request that enters this set of requests without a log entry. Gives
     /// it a new serial number, and counts it against the limits on requests and bytes.
     #[inline(always)]
-    fn begin_stay(&mut self, at: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Waiting {
+    fn begin_stay(
+        &mut self,
+        at: Instant,
+        arrival: Arrival,
+        head: &RequestHead,
+        body: Bytes,
+    ) -> Waiting {
         self.stays += 1;
         self.counts.add(head.key, 1);
         self.bytes.add(head.key, body.len());
@@ -200,7 +233,15 @@ impl UnorderedSet {
     /// the stored request with the copy's client address and first unacknowledged sequence number.
     /// Since the first transmission, the client may have moved, or given up other operations.
     pub fn note_copy(&mut self, copy: &RequestHead) {
-        let Some(Waiting { head, sent, is_retransmitted, .. }) = self.get_mut(&copy.identity) else { return };
+        let Some(Waiting {
+            head,
+            sent,
+            is_retransmitted,
+            ..
+        }) = self.get_mut(&copy.identity)
+        else {
+            return;
+        };
         // The client still has no reply, so the leader must learn of this copy too.
         (*sent, *is_retransmitted) = (0, true);
         // The client may have moved.
@@ -213,13 +254,21 @@ impl UnorderedSet {
     /// Marks the stored request with the hash `identity` as needed by an Append that this node has
     /// received but not yet added to its log. Does nothing if no such request is stored.
     pub fn note_named(&mut self, identity: &Digest) {
-        self.get_mut(identity).into_iter().for_each(|waiting| waiting.is_named = true);
+        self.get_mut(identity)
+            .into_iter()
+            .for_each(|waiting| waiting.is_named = true);
     }
 
     /// Notes that this node has sent the body of a request to the leader of `term`.
     pub fn note_sent(&mut self, identity: &Digest, term: Term) {
-        let Some(waiting) = self.get_mut(identity) else { return };
-        waiting.sent = if waiting.sent_in == term { waiting.sent.saturating_add(1) } else { 1 };
+        let Some(waiting) = self.get_mut(identity) else {
+            return;
+        };
+        waiting.sent = if waiting.sent_in == term {
+            waiting.sent.saturating_add(1)
+        } else {
+            1
+        };
         waiting.sent_in = term;
     }
 
@@ -232,11 +281,15 @@ impl UnorderedSet {
     /// log entry.
     #[inline]
     pub fn get(&self, identity: &Digest) -> Option<&Waiting> {
-        self.by_identity.get(identity).map(|handle| self.waiting.get(*handle))
+        self.by_identity
+            .get(identity)
+            .map(|handle| self.waiting.get(*handle))
     }
 
     fn get_mut(&mut self, identity: &Digest) -> Option<&mut Waiting> {
-        self.by_identity.get(identity).map(|handle| self.waiting.get_mut(*handle))
+        self.by_identity
+            .get(identity)
+            .map(|handle| self.waiting.get_mut(*handle))
     }
 
     /// Removes and returns the request, because it has a log entry now.
@@ -325,7 +378,10 @@ mod tests {
 
     #[test]
     fn count_at_the_limit_and_one_past_it() {
-        let mut set = UnorderedSet::new(UnorderedLimits { count_max: 2, ..UnorderedLimits::default() });
+        let mut set = UnorderedSet::new(UnorderedLimits {
+            count_max: 2,
+            ..UnorderedLimits::default()
+        });
         assert_eq!(insert(&mut set, 1, 0), Ok(()));
         assert_eq!(insert(&mut set, 2, 0), Ok(()));
         assert_eq!(insert(&mut set, 3, 0), Err(Full));
@@ -335,7 +391,10 @@ mod tests {
 
     #[test]
     fn bytes_at_the_limit_and_one_past_it() {
-        let mut set = UnorderedSet::new(UnorderedLimits { bytes_max: 8, ..UnorderedLimits::default() });
+        let mut set = UnorderedSet::new(UnorderedLimits {
+            bytes_max: 8,
+            ..UnorderedLimits::default()
+        });
         assert_eq!(insert(&mut set, 1, 0), Ok(()));
         assert_eq!(insert(&mut set, 2, 0), Ok(()));
         assert_eq!(set.bytes(), 8);
@@ -344,7 +403,10 @@ mod tests {
 
     #[test]
     fn age_at_the_limit_and_just_before() {
-        let mut set = UnorderedSet::new(UnorderedLimits { age_max: Duration::from_nanos(10), ..Default::default() });
+        let mut set = UnorderedSet::new(UnorderedLimits {
+            age_max: Duration::from_nanos(10),
+            ..Default::default()
+        });
         insert(&mut set, 1, 0).unwrap();
         insert(&mut set, 2, 5).unwrap();
         assert_eq!(set.expire(Instant::from_nanos(9)), 0);
@@ -354,10 +416,18 @@ mod tests {
 
     #[test]
     fn a_request_that_was_given_up_leaves_early() {
-        let (mut set, deadline) = (UnorderedSet::new(UnorderedLimits::default()), Instant::from_nanos(7));
-        let arrival = Arrival { deadline, ..Arrival::at(Instant::ZERO) };
-        set.insert(Instant::ZERO, arrival, &RequestHead::NONE, Bytes::new()).unwrap();
-        assert_eq!([deadline, deadline + GIVEN_UP_KEPT].map(|now| set.expire(now)), [0, 1]);
+        let mut set = UnorderedSet::new(UnorderedLimits::default());
+        let deadline = Instant::from_nanos(7);
+        let arrival = Arrival {
+            deadline,
+            ..Arrival::at(Instant::ZERO)
+        };
+        set.insert(Instant::ZERO, arrival, &RequestHead::NONE, Bytes::new())
+            .unwrap();
+        assert_eq!(
+            [deadline, deadline + GIVEN_UP_KEPT].map(|now| set.expire(now)),
+            [0, 1]
+        );
     }
 
     #[test]
@@ -385,12 +455,23 @@ mod tests {
     }
 
     fn insert(set: &mut UnorderedSet, id: u128, at: u64) -> Result<(), Full> {
-        let head = RequestHead { identity: Digest(id), body_len: 4, ..RequestHead::NONE };
-        set.insert(Instant::from_nanos(at), Arrival::at(Instant::from_nanos(at)), &head, Bytes::from_static(b"body"))
-            .map(|_| ())
+        let head = RequestHead {
+            identity: Digest(id),
+            body_len: 4,
+            ..RequestHead::NONE
+        };
+        set.insert(
+            Instant::from_nanos(at),
+            Arrival::at(Instant::from_nanos(at)),
+            &head,
+            Bytes::from_static(b"body"),
+        )
+        .map(|_| ())
     }
 
     fn order(set: &UnorderedSet) -> Vec<u128> {
-        set.in_arrival_order().map(|waiting| waiting.head.identity.0).collect()
+        set.in_arrival_order()
+            .map(|waiting| waiting.head.identity.0)
+            .collect()
     }
 }

@@ -18,14 +18,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::BoxError;
-use super::codec::{DecodeError, decode, decode_first, decode_request, encode, encode_behind, encode_into};
+use super::codec::{
+    DecodeError, decode, decode_first, decode_request, encode, encode_behind, encode_into,
+};
 use super::idempotency::{FrozenKeys, IdempotencyTable};
 use super::parallel::Filter;
 use super::schema::{Mapping, NewVariants, Rules, compare, decode_older, encode_older, is_older};
 use super::version::Schemas;
 use super::{
-    Class, ClientId, Context, Descriptor, Machine, Metrics, Partitions, QueryContext, Reply, Service, SessionEnd,
-    SnapshotView, StateMachine, Versions,
+    Class, ClientId, Context, Descriptor, Machine, Metrics, Partitions, QueryContext, Reply,
+    Service, SessionEnd, SnapshotView, StateMachine, Versions,
 };
 use crate::reasons::{LOST_IN_UPGRADE, MISCLASSIFIED};
 use crate::service::table::{self, Entered, Summary, scope};
@@ -108,7 +110,10 @@ impl<S: Service> Typed<S> {
             0 => InForce::None,
             version if version >= S::VERSION => InForce::Own,
             _ => {
-                if let Some(doubt) = Descriptor::of::<S>(in_force.name()).expect(FITS).doubt(in_force) {
+                if let Some(doubt) = Descriptor::of::<S>(in_force.name())
+                    .expect(FITS)
+                    .doubt(in_force)
+                {
                     tracing::warn!("{doubt}");
                 }
                 InForce::Older(Arc::new(Older::of::<S>(in_force)))
@@ -119,7 +124,11 @@ impl<S: Service> Typed<S> {
     /// Prevents worker threads from executing requests that are unknown to the service version that
     /// the cluster currently runs. That version may be older than this program's.
     fn restrict_workers(&mut self) {
-        let older = if let InForce::Older(older) = &self.2 { Some(Arc::clone(older)) } else { None };
+        let older = if let InForce::Older(older) = &self.2 {
+            Some(Arc::clone(older))
+        } else {
+            None
+        };
         if let Some(partitions) = self.0.partitions() {
             partitions.restrict(older.map(|older| {
                 let tables = Arc::clone(&older.tables);
@@ -130,15 +139,27 @@ impl<S: Service> Typed<S> {
 
     /// Performs the upgrade from an earlier service implementation: converts the state of
     /// `previous` with the migration that `S` defines, and makes the result this service's state.
-    fn migrate(&mut self, mut previous: Box<dyn Machine>, name: &str, context: &QueryContext) -> Result<(), String> {
-        let migration = S::migration().ok_or("`migration` has returned a migration before, and none now")?;
+    fn migrate(
+        &mut self,
+        mut previous: Box<dyn Machine>,
+        name: &str,
+        context: &QueryContext,
+    ) -> Result<(), String> {
+        let migration =
+            S::migration().ok_or("`migration` has returned a migration before, and none now")?;
         let versions = previous.versions(name)?;
         // The previous service may itself extend the version that was in force.
         previous.upgrade(versions.own(), context)?;
         let _layouts = self.2.enter();
         (self.0, self.1) = migration.run(previous, context);
-        let (old, new) = (versions.own().schemas().expect("the previous service is typed"), Schemas::of::<S>()?);
-        let is_extended = |old, new| compare(old, new, Rules::Message).is_ok_and(|mapping| mapping.removed().is_none());
+        let old = versions
+            .own()
+            .schemas()
+            .expect("the previous service is typed");
+        let new = Schemas::of::<S>()?;
+        let is_extended = |old, new| {
+            compare(old, new, Rules::Message).is_ok_and(|mapping| mapping.removed().is_none())
+        };
         if !is_extended(old.request(), new.request()) || !is_extended(old.reply(), new.reply()) {
             self.1.drop_replies(LOST_IN_UPGRADE);
         }
@@ -153,8 +174,8 @@ impl<S: Service> Typed<S> {
         };
         encode_older(&self.0, &older.state, NewVariants::Refused, to).map_err(|why| {
             format!(
-                "the previous program could not read this state: {why}. The service must store new variants only when \
-                 `Context::version` is its own"
+                "the previous program could not read this state: {why}. The service must store \
+                 new variants only when `Context::version` is its own"
             )
         })
     }
@@ -165,17 +186,31 @@ impl InForce {
     /// rows as that version does. This lasts until the returned guard is dropped.
     #[inline]
     fn enter(&self) -> Option<Entered> {
-        if let Self::Older(older) = self { Some(older.tables.enter()) } else { None }
+        if let Self::Older(older) = self {
+            Some(older.tables.enter())
+        } else {
+            None
+        }
     }
 }
 
 impl Older {
     fn of<S: Service>(version: &Descriptor) -> Self {
-        let Some(old) = version.schemas() else { return Self::default() };
+        let Some(old) = version.schemas() else {
+            return Self::default();
+        };
         let (new, tables) = Schemas::with_tables::<S>().expect(FITS);
         let requests = compare(old.request(), new.request(), Rules::Message).expect(FITS);
         let state = compare(old.state(), new.state(), Rules::State).expect(FITS);
-        Self { tables: Arc::new(table::InForce::new([old.state(), new.state()], &state, &tables)), requests, state }
+        Self {
+            tables: Arc::new(table::InForce::new(
+                [old.state(), new.state()],
+                &state,
+                &tables,
+            )),
+            requests,
+            state,
+        }
     }
 
     /// Whether `request` is also valid in the older version of the service, because it uses no enum
@@ -183,7 +218,8 @@ impl Older {
     fn knows<S: Service>(&self, request: &[u8]) -> bool {
         // `is_older` has no limit on nesting.
         self.requests.added().is_none()
-            || decode_request::<S::Request>(request).is_some() && is_older::<S::Request>(request, &self.requests)
+            || decode_request::<S::Request>(request).is_some()
+                && is_older::<S::Request>(request, &self.requests)
             || mutated!(UnknownRequestExecuted)
     }
 }
@@ -200,7 +236,8 @@ impl<S: Service> StateMachine for Typed<S> {
 
     fn classify_in(version: u32, request: &[u8]) -> Class {
         if (1..S::VERSION).contains(&version)
-            && let Some(migration) = S::migration().filter(|migration| version <= migration.version())
+            && let Some(migration) =
+                S::migration().filter(|migration| version <= migration.version())
         {
             return migration.classify(version, request);
         }
@@ -225,7 +262,9 @@ impl<S: Service> StateMachine for Typed<S> {
         if let InForce::Previous(previous) = &self.2 {
             return previous.repeat_reply(request, context, reply);
         }
-        let Some((_, Some(key))) = self.known(request) else { return false };
+        let Some((_, Some(key))) = self.known(request) else {
+            return false;
+        };
         self.1.repeat(context, key, request, reply)
     }
 
@@ -233,7 +272,9 @@ impl<S: Service> StateMachine for Typed<S> {
         if let InForce::Previous(previous) = &mut self.2 {
             return previous.apply(request, context, reply);
         }
-        let Some((value, key)) = self.known(request) else { return refuse_unknown(context, reply) };
+        let Some((value, key)) = self.known(request) else {
+            return refuse_unknown(context, reply);
+        };
         if let Some(key) = key {
             self.1.expire(context.now());
             if self.1.repeat(context, key, request, reply) {
@@ -285,7 +326,9 @@ impl<S: Service> StateMachine for Typed<S> {
         let _layouts = self.2.enter();
         match &mut self.2 {
             InForce::Previous(previous) => previous.session_closed(client, reason, context),
-            _ => self.0.session_closed(client, reason, &mut context.with_events()),
+            _ => self
+                .0
+                .session_closed(client, reason, &mut context.with_events()),
         }
     }
 
@@ -294,7 +337,11 @@ impl<S: Service> StateMachine for Typed<S> {
     /// version adds differ between replicas.
     fn state_hash(&self) -> Option<u64> {
         let is_own = matches!(self.2, InForce::None | InForce::Own);
-        is_own.then(|| self.0.state_hash().or_else(|| Some(self.tables(true)?.hash)))?
+        is_own.then(|| {
+            self.0
+                .state_hash()
+                .or_else(|| Some(self.tables(true)?.hash))
+        })?
     }
 
     fn metrics(&self, metrics: &mut Metrics) {
@@ -309,10 +356,12 @@ impl<S: Service> StateMachine for Typed<S> {
         match &self.2 {
             InForce::Previous(previous) => previous.tables(is_needed),
             _ if !has_tables() || !is_needed && self.0.state_hash().is_some() => None,
-            InForce::Older(older) => {
-                scope::inspect(|| encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new()))
+            InForce::Older(older) => scope::inspect(|| {
+                encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new())
+            }),
+            InForce::None | InForce::Own => {
+                scope::inspect(|| postcard::experimental::serialized_size(&self.0))
             }
-            InForce::None | InForce::Own => scope::inspect(|| postcard::experimental::serialized_size(&self.0)),
         }
     }
 
@@ -331,7 +380,11 @@ impl<S: Service> StateMachine for Typed<S> {
     fn snapshot(&self) -> Vec<u8> {
         let mut snapshot = Vec::new();
         let written = if let InForce::Previous(previous) = &self.2 {
-            previous.view().write(&mut snapshot).map(|()| snapshot).map_err(|error| error.to_string())
+            previous
+                .view()
+                .write(&mut snapshot)
+                .map(|()| snapshot)
+                .map_err(|error| error.to_string())
         } else {
             encode_behind(&mut snapshot, &self.1);
             self.encode_state(snapshot)
@@ -342,7 +395,10 @@ impl<S: Service> StateMachine for Typed<S> {
     fn view(&self) -> Box<dyn SnapshotView> {
         match &self.2 {
             InForce::Previous(previous) => previous.view(),
-            _ => Box::new(TypedView { keys: self.1.freeze(), state: self.encode_state(Vec::new()) }),
+            _ => Box::new(TypedView {
+                keys: self.1.freeze(),
+                state: self.encode_state(Vec::new()),
+            }),
         }
     }
 
@@ -350,7 +406,8 @@ impl<S: Service> StateMachine for Typed<S> {
         if let InForce::Previous(previous) = &mut self.2 {
             return Ok(previous.restore_from(&mut snapshot)?);
         }
-        let ((keys, state), _layouts) = (decode_first(snapshot)?, self.2.enter());
+        let (keys, state) = decode_first(snapshot)?;
+        let _layouts = self.2.enter();
         let restored = match &self.2 {
             InForce::Older(older) => decode_older(state, &older.state),
             _ => decode(state).map_err(String::from),
@@ -366,18 +423,25 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn follow(&mut self, in_force: &Descriptor) {
-        match S::migration().filter(|migration| (1..=migration.version()).contains(&in_force.version())) {
+        match S::migration()
+            .filter(|migration| (1..=migration.version()).contains(&in_force.version()))
+        {
             Some(migration) => {
                 let mut previous = migration.initial();
                 previous.follow(in_force);
                 self.2 = InForce::Previous(previous);
             }
             None => {
-                let is_initial = matches!(std::mem::replace(&mut self.2, Self::compare_with(in_force)), InForce::None);
+                let is_initial = matches!(
+                    std::mem::replace(&mut self.2, Self::compare_with(in_force)),
+                    InForce::None
+                );
                 // The rows of the initial state were written before the version in force was known.
-                if is_initial && matches!(&self.2, InForce::Older(older) if older.tables.differs()) {
+                if is_initial && matches!(&self.2, InForce::Older(older) if older.tables.differs())
+                {
                     let _layouts = self.2.enter();
-                    self.0 = decode(&encode(&self.0)).expect("a service can read the state that it has written");
+                    self.0 = decode(&encode(&self.0))
+                        .expect("a service can read the state that it has written");
                 }
                 self.restrict_workers();
             }
@@ -394,10 +458,12 @@ impl<S: Service> StateMachine for Typed<S> {
             InForce::Previous(previous) => self.migrate(previous, to.name(), context)?,
             // Each replica has written to the new fields since its own restart.
             InForce::Older(older) if older.state.added().is_some() && !mutated!(NewFieldsKept) => {
-                let (state, tables) =
-                    scope::collect(|| encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new()));
+                let (state, tables) = scope::collect(|| {
+                    encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new())
+                });
                 let _layouts = Arc::new(older.tables.change_to(&Older::of::<S>(to).tables)).enter();
-                self.0 = scope::provide(tables, || decode_older(&state?, &older.state)).map_err(scope::explain)?;
+                self.0 = scope::provide(tables, || decode_older(&state?, &older.state))
+                    .map_err(scope::explain)?;
             }
             InForce::None | InForce::Own | InForce::Older(_) => {}
         }
@@ -412,8 +478,8 @@ impl<S: Service> StateMachine for Typed<S> {
 #[cold]
 pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
     reply.refuse(&format!(
-        "version {} of the service, which is in force, does not know this request. If an upgrade is under way, send it \
-         again afterwards",
+        "version {} of the service, which is in force, does not know this request. If an upgrade \
+         is under way, send it again afterwards",
         context.version()
     ));
 }
@@ -424,7 +490,12 @@ pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
 /// That error does not promise the client that the request will never be executed. A different
 /// leader may still append a retransmission of it to the log as a write.
 #[inline]
-pub(super) fn read<S: Service>(service: &S, request: S::Request, context: &QueryContext, reply: &mut Reply) {
+pub(super) fn read<S: Service>(
+    service: &S,
+    request: S::Request,
+    context: &QueryContext,
+    reply: &mut Reply,
+) {
     match S::classify(&request) {
         Class::Read => encode_into(&service.query(request, context), reply),
         Class::Write => reply.fail_as_write(MISCLASSIFIED),
@@ -471,26 +542,39 @@ mod tests {
         type Event = ();
 
         fn classify(request: &Request) -> Class {
-            if matches!(request, Request::Count(_)) { Class::Read } else { Class::Write }
+            if matches!(request, Request::Count(_)) {
+                Class::Read
+            } else {
+                Class::Write
+            }
         }
 
         fn apply(&mut self, request: Request, _: &mut Context<'_>) -> u32 {
-            let Request::Add(name, count) = request else { return 0 };
+            let Request::Add(name, count) = request else {
+                return 0;
+            };
             let all = self.0.entry(name).or_default();
             *all += count;
             *all
         }
 
         fn query(&self, request: Request, _: &QueryContext) -> u32 {
-            let Request::Count(name) = request else { return 0 };
+            let Request::Count(name) = request else {
+                return 0;
+            };
             self.0.get(&name).copied().unwrap_or_default()
         }
     }
 
     fn apply(stock: &mut Typed<Stock>, request: &[u8]) -> Reply {
-        let (mut effects, mut reply) = (Effects::default(), Reply::new(100));
+        let mut effects = Effects::default();
+        let mut reply = Reply::new(100);
         let request = Bytes::copy_from_slice(request);
-        stock.apply(&request, &mut Context::new(QueryContext::at(1), &mut effects), &mut reply);
+        stock.apply(
+            &request,
+            &mut Context::new(QueryContext::at(1), &mut effects),
+            &mut reply,
+        );
         reply
     }
 
@@ -505,7 +589,11 @@ mod tests {
         let mut copy = Typed::<Stock>::default();
         copy.restore(&stock.snapshot()).unwrap();
         let mut reply = Reply::new(100);
-        copy.query(&encode(&Request::Count("bolt".into())), &QueryContext::at(2), &mut reply);
+        copy.query(
+            &encode(&Request::Count("bolt".into())),
+            &QueryContext::at(2),
+            &mut reply,
+        );
         assert_eq!(decode(reply.as_bytes()), Ok(600u32));
     }
 
@@ -519,10 +607,19 @@ mod tests {
         }
         let mut restarted = Typed::<Stock>::default();
         restarted.restore(&stock.snapshot()).unwrap();
-        assert_eq!(decode(apply(&mut restarted, &request).as_bytes()), Ok(300u32));
+        assert_eq!(
+            decode(apply(&mut restarted, &request).as_bytes()),
+            Ok(300u32)
+        );
         let another = with_key(&encode(&Request::Add("bolt".into(), 300)), "order 8");
-        assert_eq!(decode(apply(&mut restarted, &another).as_bytes()), Ok(600u32));
-        let reused = apply(&mut restarted, &with_key(&encode(&Request::Add("nut".into(), 1)), "order 8"));
+        assert_eq!(
+            decode(apply(&mut restarted, &another).as_bytes()),
+            Ok(600u32)
+        );
+        let reused = apply(
+            &mut restarted,
+            &with_key(&encode(&Request::Add("nut".into(), 1)), "order 8"),
+        );
         assert!(reused.refused() && reused.as_bytes() == KEY_REUSED.as_bytes());
         assert!(restarted.0.0.len() == 1);
     }
@@ -571,22 +668,39 @@ mod tests {
             (NESTING_MAX + 1, true, false),
             (60_000, true, false),
         ] {
-            let (mut nest, mut effects, mut reply) = (Typed::<Nest>::default(), Effects::default(), Reply::new(1000));
+            let mut nest = Typed::<Nest>::default();
+            let mut effects = Effects::default();
+            let mut reply = Reply::new(1000);
             let request = Bytes::from([vec![1; levels - 1], vec![0]].concat());
             assert_eq!(Typed::<Nest>::classify(&request), Class::Write);
-            nest.apply(&request, &mut Context::new(QueryContext::at(1), &mut effects), &mut reply);
-            assert_eq!((reply.refused(), reply.failed()), (is_refused, is_too_deep), "{levels}");
+            nest.apply(
+                &request,
+                &mut Context::new(QueryContext::at(1), &mut effects),
+                &mut reply,
+            );
+            assert_eq!(
+                (reply.refused(), reply.failed()),
+                (is_refused, is_too_deep),
+                "{levels}"
+            );
             assert_eq!(reply.as_bytes().starts_with(b"executed"), is_too_deep);
-            assert_eq!(effects.messages.iter().any(|(_, event)| event.is_empty()), is_too_deep);
+            assert_eq!(
+                effects.messages.iter().any(|(_, event)| event.is_empty()),
+                is_too_deep
+            );
             Typed::<Nest>::default().restore(&nest.snapshot()).unwrap();
         }
     }
 
     #[test]
     fn a_write_never_reaches_query() {
-        let (add, mut reply) = (encode(&Request::Add("bolt".into(), 1)), Reply::new(1000));
+        let add = encode(&Request::Add("bolt".into(), 1));
+        let mut reply = Reply::new(1000);
         Typed::<Stock>::default().query(&add, &QueryContext::at(1), &mut reply);
-        assert!(reply.failed() && !reply.refused(), "another copy may be ordered as a write");
+        assert!(
+            reply.failed() && !reply.refused(),
+            "another copy may be ordered as a write"
+        );
     }
 
     fn copy_of_garbage() -> Result<(), BoxError> {

@@ -68,16 +68,20 @@ pub(super) fn encode_into<T: Serialize>(value: &T, reply: &mut Reply) {
     // Each level takes a byte, so a value that fits here is not too deep.
     match postcard::to_slice(value, &mut [0; NESTING_MAX]) {
         Ok(short) => reply.write(short),
-        Err(_) if nesting::is_too_deep(value) => {
-            reply.fail(&format!("{REPLY_TOO_LARGE}is nested deeper than {NESTING_MAX} levels"))
-        }
+        Err(_) if nesting::is_too_deep(value) => reply.fail(&format!(
+            "{REPLY_TOO_LARGE}is nested deeper than {NESTING_MAX} levels"
+        )),
         Err(_) => reply.write(&encode(value)),
     }
 }
 
 /// Encodes an event. One that is nested too deeply becomes empty, so that no client can decode it.
 pub(super) fn encode_event<T: Serialize>(event: &T) -> Bytes {
-    if nesting::is_too_deep(event) { Bytes::new() } else { encode(event) }
+    if nesting::is_too_deep(event) {
+        Bytes::new()
+    } else {
+        encode(event)
+    }
 }
 
 /// The error of [`decode`]. Its text names the type, and says what is wrong with the bytes.
@@ -120,7 +124,11 @@ pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeErro
 fn whole<T>(first: Result<(T, &[u8]), String>) -> Result<T, DecodeError> {
     match first.map_err(DecodeError)? {
         (value, []) => Ok(value),
-        (_, rest) => Err(DecodeError(format!("{} bytes follow a complete {}", rest.len(), type_name::<T>()))),
+        (_, rest) => Err(DecodeError(format!(
+            "{} bytes follow a complete {}",
+            rest.len(),
+            type_name::<T>()
+        ))),
     }
 }
 
@@ -132,7 +140,10 @@ pub fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&s
         return Some((request, None));
     }
     match postcard::take_from_bytes::<&str>(rest) {
-        Ok((key, [])) if (1..=KEY_LEN_MAX).contains(&key.strip_prefix(KEY_OF_SESSION).unwrap_or(key).len()) => {
+        Ok((key, []))
+            if (1..=KEY_LEN_MAX)
+                .contains(&key.strip_prefix(KEY_OF_SESSION).unwrap_or(key).len()) =>
+        {
             Some((request, Some(key)))
         }
         _ => None,
@@ -141,18 +152,25 @@ pub fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&s
 
 /// Decodes a value from the start of `bytes`, and also returns the remaining bytes.
 pub(super) fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
-    postcard::take_from_bytes(bytes).map_err(|error| explain(error, bytes, std::any::type_name::<T>()))
+    postcard::take_from_bytes(bytes)
+        .map_err(|error| explain(error, bytes, std::any::type_name::<T>()))
 }
 
 #[cold]
 fn explain(error: postcard::Error, bytes: &[u8], name: &str) -> String {
     let why = match error {
         // Postcard drops the text of such an error.
-        postcard::Error::SerdeDeCustom => "they have an unknown variant, or a value that a type refuses".to_owned(),
+        postcard::Error::SerdeDeCustom => {
+            "they have an unknown variant, or a value that a type refuses".to_owned()
+        }
         TOO_DEEP => format!("they are nested deeper than {NESTING_MAX} levels"),
         other => other.to_string(),
     };
-    format!("{} bytes are not a valid {}: {why}", bytes.len(), without_paths(name))
+    format!(
+        "{} bytes are not a valid {}: {why}",
+        bytes.len(),
+        without_paths(name)
+    )
 }
 
 /// The name of a type as its user would write it.

@@ -65,19 +65,32 @@ pub(crate) struct PartitionScope {
 }
 
 impl PartitionScope {
-    pub(crate) const NONE: Self = Self { ordinal: 0, token_offset: 0 };
+    pub(crate) const NONE: Self = Self {
+        ordinal: 0,
+        token_offset: 0,
+    };
 
     pub(super) const fn new(set: PartitionSet, token_offset: u64) -> Self {
-        Self { ordinal: set.first() as u8 + 1, token_offset }
+        Self {
+            ordinal: set.first() as u8 + 1,
+            token_offset,
+        }
     }
 }
 
 impl Caller {
     /// The value for calls of the service that no client has requested, such as timers and
     /// callbacks.
-    pub(crate) const NONE: Self = Self { client: None, key: 0, is_operator: false };
+    pub(crate) const NONE: Self = Self {
+        client: None,
+        key: 0,
+        is_operator: false,
+    };
     /// An operator without a session or a key, who reads a backup.
-    pub(crate) const OPERATOR: Self = Self { is_operator: true, ..Self::NONE };
+    pub(crate) const OPERATOR: Self = Self {
+        is_operator: true,
+        ..Self::NONE
+    };
 }
 
 /// Everything that a read may know beside the state and the request.
@@ -147,7 +160,10 @@ impl QueryContext {
             version: 1,
             seed: Seed::Fixed(0),
             caller: Caller::NONE,
-            clock: AgreedClock { zero: UnixTime::EPOCH, floor: UnixTime::EPOCH },
+            clock: AgreedClock {
+                zero: UnixTime::EPOCH,
+                floor: UnixTime::EPOCH,
+            },
             timeline: Timeline::from_numbers([0; 5]),
             token_offset: 0,
             partition: PartitionScope::NONE,
@@ -160,7 +176,13 @@ impl QueryContext {
     #[must_use]
     #[doc(hidden)]
     pub const fn with_client(self, client: ClientId) -> Self {
-        Self { caller: Caller { client: Some(client), ..self.caller }, ..self }
+        Self {
+            caller: Caller {
+                client: Some(client),
+                ..self.caller
+            },
+            ..self
+        }
     }
 
     /// Returns this context with another client key number, which identifies the credential that
@@ -168,14 +190,26 @@ impl QueryContext {
     #[must_use]
     #[doc(hidden)]
     pub const fn with_client_key(self, number: u32) -> Self {
-        Self { caller: Caller { key: number, ..self.caller }, ..self }
+        Self {
+            caller: Caller {
+                key: number,
+                ..self.caller
+            },
+            ..self
+        }
     }
 
     /// Returns this context with [`is_operator`](Self::is_operator) set.
     #[must_use]
     #[doc(hidden)]
     pub const fn with_operator_rights(self) -> Self {
-        Self { caller: Caller { is_operator: true, ..self.caller }, ..self }
+        Self {
+            caller: Caller {
+                is_operator: true,
+                ..self.caller
+            },
+            ..self
+        }
     }
 
     /// Returns this context with another value for [`now`](Self::now), the monotonic time that the
@@ -214,19 +248,30 @@ impl QueryContext {
     #[must_use]
     #[doc(hidden)]
     pub const fn with_token(self, token: u64) -> Self {
-        Self { token_offset: self.token_offset.wrapping_add(token.wrapping_sub(self.token())), ..self }
+        Self {
+            token_offset: self
+                .token_offset
+                .wrapping_add(token.wrapping_sub(self.token())),
+            ..self
+        }
     }
 
     /// Returns the context in which partition `number` of a parallel service is upgraded.
     pub(super) const fn for_upgrade_of(self, number: u64) -> Self {
-        Self { partition: PartitionScope::new(PartitionSet(1 << number), 0), ..self }
+        Self {
+            partition: PartitionScope::new(PartitionSet(1 << number), 0),
+            ..self
+        }
     }
 
     /// Replaces the seed for random numbers.
     #[must_use]
     #[doc(hidden)]
     pub const fn with_seed(self, seed: u64) -> Self {
-        Self { seed: Seed::Fixed(seed), ..self }
+        Self {
+            seed: Seed::Fixed(seed),
+            ..self
+        }
     }
 
     /// Returns this context with another value for [`reply_max`](Self::reply_max), up to
@@ -234,7 +279,10 @@ impl QueryContext {
     #[must_use]
     #[doc(hidden)]
     pub fn with_reply_max(self, bytes: usize) -> Self {
-        Self { reply_max: bytes.try_into().unwrap_or(u32::MAX), ..self }
+        Self {
+            reply_max: bytes.try_into().unwrap_or(u32::MAX),
+            ..self
+        }
     }
 
     /// Maximum size in bytes of an encoded reply or event: the cluster's `limits.reply_max`.
@@ -288,11 +336,14 @@ impl QueryContext {
     /// correct, and the previous one must have averaged less than a million operations and
     /// callbacks per second (docs/internals/protocol/clusters.md#timelines).
     pub const fn token(&self) -> u64 {
-        self.token_of_service().wrapping_add(self.partition.token_offset)
+        self.token_of_service()
+            .wrapping_add(self.partition.token_offset)
     }
 
     const fn token_of_service(&self) -> u64 {
-        self.timeline.token(self.index).wrapping_add(self.token_offset)
+        self.timeline
+            .token(self.index)
+            .wrapping_add(self.token_offset)
     }
 
     /// Returns the current timeline: the part of the log since the cluster was last initialised,
@@ -379,14 +430,21 @@ impl QueryContext {
     pub fn seed(&self) -> u64 {
         let of_service = match self.seed {
             Seed::Fixed(seed) => seed,
-            Seed::OfCluster(_) if mutated!(SeedWithoutCluster) => mix(&[self.index, self.token_offset]),
+            Seed::OfCluster(_) if mutated!(SeedWithoutCluster) => {
+                mix(&[self.index, self.token_offset])
+            }
             // A node that continues alone may execute entries that the lost majority had replaced.
             // Only their times tell those apart.
-            Seed::OfCluster(seed) => mix(&[seed, self.index, self.token_offset, self.now().as_nanos()]),
+            Seed::OfCluster(seed) => {
+                mix(&[seed, self.index, self.token_offset, self.now().as_nanos()])
+            }
         };
         match self.partition {
             PartitionScope { ordinal: 0, .. } => of_service,
-            PartitionScope { ordinal, token_offset } => mix(&[of_service, ordinal as u64, token_offset]),
+            PartitionScope {
+                ordinal,
+                token_offset,
+            } => mix(&[of_service, ordinal as u64, token_offset]),
         }
     }
 
@@ -406,7 +464,11 @@ impl QueryContext {
     /// has the id of the proxy's key. The result is `None` in timers and callbacks, and in a
     /// cluster without keys.
     pub const fn client_key(&self) -> Option<u32> {
-        if self.caller.key == 0 { None } else { Some(self.caller.key) }
+        if self.caller.key == 0 {
+            None
+        } else {
+            Some(self.caller.key)
+        }
     }
 
     /// Whether the client has authenticated with an operator's rights. That takes the cluster's own
@@ -459,7 +521,12 @@ impl<'a, E> Context<'a, E> {
     #[doc(hidden)]
     pub fn new(at: QueryContext, effects: &'a mut Effects) -> Self {
         effects.ids = 0;
-        Self { at, effects, saved_timers: None, event: PhantomData }
+        Self {
+            at,
+            effects,
+            saved_timers: None,
+            event: PhantomData,
+        }
     }
 
     /// Returns an id that no other use of this method returns, in any partition, and also after a
@@ -548,18 +615,35 @@ impl<'a, E> Context<'a, E> {
         write: impl FnOnce(&mut S, &mut Context<'_, E>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let fields = |state: &S| scope::collect(|| postcard::to_allocvec(state));
-        let (before, messages) = (audit::is_on().then(|| fields(state)), self.effects.messages.len());
-        let (tables, mut timers) = (UndoLog::begin(), Vec::new());
-        let result = write(state, &mut Context { saved_timers: Some(&mut timers), ..self.with_events() });
+        let before = audit::is_on().then(|| fields(state));
+        let messages = self.effects.messages.len();
+        let tables = UndoLog::begin();
+        let mut timers = Vec::new();
+        let result = write(
+            state,
+            &mut Context {
+                saved_timers: Some(&mut timers),
+                ..self.with_events()
+            },
+        );
         if result.is_ok() {
-            self.saved_timers.iter_mut().for_each(|outer| outer.append(&mut timers));
+            self.saved_timers
+                .iter_mut()
+                .for_each(|outer| outer.append(&mut timers));
             return result;
         }
         tables.undo();
-        timers.into_iter().rev().for_each(|timer| self.effects.timers.restore(timer));
+        timers
+            .into_iter()
+            .rev()
+            .for_each(|timer| self.effects.timers.restore(timer));
         self.effects.messages.truncate(messages);
         if let Some(((bytes, tables), after)) = before.map(|before| (before, fields(state)))
-            && (bytes != after.0 || !tables.iter().zip(&after.1).all(|(one, other)| ByteTable::is(one, other)))
+            && (bytes != after.0
+                || !tables
+                    .iter()
+                    .zip(&after.1)
+                    .all(|(one, other)| ByteTable::is(one, other)))
         {
             audit::report(Mistake::NotUndone);
         }
@@ -588,12 +672,18 @@ impl<'a, E> Context<'a, E> {
     /// [`TooManyTimers`] if [`TIMERS_MAX`](super::TIMERS_MAX) other timers are pending, or if `id`
     /// is the reserved [`MIGRATION_TIMER`].
     pub fn set_timer(&mut self, id: u64, at: Instant) -> Result<(), TooManyTimers> {
-        if id == MIGRATION_TIMER { Err(TooManyTimers) } else { self.set_any_timer(id, at) }
+        if id == MIGRATION_TIMER {
+            Err(TooManyTimers)
+        } else {
+            self.set_any_timer(id, at)
+        }
     }
 
     pub(crate) fn set_any_timer(&mut self, id: u64, at: Instant) -> Result<(), TooManyTimers> {
         self.save_timer(id);
-        self.effects.timers.set(id, at.max(self.at.now + Duration::from_nanos(1)))
+        self.effects
+            .timers
+            .set(id, at.max(self.at.now + Duration::from_nanos(1)))
     }
 
     /// Cancels a timer. Returns whether it was pending.
@@ -603,7 +693,9 @@ impl<'a, E> Context<'a, E> {
     }
 
     fn save_timer(&mut self, id: u64) {
-        self.saved_timers.iter_mut().for_each(|saved| saved.push(self.effects.timers.save(id)));
+        self.saved_timers
+            .iter_mut()
+            .for_each(|saved| saved.push(self.effects.timers.save(id)));
     }
 
     /// Sends a message that is already encoded to a client. This is the method for a
@@ -665,11 +757,21 @@ mod tests {
             now: Instant::from_nanos(u64::MAX),
             version: u32::MAX,
             seed: Seed::OfCluster(u64::MAX),
-            caller: Caller { client: Some(ClientId(u64::MAX)), key: u32::MAX, is_operator: true },
-            clock: AgreedClock { zero: latest, floor: latest },
+            caller: Caller {
+                client: Some(ClientId(u64::MAX)),
+                key: u32::MAX,
+                is_operator: true,
+            },
+            clock: AgreedClock {
+                zero: latest,
+                floor: latest,
+            },
             timeline: Timeline::from_numbers([u64::MAX; 5]),
             token_offset: u64::MAX,
-            partition: PartitionScope { ordinal: u8::MAX, token_offset: u64::MAX },
+            partition: PartitionScope {
+                ordinal: u8::MAX,
+                token_offset: u64::MAX,
+            },
             quota: u64::MAX,
             reply_max: u32::MAX,
         });

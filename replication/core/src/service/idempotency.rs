@@ -58,7 +58,11 @@ pub struct InvalidKey;
 /// The key is empty or too long, or has a character that is not printable ASCII.
 pub fn check_key(key: &str) -> Result<(), InvalidKey> {
     let is_printable = key.bytes().all(|byte| matches!(byte, b' '..=b'~'));
-    if is_printable && (1..=KEY_LEN_MAX).contains(&key.len()) { Ok(()) } else { Err(InvalidKey) }
+    if is_printable && (1..=KEY_LEN_MAX).contains(&key.len()) {
+        Ok(())
+    } else {
+        Err(InvalidKey)
+    }
 }
 
 /// Adds an idempotency key of 1 to [`KEY_LEN_MAX`] bytes to an encoded request of a
@@ -129,9 +133,21 @@ impl IdempotencyTable {
     /// If a write with the idempotency key `key` was executed before, writes its stored reply, or a
     /// refusal if the requests differ. Returns false if the key is unknown, so that the write must
     /// be executed.
-    pub(super) fn repeat(&self, at: &QueryContext, key: &str, request: &[u8], reply: &mut Reply) -> bool {
+    pub(super) fn repeat(
+        &self,
+        at: &QueryContext,
+        key: &str,
+        request: &[u8],
+        reply: &mut Reply,
+    ) -> bool {
         let (key, request) = identify(at, key, request);
-        let Some(number) = self.owners.get(&owner(at)).and_then(|share| share.by_key.get(key)) else { return false };
+        let Some(number) = self
+            .owners
+            .get(&owner(at))
+            .and_then(|share| share.by_key.get(key))
+        else {
+            return false;
+        };
         let executed = &self.executed[number];
         if ![request, ANY_REQUEST].contains(&executed.request) {
             reply.refuse(KEY_REUSED);
@@ -155,7 +171,14 @@ impl IdempotencyTable {
             (reply.failed(), reply.as_bytes().to_vec())
         };
         let (key, request) = identify(at, key, request);
-        self.push(Executed { owner: owner(at), key: key.to_owned(), at: at.now(), request, failed, reply });
+        self.push(Executed {
+            owner: owner(at),
+            key: key.to_owned(),
+            at: at.now(),
+            request,
+            failed,
+            reply,
+        });
         while self.executed.len() > KEYS_MAX {
             self.shrink_largest(|share| share.numbers.len());
         }
@@ -188,7 +211,10 @@ impl IdempotencyTable {
     }
 
     fn push(&mut self, executed: Executed) {
-        let number = self.executed.last_key_value().map_or(0, |(newest, _)| newest + 1);
+        let number = self
+            .executed
+            .last_key_value()
+            .map_or(0, |(newest, _)| newest + 1);
         let share = self.owners.entry(executed.owner).or_default();
         share.by_key.insert(executed.key.clone(), number);
         share.numbers.push_back(number);
@@ -203,7 +229,10 @@ impl IdempotencyTable {
     /// likeliest.
     fn shrink_largest(&mut self, size: fn(&Share) -> usize) {
         let newest = self.executed.keys().next_back();
-        let shares = self.owners.iter().filter(|(_, share)| share.numbers.front() != newest);
+        let shares = self
+            .owners
+            .iter()
+            .filter(|(_, share)| share.numbers.front() != newest);
         let largest = shares.max_by_key(|(_, share)| (size(share), Reverse(share.numbers.front())));
         if let Some((&owner, _)) = largest {
             self.forget_oldest_of(owner);
@@ -211,8 +240,16 @@ impl IdempotencyTable {
     }
 
     fn forget_oldest_of(&mut self, owner: u32) {
-        let Some(share) = self.owners.get_mut(&owner) else { return };
-        let Some(oldest) = share.numbers.pop_front().and_then(|number| self.executed.remove(&number)) else { return };
+        let Some(share) = self.owners.get_mut(&owner) else {
+            return;
+        };
+        let Some(oldest) = share
+            .numbers
+            .pop_front()
+            .and_then(|number| self.executed.remove(&number))
+        else {
+            return;
+        };
         share.by_key.remove(&oldest.key);
         share.bytes -= oldest.size();
         self.bytes -= oldest.size();
@@ -241,7 +278,9 @@ fn identify<'a>(at: &QueryContext, key: &'a str, request: &[u8]) -> (&'a str, u1
 impl From<Vec<Executed>> for IdempotencyTable {
     fn from(executed: Vec<Executed>) -> Self {
         let mut table = Self::default();
-        executed.into_iter().for_each(|executed| table.push(executed));
+        executed
+            .into_iter()
+            .for_each(|executed| table.push(executed));
         table
     }
 }
@@ -259,7 +298,9 @@ impl FrozenKeys {
     /// Streams the encoding of the table.
     pub(super) fn write(self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&encode(&self.0.len()))?;
-        self.0.into_iter().try_for_each(|executed| to.write_all(&encode(&*executed)))
+        self.0
+            .into_iter()
+            .try_for_each(|executed| to.write_all(&encode(&*executed)))
     }
 }
 
@@ -270,7 +311,13 @@ mod tests {
 
     /// The context of a request with this client key.
     fn by(key: u32, now: Instant) -> QueryContext {
-        QueryContext { caller: Caller { key, ..Caller::NONE }, ..QueryContext::at(1).with_time(now) }
+        QueryContext {
+            caller: Caller {
+                key,
+                ..Caller::NONE
+            },
+            ..QueryContext::at(1).with_time(now)
+        }
     }
 
     fn reply(bytes: &[u8]) -> Reply {
@@ -280,19 +327,30 @@ mod tests {
     }
 
     /// Asks for a key, and returns the repeated reply.
-    fn repeated(table: &mut IdempotencyTable, now: Instant, key: &str, request: &[u8]) -> Option<Vec<u8>> {
+    fn repeated(
+        table: &mut IdempotencyTable,
+        now: Instant,
+        key: &str,
+        request: &[u8],
+    ) -> Option<Vec<u8>> {
         let mut reply = Reply::new(KEY_BYTES_MAX);
         table.expire(now);
-        table.repeat(&by(7, now), key, request, &mut reply).then(|| reply.as_bytes().to_vec())
+        table
+            .repeat(&by(7, now), key, request, &mut reply)
+            .then(|| reply.as_bytes().to_vec())
     }
 
     #[test]
     fn a_key_stands_for_one_request() {
-        let (now, mut table) = (Instant::ZERO, IdempotencyTable::default());
+        let now = Instant::ZERO;
+        let mut table = IdempotencyTable::default();
         assert_eq!(repeated(&mut table, now, "a", b"buy"), None);
         table.record(&by(7, now), "a", b"buy", &reply(b"bought"));
         assert_eq!(repeated(&mut table, now, "a", b"buy").unwrap(), b"bought");
-        assert_eq!(repeated(&mut table, now, "a", b"sell").unwrap(), KEY_REUSED.as_bytes());
+        assert_eq!(
+            repeated(&mut table, now, "a", b"sell").unwrap(),
+            KEY_REUSED.as_bytes()
+        );
         assert_eq!(repeated(&mut table, now, "b", b"buy"), None);
         let mut copy: IdempotencyTable = decode(&encode(&table)).unwrap();
         assert_eq!(repeated(&mut copy, now, "a", b"buy").unwrap(), b"bought");
@@ -320,7 +378,8 @@ mod tests {
 
     #[test]
     fn a_key_of_a_session_is_refused_in_another() {
-        let (key, mut table) = (format!("{KEY_OF_SESSION}a"), IdempotencyTable::default());
+        let key = format!("{KEY_OF_SESSION}a");
+        let mut table = IdempotencyTable::default();
         let within = |session| by(7, Instant::ZERO).with_client(crate::ClientId(session));
         table.record(&within(1), &key, b"claim", &reply(b"held"));
         for (session, expected) in [(1, "held"), (2, KEY_REUSED)] {
@@ -328,36 +387,60 @@ mod tests {
             assert!(table.repeat(&within(session), &key, b"claim", &mut reply));
             assert_eq!(reply.as_bytes(), expected.as_bytes());
         }
-        assert_eq!(repeated(&mut table, Instant::ZERO, "a", b"claim").unwrap(), KEY_REUSED.as_bytes());
+        assert_eq!(
+            repeated(&mut table, Instant::ZERO, "a", b"claim").unwrap(),
+            KEY_REUSED.as_bytes()
+        );
     }
 
     #[test]
     fn another_owner_neither_reads_nor_evicts_a_key() {
-        let (now, mut table) = (Instant::ZERO, IdempotencyTable::default());
+        let now = Instant::ZERO;
+        let mut table = IdempotencyTable::default();
         table.record(&by(7, now), "0", b"buy", &reply(b"bought"));
         let mut table: IdempotencyTable = decode(&encode(&table)).unwrap();
         assert!(!table.repeat(&by(8, now), "0", b"buy", &mut reply(b"")));
         for number in 0..=KEYS_MAX {
             table.record(&by(8, now), &number.to_string(), b"", &reply(b"x"));
         }
-        table.record(&by(9, now), "long", b"", &reply(&vec![0; KEY_BYTES_MAX - 1000]));
+        table.record(
+            &by(9, now),
+            "long",
+            b"",
+            &reply(&vec![0; KEY_BYTES_MAX - 1000]),
+        );
         assert_eq!(repeated(&mut table, now, "0", b"buy").unwrap(), b"bought");
-        assert!(table.repeat(&by(ClientKey::number(2, 7), now), "0", b"buy", &mut reply(b"")), "another epoch");
+        assert!(
+            table.repeat(
+                &by(ClientKey::number(2, 7), now),
+                "0",
+                b"buy",
+                &mut reply(b"")
+            ),
+            "another epoch"
+        );
     }
 
     #[test]
     fn keys_are_forgotten_by_age_number_and_size() {
-        let (now, mut table) = (Instant::ZERO, IdempotencyTable::default());
+        let now = Instant::ZERO;
+        let mut table = IdempotencyTable::default();
         for number in 0..=KEYS_MAX {
             table.record(&by(7, now), &number.to_string(), b"", &reply(b"x"));
         }
-        assert_eq!((repeated(&mut table, now, "0", b""), table.executed.len()), (None, KEYS_MAX));
+        assert_eq!(
+            (repeated(&mut table, now, "0", b""), table.executed.len()),
+            (None, KEYS_MAX)
+        );
         assert!(repeated(&mut table, now, "1", b"").is_some());
 
         let last = now + KEY_EXPIRY - Duration::from_nanos(1);
         assert!(repeated(&mut table, last, "1", b"").is_some());
         assert_eq!(repeated(&mut table, now + KEY_EXPIRY, "1", b""), None);
-        assert_eq!((table.executed.len(), table.bytes, table.owners.len()), (0, 0, 0));
+        assert_eq!(
+            (table.executed.len(), table.bytes, table.owners.len()),
+            (0, 0, 0)
+        );
 
         let half = reply(&vec![0; KEY_BYTES_MAX / 2]);
         for key in ["a", "b"] {

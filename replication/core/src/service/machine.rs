@@ -7,8 +7,8 @@ use std::io::Read;
 use bytes::Bytes;
 
 use super::{
-    Class, ClientId, Context, Descriptor, Metrics, Partitions, QueryContext, Reply, SessionEnd, SnapshotView,
-    StateMachine, Versions,
+    Class, ClientId, Context, Descriptor, Metrics, Partitions, QueryContext, Reply, SessionEnd,
+    SnapshotView, StateMachine, Versions,
 };
 use crate::service::table::Summary;
 
@@ -103,13 +103,18 @@ impl dyn Machine {
 
     /// Returns the state machine from which this object was made, which must be an `M`.
     pub(super) fn into_inner<M: StateMachine>(self: Box<Self>) -> M {
-        (self as Box<dyn Any>).downcast::<Adapter<M>>().expect("the caller has made the machine from an M").0
+        (self as Box<dyn Any>)
+            .downcast::<Adapter<M>>()
+            .expect("the caller has made the machine from an M")
+            .0
     }
 }
 
 impl fmt::Debug for dyn Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Machine").field("version", &self.version()).finish_non_exhaustive()
+        f.debug_struct("Machine")
+            .field("version", &self.version())
+            .finish_non_exhaustive()
     }
 }
 
@@ -141,7 +146,9 @@ impl<M: StateMachine> Machine for Adapter<M> {
     }
 
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String> {
-        self.0.upgrade(to, context).map_err(|error| error.to_string())
+        self.0
+            .upgrade(to, context)
+            .map_err(|error| error.to_string())
     }
 
     fn classifier(&self) -> fn(u32, &[u8]) -> Class {

@@ -66,12 +66,15 @@ struct Label {
 #[non_exhaustive]
 pub enum InvalidMetric {
     /// This name of a metric is malformed or reserved.
-    #[error("invalid metric name {0:?}; use letters, digits and `_`, and start with neither a digit nor `hovercraft_`")]
+    #[error(
+        "invalid metric name {0:?}; use letters, digits and `_`, and start with neither a digit \
+         nor `hovercraft_`"
+    )]
     Name(String),
     /// This name of a label is malformed, reserved, or already in use for the series.
     #[error(
-        "invalid label name {0:?}; use letters, digits and `_`, start with neither a digit nor `__`, and repeat no \
-         label, including `group` and `node`"
+        "invalid label name {0:?}; use letters, digits and `_`, start with neither a digit nor \
+         `__`, and repeat no label, including `group` and `node`"
     )]
     Label(String),
     /// The metric with this name was added both as a gauge and as a counter.
@@ -118,12 +121,17 @@ impl Metrics {
     /// Returns a guard that adds the label `name` to every series added through it. Chain calls for
     /// several labels.
     pub fn with_label(&mut self, name: &str, value: impl fmt::Display) -> Labeled<'_> {
-        let is_taken = NODE_LABELS.contains(&name) || self.labels.iter().any(|label| label.name == name);
+        let is_taken =
+            NODE_LABELS.contains(&name) || self.labels.iter().any(|label| label.name == name);
         if is_taken || name.starts_with("__") || !is_identifier(name) {
-            self.error.get_or_insert_with(|| InvalidMetric::Label(shorten(name)));
+            self.error
+                .get_or_insert_with(|| InvalidMetric::Label(shorten(name)));
         }
 
-        self.labels.push(Label { name: name.to_owned(), value: value.to_string() });
+        self.labels.push(Label {
+            name: name.to_owned(),
+            value: value.to_string(),
+        });
         Labeled(self)
     }
 
@@ -146,7 +154,11 @@ impl Metrics {
                 Kind::Counter => "counter",
                 Kind::Gauge => "gauge",
             };
-            writeln!(out, "# HELP {name} {}", family.help.replace('\\', "\\\\").replace('\n', "\\n"))?;
+            writeln!(
+                out,
+                "# HELP {name} {}",
+                family.help.replace('\\', "\\\\").replace('\n', "\\n")
+            )?;
             writeln!(out, "# TYPE {name} {kind}")?;
 
             for (labels, value) in &family.values {
@@ -171,21 +183,42 @@ impl Metrics {
         }
     }
 
-    fn try_add(&mut self, kind: Kind, name: &str, help: &str, value: f64) -> Result<(), InvalidMetric> {
+    fn try_add(
+        &mut self,
+        kind: Kind,
+        name: &str,
+        help: &str,
+        value: f64,
+    ) -> Result<(), InvalidMetric> {
         if !is_identifier(name) || name.starts_with(NODE_PREFIX) {
             return Err(InvalidMetric::Name(shorten(name)));
         }
 
-        let labels = format_labels(self.labels.iter().map(|label| (label.name.as_str(), label.value.as_str())));
-        let help_len = if self.families.contains_key(name) { 0 } else { help.len() };
+        let labels = format_labels(
+            self.labels
+                .iter()
+                .map(|label| (label.name.as_str(), label.value.as_str())),
+        );
+        let help_len = if self.families.contains_key(name) {
+            0
+        } else {
+            help.len()
+        };
         self.series += 1;
         self.bytes += name.len() + labels.len() + help_len;
         if self.series > Self::SERIES_MAX || self.bytes > Self::BYTES_MAX {
             return Err(InvalidMetric::TooLarge);
         }
 
-        let new_family = || Family { kind, help: help.to_owned(), values: BTreeMap::new() };
-        let family = self.families.entry(name.to_owned()).or_insert_with(new_family);
+        let new_family = || Family {
+            kind,
+            help: help.to_owned(),
+            values: BTreeMap::new(),
+        };
+        let family = self
+            .families
+            .entry(name.to_owned())
+            .or_insert_with(new_family);
         if family.kind != kind {
             return Err(InvalidMetric::MixedTypes(shorten(name)));
         }
@@ -243,7 +276,9 @@ macro_rules! numbers {
     )*};
 }
 
-numbers!(u8, u16, u32, u64, u128, usize, i8, i16, i32, i64, i128, isize, f32, f64);
+numbers!(
+    u8, u16, u32, u64, u128, usize, i8, i16, i32, i64, i128, isize, f32, f64
+);
 
 impl MetricValue for bool {
     fn to_f64(self) -> f64 {
@@ -265,7 +300,9 @@ impl<T: MetricValue + Copy> MetricValue for &T {
 
 fn is_identifier(name: &str) -> bool {
     name.starts_with(|first: char| !first.is_ascii_digit())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 /// Formats labels as `a="1",b="2"`. They are sorted, so that equal sets give equal texts.
@@ -276,7 +313,10 @@ fn format_labels<'a>(labels: impl Iterator<Item = (&'a str, &'a str)>) -> String
     let mut text = String::new();
     for (name, value) in labels {
         let separator = if text.is_empty() { "" } else { "," };
-        let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+        let value = value
+            .replace('\\', "\\\\")
+            .replace('"', "\\\"")
+            .replace('\n', "\\n");
         // Writing to a string cannot fail.
         _ = write!(text, "{separator}{name}=\"{value}\"");
     }
@@ -295,7 +335,10 @@ mod tests {
     #[test]
     fn series_are_grouped_by_metric_and_escaped() {
         let mut metrics = Metrics::new();
-        metrics.with_label("show", "a\"b\\\n").with_label("hall", 1).gauge("seats", "Free\nseats.", 1.5);
+        metrics
+            .with_label("show", "a\"b\\\n")
+            .with_label("hall", 1)
+            .gauge("seats", "Free\nseats.", 1.5);
         metrics.counter("orders_total", "Orders.", 7_usize);
         metrics.gauge("seats", "Ignored.", f64::INFINITY);
 
@@ -310,7 +353,10 @@ seats{node="1"} +Inf
 seats{node="1",hall="1",show="a\"b\\\n"} 1.5
 "#;
         assert_eq!(text, expected);
-        assert_eq!(metrics.get("seats", &[("show", "a\"b\\\n"), ("hall", "1")]), Some(1.5));
+        assert_eq!(
+            metrics.get("seats", &[("show", "a\"b\\\n"), ("hall", "1")]),
+            Some(1.5)
+        );
         assert_eq!(metrics.error(), None);
     }
 
@@ -324,13 +370,24 @@ seats{node="1",hall="1",show="a\"b\\\n"} 1.5
         };
 
         for name in ["", "1st", "a-b", "a b", "hovercraft_node_term"] {
-            assert_eq!(error_of(&|metrics| metrics.gauge(name, "", 0)), Some(InvalidMetric::Name(name.into())));
+            assert_eq!(
+                error_of(&|metrics| metrics.gauge(name, "", 0)),
+                Some(InvalidMetric::Name(name.into()))
+            );
         }
         for name in ["", "a.b", "__name__", "node", "outer"] {
-            let add = |metrics: &mut Metrics| metrics.with_label("outer", 0).with_label(name, 0).gauge("a", "", 0);
+            let add = |metrics: &mut Metrics| {
+                metrics
+                    .with_label("outer", 0)
+                    .with_label(name, 0)
+                    .gauge("a", "", 0)
+            };
             assert_eq!(error_of(&add), Some(InvalidMetric::Label(name.into())));
         }
-        assert_eq!(error_of(&|metrics| metrics.gauge("taken", "", 0)), Some(InvalidMetric::Duplicate("taken".into())));
+        assert_eq!(
+            error_of(&|metrics| metrics.gauge("taken", "", 0)),
+            Some(InvalidMetric::Duplicate("taken".into()))
+        );
         assert_eq!(
             error_of(&|metrics| metrics.counter("taken", "", 0)),
             Some(InvalidMetric::MixedTypes("taken".into()))

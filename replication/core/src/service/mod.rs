@@ -49,14 +49,17 @@ pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encod
 pub(crate) use codec::{encode_behind, type_name, without_paths};
 pub(crate) use context::{Caller, PartitionScope, Seed};
 pub use context::{ClientId, Context, Effects, QueryContext, RecordedContext, SessionEnd};
-pub use idempotency::{InvalidKey, KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEYS_MAX, check_key, with_key};
+pub use idempotency::{
+    InvalidKey, KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEYS_MAX, check_key, with_key,
+};
 pub use interface::Interface;
 pub use machine::{Machine, is_read};
 pub use metrics::{InvalidMetric, Labeled, MetricValue, Metrics};
 pub use nesting::NESTING_MAX;
 pub(crate) use parallel::{Access, Loan, PartitionSet};
 pub use parallel::{
-    Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Partitions, Parts, partition_of,
+    Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Partitions, Parts,
+    partition_of,
 };
 #[doc(hidden)]
 pub use partition_tokens::PartitionTokens;
@@ -65,7 +68,9 @@ pub use schema::Schema;
 pub use timeline::Timeline;
 pub use timers::{MIGRATION_TIMER, TIMERS_MAX, Timers, TooManyTimers};
 pub use typed::{Bytewise, IntoStateMachine, Service, Valuewise};
-pub use version::{ClientHello, DESCRIPTOR_LEN_MAX, Descriptor, Fit, Incompatibility, Migration, Versions};
+pub use version::{
+    ClientHello, DESCRIPTOR_LEN_MAX, Descriptor, Fit, Incompatibility, Migration, Versions,
+};
 pub use wall_clock::{AgreedClock, UnixTime, UnixTimeError};
 
 /// Any error that a service returns to HovercRaft, which reports its text. `?` converts every error

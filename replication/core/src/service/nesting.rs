@@ -7,8 +7,8 @@
 use postcard::Error;
 use postcard::de_flavors::Slice;
 use serde::de::{
-    Deserialize, DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, MapAccess, SeqAccess, VariantAccess,
-    Visitor,
+    Deserialize, DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
 };
 use serde::ser::{self, Serialize, Serializer};
 
@@ -23,7 +23,11 @@ pub(super) const TOO_DEEP: Error = Error::NotYetImplemented;
 #[inline]
 pub(super) fn take<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<(T, &'de [u8]), Error> {
     let mut from = postcard::Deserializer::from_bytes(bytes);
-    let value = T::deserialize(Reader { from: &mut from, levels: Levels(NESTING_MAX), len: bytes.len() })?;
+    let value = T::deserialize(Reader {
+        from: &mut from,
+        levels: Levels(NESTING_MAX),
+        len: bytes.len(),
+    })?;
     Ok((value, from.finalize()?))
 }
 
@@ -57,7 +61,10 @@ struct Reader<'a, 'de> {
 impl Reader<'_, '_> {
     #[inline]
     fn enter(self) -> Result<Self, Error> {
-        Ok(Self { levels: self.levels.enter()?, ..self })
+        Ok(Self {
+            levels: self.levels.enter()?,
+            ..self
+        })
     }
 }
 
@@ -85,35 +92,57 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         false
     }
 
-    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         visitor.visit_unit()
     }
 
     #[inline]
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         visitor.visit_newtype_struct(self)
     }
 
     #[inline]
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let inner = self.enter()?;
-        if bool::deserialize(&mut *inner.from)? { visitor.visit_some(inner) } else { visitor.visit_none() }
+        if bool::deserialize(&mut *inner.from)? {
+            visitor.visit_some(inner)
+        } else {
+            visitor.visit_none()
+        }
     }
 
     #[inline]
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let left = usize::deserialize(&mut *self.from)?;
-        visitor.visit_seq(Parts { reader: self.enter()?, left })
+        visitor.visit_seq(Parts {
+            reader: self.enter()?,
+            left,
+        })
     }
 
     #[inline]
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let left = usize::deserialize(&mut *self.from)?;
-        visitor.visit_map(Parts { reader: self.enter()?, left })
+        visitor.visit_map(Parts {
+            reader: self.enter()?,
+            left,
+        })
     }
 
     #[inline]
-    fn deserialize_tuple<V: Visitor<'de>>(self, left: usize, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_tuple<V: Visitor<'de>>(
+        self,
+        left: usize,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         visitor.visit_seq(Parts { reader: self, left })
     }
 
@@ -178,7 +207,11 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
     }
 
     #[inline]
-    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value, Error> {
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         self.deserialize_tuple(fields.len(), visitor)
     }
 }
@@ -195,8 +228,13 @@ impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
     type Error = Error;
 
     #[inline]
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
-        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, Error> {
+        let Some(left) = self.left.checked_sub(1) else {
+            return Ok(None);
+        };
         self.left = left;
         self.next_value_seed(seed).map(Some)
     }
@@ -213,13 +251,19 @@ impl<'de> MapAccess<'de> for Parts<'_, 'de> {
     type Error = Error;
 
     #[inline]
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Error> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, Error> {
         self.next_element_seed(seed)
     }
 
     #[inline]
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
-        seed.deserialize(Reader { from: &mut *self.reader.from, ..self.reader })
+        seed.deserialize(Reader {
+            from: &mut *self.reader.from,
+            ..self.reader
+        })
     }
 
     #[inline]
@@ -271,7 +315,11 @@ impl Serializer for Levels {
         value.serialize(self.enter()?)
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result<(), Error> {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        _: &str,
+        value: &T,
+    ) -> Result<(), Error> {
         value.serialize(self)
     }
 
@@ -279,7 +327,13 @@ impl Serializer for Levels {
         self.enter().map(drop)
     }
 
-    fn serialize_newtype_variant<T: Serialize + ?Sized>(self, _: &str, _: u32, _: &str, of: &T) -> Result<(), Error> {
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &str,
+        _: u32,
+        _: &str,
+        of: &T,
+    ) -> Result<(), Error> {
         of.serialize(self.enter()?)
     }
 
@@ -363,14 +417,22 @@ mod tests {
 
     /// Wraps a leaf in these variants. Returns the number of levels too.
     fn tree(variants: &[u8]) -> (Tree, usize) {
-        variants.iter().fold((Tree::Leaf, 1), |(tree, levels), variant| match variant {
-            0 => (Tree::Newtype(tree.into()), levels + 1),
-            1 => (Tree::Tuple(7, tree.into()), levels + 1),
-            2 => (Tree::Struct { name: "a".into(), inner: (tree,).into() }, levels + 1),
-            3 => (Tree::Option(Some(tree.into())), levels + 2),
-            4 => (Tree::Seq(vec![Tree::Leaf, tree]), levels + 2),
-            _ => (Tree::Map([(-1, tree)].into()), levels + 2),
-        })
+        variants
+            .iter()
+            .fold((Tree::Leaf, 1), |(tree, levels), variant| match variant {
+                0 => (Tree::Newtype(tree.into()), levels + 1),
+                1 => (Tree::Tuple(7, tree.into()), levels + 1),
+                2 => (
+                    Tree::Struct {
+                        name: "a".into(),
+                        inner: (tree,).into(),
+                    },
+                    levels + 1,
+                ),
+                3 => (Tree::Option(Some(tree.into())), levels + 2),
+                4 => (Tree::Seq(vec![Tree::Leaf, tree]), levels + 2),
+                _ => (Tree::Map([(-1, tree)].into()), levels + 2),
+            })
     }
 
     proptest! {

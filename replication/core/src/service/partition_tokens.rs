@@ -44,7 +44,11 @@ impl PartitionTokens {
 
     /// Returns a hash, which is 0 before the first callback.
     pub(crate) fn hash(&self) -> u64 {
-        if self.offsets.is_empty() { 0 } else { mix(&self.offsets) }
+        if self.offsets.is_empty() {
+            0
+        } else {
+            mix(&self.offsets)
+        }
     }
 
     pub(crate) fn to_numbers(&self) -> &[u64] {
@@ -53,15 +57,21 @@ impl PartitionTokens {
 
     /// Reverses [`Self::to_numbers`]. Returns `None` if the length is invalid.
     pub(crate) fn from_numbers(offsets: &[u64]) -> Option<Self> {
-        [0, PARTITIONS_MAX].contains(&offsets.len()).then(|| Self { offsets: offsets.to_vec() })
+        [0, PARTITIONS_MAX].contains(&offsets.len()).then(|| Self {
+            offsets: offsets.to_vec(),
+        })
     }
 
     fn highest_in(&self, set: PartitionSet) -> u64 {
-        set.iter().map(|number| self.offsets[number as usize]).max().unwrap_or(0)
+        set.iter()
+            .map(|number| self.offsets[number as usize])
+            .max()
+            .unwrap_or(0)
     }
 
     fn raise(&mut self, set: PartitionSet, offset: u64) {
-        set.iter().for_each(|number| self.offsets[number as usize] = offset);
+        set.iter()
+            .for_each(|number| self.offsets[number as usize] = offset);
     }
 }
 

@@ -32,7 +32,12 @@ enum Kind {
 impl Reply {
     /// Creates an empty reply of at most `limit` bytes.
     pub fn new(limit: usize) -> Self {
-        Self { bytes: Vec::new(), limit, overflowed: false, kind: Kind::Success }
+        Self {
+            bytes: Vec::new(),
+            limit,
+            overflowed: false,
+            kind: Kind::Success,
+        }
     }
 
     /// Appends bytes to the reply.
@@ -75,7 +80,11 @@ impl Reply {
 
     /// Marks the finished reply as that of an earlier write with the same idempotency key.
     pub(super) fn mark_repeated(&mut self) {
-        self.kind = if self.failed() { Kind::RepeatedError } else { Kind::RepeatedSuccess };
+        self.kind = if self.failed() {
+            Kind::RepeatedError
+        } else {
+            Kind::RepeatedSuccess
+        };
     }
 
     /// Returns whether this is the stored reply to an earlier write with the same idempotency key,
@@ -119,7 +128,10 @@ impl Reply {
 
     /// Changes the maximum length. The reply must be empty.
     pub(crate) fn set_limit(&mut self, limit: usize) {
-        verify!(self.bytes.is_empty(), "the limit changes only between two replies");
+        verify!(
+            self.bytes.is_empty(),
+            "the limit changes only between two replies"
+        );
         self.limit = limit;
     }
 

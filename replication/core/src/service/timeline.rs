@@ -51,7 +51,12 @@ impl Timeline {
     #[doc(hidden)]
     pub fn next(self, index: u64, now: Instant, date: UnixTime) -> Self {
         let by_clock = micros(date).saturating_add(self.lead);
-        Self { first_index: index, first_token: by_clock.max(self.token(index)), began: now, ..self }
+        Self {
+            first_index: index,
+            first_token: by_clock.max(self.token(index)),
+            began: now,
+            ..self
+        }
     }
 
     /// Returns a copy in which [`earlier_leases_end`](Self::earlier_leases_end) waits at least
@@ -60,7 +65,10 @@ impl Timeline {
     #[must_use]
     #[doc(hidden)]
     pub const fn with_lease_wait_s(self, lease_wait_s: u64) -> Self {
-        Self { lease_wait_s, ..self }
+        Self {
+            lease_wait_s,
+            ..self
+        }
     }
 
     /// Minimum time in seconds to wait for old leases to expire after the cluster is initialized,
@@ -107,14 +115,19 @@ impl Timeline {
     /// fencing token `first_token`. A timeline is the part of the log written since the cluster was
     /// initialised, restored or recovered.
     pub(crate) const fn with_beginning(self, (first_index, first_token): (u64, u64)) -> Self {
-        Self { first_index, first_token, ..self }
+        Self {
+            first_index,
+            first_token,
+            ..self
+        }
     }
 
     /// Returns the fencing token for `index`, counting up from the timeline's first token. `index`
     /// is a log index or, in the applier, the number of an operation, since one entry may hold
     /// several operations.
     pub(crate) const fn token(&self, index: u64) -> u64 {
-        self.first_token.saturating_add(index.saturating_sub(self.first_index))
+        self.first_token
+            .saturating_add(index.saturating_sub(self.first_index))
     }
 
     /// Returns a copy with a larger `lead` if the fencing token at log index `index` is more than
@@ -125,19 +138,36 @@ impl Timeline {
     /// all of this cluster's tokens.
     pub(crate) fn ahead_of(self, index: u64, date: UnixTime) -> Option<Self> {
         let lead = self.token(index).saturating_sub(micros(date));
-        (lead > self.lead).then_some(Self { lead: lead.saturating_add(LEAD_MARGIN), ..self })
+        (lead > self.lead).then_some(Self {
+            lead: lead.saturating_add(LEAD_MARGIN),
+            ..self
+        })
     }
 
     /// Returns the five fields of this struct as integers, in the order in which the cluster's
     /// replicated settings store them.
     pub(crate) const fn to_numbers(self) -> [u64; 5] {
-        [self.first_index, self.first_token, self.began.as_nanos(), self.lead, self.lease_wait_s]
+        [
+            self.first_index,
+            self.first_token,
+            self.began.as_nanos(),
+            self.lead,
+            self.lease_wait_s,
+        ]
     }
 
     /// Rebuilds the value from its five fields, in the order in which
     /// [`to_numbers`](Self::to_numbers) returns them for storage in the cluster's settings.
-    pub(crate) const fn from_numbers([first_index, first_token, began, lead, lease_wait_s]: [u64; 5]) -> Self {
-        Self { first_index, first_token, began: Instant::from_nanos(began), lead, lease_wait_s }
+    pub(crate) const fn from_numbers(
+        [first_index, first_token, began, lead, lease_wait_s]: [u64; 5],
+    ) -> Self {
+        Self {
+            first_index,
+            first_token,
+            began: Instant::from_nanos(began),
+            lead,
+            lease_wait_s,
+        }
     }
 }
 
@@ -162,11 +192,15 @@ mod tests {
     #[test]
     fn tokens_rise_when_one_backup_is_restored_twice_and_after_an_empty_start() {
         let first = begin(Timeline::default(), 2, 0);
-        let (once, twice) = (begin(first, 100, 10), begin(first, 100, 20));
+        let once = begin(first, 100, 10);
+        let twice = begin(first, 100, 20);
         assert!(once.token(100) > first.token(9_000_000));
         assert!(twice.token(100) > once.token(9_000_000));
         assert!(begin(Timeline::default(), 2, 30).token(2) > twice.token(9_000_000));
-        assert!(begin(first, 100, 200 * YEAR).token(100) < 1 << 53, "JSON and shells keep such numbers exact");
+        assert!(
+            begin(first, 100, 200 * YEAR).token(100) < 1 << 53,
+            "JSON and shells keep such numbers exact"
+        );
     }
 
     #[test]
@@ -179,7 +213,10 @@ mod tests {
     fn tokens_that_are_ahead_of_the_clocks_stay_ahead() {
         let ahead = begin(Timeline::default(), 2, YEAR);
         let noted = ahead.ahead_of(50, date(5)).unwrap();
-        assert_eq!((noted.token(60), noted.ahead_of(60, date(5))), (ahead.token(60), None));
+        assert_eq!(
+            (noted.token(60), noted.ahead_of(60, date(5))),
+            (ahead.token(60), None)
+        );
         assert!(begin(noted, 100, 10).token(100) > noted.token(4_000_000));
         assert_eq!(begin(Timeline::default(), 2, 0).ahead_of(50, date(5)), None);
     }
@@ -188,9 +225,18 @@ mod tests {
     fn earlier_leases_last_as_long_as_the_new_one_or_the_setting() {
         let [short, began, long] = [2, 5, 60].map(Duration::from_secs);
         let timeline = Timeline::default().next(2, Instant::ZERO + began, date(0));
-        assert_eq!(timeline.earlier_leases_end(short), Instant::ZERO + began + short);
-        assert_eq!(timeline.with_lease_wait_s(60).earlier_leases_end(short), Instant::ZERO + began + long);
-        assert_eq!(timeline.with_lease_wait_s(2).earlier_leases_end(long), Instant::ZERO + began + long);
+        assert_eq!(
+            timeline.earlier_leases_end(short),
+            Instant::ZERO + began + short
+        );
+        assert_eq!(
+            timeline.with_lease_wait_s(60).earlier_leases_end(short),
+            Instant::ZERO + began + long
+        );
+        assert_eq!(
+            timeline.with_lease_wait_s(2).earlier_leases_end(long),
+            Instant::ZERO + began + long
+        );
         assert_eq!(Timeline::default().earlier_leases_end(long), Instant::ZERO);
     }
 }

@@ -20,8 +20,8 @@ pub const MIGRATION_TIMER: u64 = u64::from_be_bytes(*b"\xffmigrate");
 /// id is [`MIGRATION_TIMER`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error(
-    "the id is `MIGRATION_TIMER`, or {TIMERS_MAX} timers are pending, or a partition's share of them; take another id, \
-     cancel some, or let one timer do the work of several"
+    "the id is `MIGRATION_TIMER`, or {TIMERS_MAX} timers are pending, or a partition's share of \
+     them; take another id, cancel some, or let one timer do the work of several"
 )]
 pub struct TooManyTimers;
 
@@ -56,14 +56,21 @@ struct Pending {
 /// the service's state, their bit mask.
 pub(super) type SavedTimer = (u64, Option<(Instant, Option<u64>)>);
 
-static NO_TIMERS: Pending =
-    Pending { by_time: BTreeSet::new(), by_id: BTreeMap::new(), across: BTreeMap::new(), sum: 0 };
+static NO_TIMERS: Pending = Pending {
+    by_time: BTreeSet::new(),
+    by_id: BTreeMap::new(),
+    across: BTreeMap::new(),
+    sum: 0,
+};
 
 impl Timers {
     /// Creates the empty timer set for one of the `partitions` parts of a service's state. Each
     /// part gets an equal share of the limit on pending timers.
     pub(crate) fn share(partitions: usize) -> Self {
-        Self { reserved: TIMERS_MAX - TIMERS_MAX / partitions, ..Self::default() }
+        Self {
+            reserved: TIMERS_MAX - TIMERS_MAX / partitions,
+            ..Self::default()
+        }
     }
 
     /// Records `next` as the earliest due time among the timers of `partition`, a shard of the
@@ -71,7 +78,9 @@ impl Timers {
     /// timer if `next` is `None`.
     pub(crate) fn follow(&mut self, partition: u64, next: Option<Instant>) {
         match next {
-            Some(at) => self.set(partition, at).expect("there are fewer partitions than timers"),
+            Some(at) => self
+                .set(partition, at)
+                .expect("there are fewer partitions than timers"),
             None => _ = self.cancel(partition),
         }
     }
@@ -99,27 +108,42 @@ impl Timers {
         let pending = self.pending.as_mut().expect("the timer is pending");
         let at = pending.by_id[&id];
         let before = pending.across.insert((at, id), partitions).unwrap_or(0);
-        pending.sum = pending.sum.wrapping_sub(hash(id, at, before)).wrapping_add(hash(id, at, partitions));
+        pending.sum = pending
+            .sum
+            .wrapping_sub(hash(id, at, before))
+            .wrapping_add(hash(id, at, partitions));
     }
 
     /// Returns the present state of a timer, for [`Self::restore`].
     pub(super) fn save(&self, id: u64) -> SavedTimer {
-        (id, self.get(id).map(|at| (at, self.pending().across.get(&(at, id)).copied())))
+        (
+            id,
+            self.get(id)
+                .map(|at| (at, self.pending().across.get(&(at, id)).copied())),
+        )
     }
 
     /// Undoes a change by restoring a timer's saved state. All later changes must have been undone,
     /// so that there is room for the timer.
     pub(super) fn restore(&mut self, (id, saved): SavedTimer) {
         self.cancel(id);
-        let Some((at, partitions)) = saved else { return };
+        let Some((at, partitions)) = saved else {
+            return;
+        };
         self.set(id, at).expect("the timer has had room before");
-        partitions.into_iter().for_each(|partitions| self.widen(id, partitions));
+        partitions
+            .into_iter()
+            .for_each(|partitions| self.widen(id, partitions));
     }
 
     /// Removes a timer. Returns whether it was pending.
     pub fn cancel(&mut self, id: u64) -> bool {
-        let Some(pending) = &mut self.pending else { return false };
-        let Some(at) = pending.by_id.remove(&id) else { return false };
+        let Some(pending) = &mut self.pending else {
+            return false;
+        };
+        let Some(at) = pending.by_id.remove(&id) else {
+            return false;
+        };
         pending.forget(id, at);
         self.pending.take_if(|pending| pending.by_id.is_empty());
         true
@@ -144,7 +168,10 @@ impl Timers {
     /// Returns the earliest due time among the timers whose callbacks access several partitions
     /// (shards) of the service's state.
     pub(crate) fn next_across(&self) -> Option<Instant> {
-        self.pending().across.first_key_value().map(|((at, _), _)| *at)
+        self.pending()
+            .across
+            .first_key_value()
+            .map(|((at, _), _)| *at)
     }
 
     /// Time of the timer with this id, if it is pending.
@@ -162,7 +189,13 @@ impl Timers {
     /// and a bit set of the partitions of the service's state that the timer needs. The set is 0
     /// for a timer that needs only its own partition.
     pub(crate) fn with_partitions(&self) -> impl Iterator<Item = (Instant, u64, u64)> {
-        self.iter().map(|(at, id)| (at, id, self.pending().across.get(&(at, id)).copied().unwrap_or(0)))
+        self.iter().map(|(at, id)| {
+            (
+                at,
+                id,
+                self.pending().across.get(&(at, id)).copied().unwrap_or(0),
+            )
+        })
     }
 
     /// Number of pending timers.
@@ -188,10 +221,15 @@ impl Timers {
             && self.iter().all(|(at, id)| self.get(id) == Some(at));
         invariant!(is_listed, "each timer is listed by its time and by its id");
         invariant!(
-            self.pending().across.keys().all(|timer| self.pending().by_time.contains(timer)),
+            self.pending()
+                .across
+                .keys()
+                .all(|timer| self.pending().by_time.contains(timer)),
             "only pending timers have partitions"
         );
-        let hashes = self.with_partitions().map(|(at, id, partitions)| hash(id, at, partitions));
+        let hashes = self
+            .with_partitions()
+            .map(|(at, id, partitions)| hash(id, at, partitions));
         invariant!(
             hashes.fold(0, u64::wrapping_add) == self.pending().sum,
             "the hash of the timers is that of their contents"
@@ -234,7 +272,10 @@ mod tests {
         }
         timers.set(1, at(9)).unwrap();
         assert!(timers.cancel(9) && !timers.cancel(9));
-        assert_eq!((timers.next(), timers.len(), timers.get(1)), (Some(at(7)), 4, Some(at(9))));
+        assert_eq!(
+            (timers.next(), timers.len(), timers.get(1)),
+            (Some(at(7)), 4, Some(at(9)))
+        );
         assert_eq!(timers.take_due(at(6)), None);
         let due: Vec<u64> = std::iter::from_fn(|| timers.take_due(at(8))).collect();
         assert_eq!(due, [3, 5, 4]);
@@ -244,14 +285,22 @@ mod tests {
 
     #[test]
     fn a_timer_needs_several_partitions_until_it_ends_or_is_set_again() {
-        let ends: [fn(&mut Timers); 3] =
-            [|it| _ = it.cancel(2), |it| _ = it.take_due(at(5)), |it| it.set(2, at(5)).unwrap()];
+        let ends: [fn(&mut Timers); 3] = [
+            |it| _ = it.cancel(2),
+            |it| _ = it.take_due(at(5)),
+            |it| it.set(2, at(5)).unwrap(),
+        ];
         for end in ends {
             let mut narrow = Timers::default();
-            [2, 3].into_iter().for_each(|id| narrow.set(id, at(5)).unwrap());
+            [2, 3]
+                .into_iter()
+                .for_each(|id| narrow.set(id, at(5)).unwrap());
             let mut timers = narrow.clone();
             timers.widen(2, 0b101);
-            assert_eq!(timers.with_partitions().collect::<Vec<_>>(), [(at(5), 2, 0b101), (at(5), 3, 0)]);
+            assert_eq!(
+                timers.with_partitions().collect::<Vec<_>>(),
+                [(at(5), 2, 0b101), (at(5), 3, 0)]
+            );
             assert!(timers.next_across() == Some(at(5)) && timers.hash() != narrow.hash());
             assert_eq!(timers.check(), Ok(()));
             end(&mut timers);
@@ -267,7 +316,11 @@ mod tests {
             timers.set(id, at(id)).unwrap();
         }
         assert_eq!(timers.set(TIMERS_MAX as u64, at(1)), Err(TooManyTimers));
-        assert_eq!(timers.set(7, at(1)), Ok(()), "a pending timer can always be changed");
+        assert_eq!(
+            timers.set(7, at(1)),
+            Ok(()),
+            "a pending timer can always be changed"
+        );
         timers.cancel(7);
         assert_eq!(timers.set(TIMERS_MAX as u64, at(1)), Ok(()));
     }

@@ -4,7 +4,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{
-    Class, ClientId, Context, Message, Metrics, Migration, Partitions, QueryContext, SessionEnd, StateMachine, Typed,
+    Class, ClientId, Context, Message, Metrics, Migration, Partitions, QueryContext, SessionEnd,
+    StateMachine, Typed,
 };
 
 /// A deterministic service: the trait that nearly every user implements. Every node of a group runs
@@ -89,7 +90,11 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// # Panics
     /// A panic would occur on every node, so the cluster halts just before this request. It resumes
     /// once the program is fixed, or when an operator skips the entry with `cluster skip`.
-    fn apply(&mut self, request: Self::Request, context: &mut Context<'_, Self::Event>) -> Self::Reply;
+    fn apply(
+        &mut self,
+        request: Self::Request,
+        context: &mut Context<'_, Self::Event>,
+    ) -> Self::Reply;
 
     /// Executes a read: returns the reply and changes nothing. Only the node that answers the
     /// client calls this. The state contains every write that was acknowledged before the client
@@ -121,7 +126,12 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     }
 
     /// Handles the end of a session. The client is gone, or continues with another id.
-    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_, Self::Event>) {
+    fn session_closed(
+        &mut self,
+        client: ClientId,
+        reason: SessionEnd,
+        context: &mut Context<'_, Self::Event>,
+    ) {
         let _ = (client, reason, context);
     }
 

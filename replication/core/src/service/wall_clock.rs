@@ -60,7 +60,10 @@ impl Add<Duration> for UnixTime {
 
     /// Adds a duration. Saturates at the latest representable time, in the year 2554.
     fn add(self, duration: Duration) -> Self {
-        Self(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
+        Self(
+            self.0
+                .saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)),
+        )
     }
 }
 
@@ -86,8 +89,14 @@ impl TryFrom<SystemTime> for UnixTime {
     type Error = UnixTimeError;
 
     fn try_from(time: SystemTime) -> Result<Self, UnixTimeError> {
-        let since_epoch = time.duration_since(UNIX_EPOCH).map_err(|_| UnixTimeError::OutOfRange)?;
-        since_epoch.as_nanos().try_into().map(Self).map_err(|_| UnixTimeError::OutOfRange)
+        let since_epoch = time
+            .duration_since(UNIX_EPOCH)
+            .map_err(|_| UnixTimeError::OutOfRange)?;
+        since_epoch
+            .as_nanos()
+            .try_into()
+            .map(Self)
+            .map_err(|_| UnixTimeError::OutOfRange)
     }
 }
 
@@ -112,7 +121,11 @@ impl FromStr for UnixTime {
         })?;
 
         let offset = Duration::from_secs(offset_s.unsigned_abs());
-        let utc = if offset_s < 0 { local.checked_add(offset) } else { local.checked_sub(offset) };
+        let utc = if offset_s < 0 {
+            local.checked_add(offset)
+        } else {
+            local.checked_sub(offset)
+        };
         utc.ok_or(UnixTimeError::OutOfRange)?.try_into()
     }
 }
@@ -123,8 +136,14 @@ fn split_offset(text: &str) -> Option<(&str, i64)> {
         Some(local) => (local, 0),
         None => {
             let (local, offset) = text.split_at_checked(text.len().checked_sub("+00:00".len())?)?;
-            let &[sign @ (b'+' | b'-'), h1 @ b'0'..=b'2', h2 @ b'0'..=b'9', b':', m1 @ b'0'..=b'5', m2 @ b'0'..=b'9'] =
-                offset.as_bytes()
+            let &[
+                sign @ (b'+' | b'-'),
+                h1 @ b'0'..=b'2',
+                h2 @ b'0'..=b'9',
+                b':',
+                m1 @ b'0'..=b'5',
+                m2 @ b'0'..=b'9',
+            ] = offset.as_bytes()
             else {
                 return None;
             };
@@ -135,7 +154,9 @@ fn split_offset(text: &str) -> Option<(&str, i64)> {
     };
 
     // A second offset or any other character must not reach the parser, which is lenient.
-    let is_local = local.bytes().all(|byte| byte.is_ascii_digit() || b"-:.Tt".contains(&byte));
+    let is_local = local
+        .bytes()
+        .all(|byte| byte.is_ascii_digit() || b"-:.Tt".contains(&byte));
     is_local.then_some((local, offset_s))
 }
 
@@ -146,14 +167,20 @@ struct Nanos(u64);
 
 impl Serialize for UnixTime {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if serializer.is_human_readable() { serializer.collect_str(self) } else { Nanos(self.0).serialize(serializer) }
+        if serializer.is_human_readable() {
+            serializer.collect_str(self)
+        } else {
+            Nanos(self.0).serialize(serializer)
+        }
     }
 }
 
 impl<'de> Deserialize<'de> for UnixTime {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if deserializer.is_human_readable() {
-            String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+            String::deserialize(deserializer)?
+                .parse()
+                .map_err(de::Error::custom)
         } else {
             Nanos::deserialize(deserializer).map(|Nanos(nanos)| Self(nanos))
         }
@@ -162,7 +189,12 @@ impl<'de> Deserialize<'de> for UnixTime {
 
 impl fmt::Debug for UnixTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:09}s since 1970", self.as_secs(), self.0 % 1_000_000_000)
+        write!(
+            f,
+            "{}.{:09}s since 1970",
+            self.as_secs(),
+            self.0 % 1_000_000_000
+        )
     }
 }
 
@@ -199,8 +231,19 @@ impl AgreedClock {
     /// timestamp 0. A clock that is set back stands still until it has caught up, unless
     /// `goes_back` is set.
     pub(crate) fn correct(&mut self, now: Instant, zero: UnixTime, goes_back: bool) {
-        let floor = if goes_back || mutated!(TimeOfDayGoesBack) { UnixTime::EPOCH } else { self.at(now) };
-        *self = Self { zero, floor: if self.is_set() { floor } else { UnixTime::EPOCH } };
+        let floor = if goes_back || mutated!(TimeOfDayGoesBack) {
+            UnixTime::EPOCH
+        } else {
+            self.at(now)
+        };
+        *self = Self {
+            zero,
+            floor: if self.is_set() {
+                floor
+            } else {
+                UnixTime::EPOCH
+            },
+        };
     }
 }
 
@@ -212,13 +255,19 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_set_back_stands_still() {
-        let [at, time] = [|nanos| Instant::from_nanos(nanos), |nanos| Instant::from_nanos(nanos)];
+        let [at, time] = [
+            |nanos| Instant::from_nanos(nanos),
+            |nanos| Instant::from_nanos(nanos),
+        ];
         let mut clock = AgreedClock::default();
         assert!(!clock.is_set());
         clock.correct(at(10), UnixTime(1000), false);
         assert_eq!(clock.at(time(15)), UnixTime(1015));
         clock.correct(at(20), UnixTime(990), false);
-        assert_eq!([20, 30, 31].map(|nanos| clock.at(time(nanos))), [1020, 1020, 1021].map(UnixTime));
+        assert_eq!(
+            [20, 30, 31].map(|nanos| clock.at(time(nanos))),
+            [1020, 1020, 1021].map(UnixTime)
+        );
         clock.correct(at(40), UnixTime(2000), false);
         assert_eq!(clock.at(time(41)), UnixTime(2041));
         clock.correct(at(50), UnixTime(1000), true);
@@ -229,9 +278,16 @@ mod tests {
     fn times_of_the_system_are_converted() {
         let time = UnixTime::from_nanos(1_800_000_000_123_456_789);
         assert_eq!(UnixTime::try_from(SystemTime::from(time)), Ok(time));
-        assert_eq!(UnixTime::try_from(UNIX_EPOCH - Duration::from_secs(1)), Err(UnixTimeError::OutOfRange));
         assert_eq!(
-            (time.as_secs(), time.since(UnixTime::from_nanos(1_800_000_000_000_000_000)).as_nanos()),
+            UnixTime::try_from(UNIX_EPOCH - Duration::from_secs(1)),
+            Err(UnixTimeError::OutOfRange)
+        );
+        assert_eq!(
+            (
+                time.as_secs(),
+                time.since(UnixTime::from_nanos(1_800_000_000_000_000_000))
+                    .as_nanos()
+            ),
             (1_800_000_000, 123_456_789)
         );
     }
@@ -240,19 +296,42 @@ mod tests {
     fn the_text_form_is_rfc_3339() {
         let time = UnixTime::from_nanos(1_709_210_096_500_000_000);
         assert_eq!(time.to_string(), "2024-02-29T12:34:56.500000000Z");
-        for text in ["2024-02-29T12:34:56.5Z", "2024-02-29t14:04:56.500+01:30", "2024-02-28T23:34:56.5-13:00"] {
+        for text in [
+            "2024-02-29T12:34:56.5Z",
+            "2024-02-29t14:04:56.500+01:30",
+            "2024-02-28T23:34:56.5-13:00",
+        ] {
             assert_eq!(text.parse(), Ok(time), "{text}");
         }
         for limit in [UnixTime::EPOCH, UnixTime::from_nanos(u64::MAX)] {
             assert_eq!(limit.to_string().parse(), Ok(limit));
         }
 
-        for text in ["1969-12-31T23:59:59Z", "1970-01-01T00:00:00+00:01", "2555-01-01T00:00:00Z"] {
-            assert_eq!(text.parse::<UnixTime>(), Err(UnixTimeError::OutOfRange), "{text}");
+        for text in [
+            "1969-12-31T23:59:59Z",
+            "1970-01-01T00:00:00+00:01",
+            "2555-01-01T00:00:00Z",
+        ] {
+            assert_eq!(
+                text.parse::<UnixTime>(),
+                Err(UnixTimeError::OutOfRange),
+                "{text}"
+            );
         }
-        for text in ["", "Z", "1709210096", "2024-02-29T12:34:56", "2024-02-29T12:34:56Z+01:00", "ääääZ", "äää0"]
-        {
-            assert_eq!(text.parse::<UnixTime>(), Err(UnixTimeError::Invalid), "{text}");
+        for text in [
+            "",
+            "Z",
+            "1709210096",
+            "2024-02-29T12:34:56",
+            "2024-02-29T12:34:56Z+01:00",
+            "ääääZ",
+            "äää0",
+        ] {
+            assert_eq!(
+                text.parse::<UnixTime>(),
+                Err(UnixTimeError::Invalid),
+                "{text}"
+            );
         }
     }
 

@@ -17,7 +17,8 @@ use crate::log::settings::REPLY_COST;
 use crate::mixing::{mix, mix_bytes};
 use crate::small_bytes::SmallBytes;
 
-const _: () = assert!(size_of::<Run>() + size_of::<(u64, Handle)>() + 3 * size_of::<u32>() <= REPLY_COST);
+const _: () =
+    assert!(size_of::<Run>() + size_of::<(u64, Handle)>() + 3 * size_of::<u32>() <= REPLY_COST);
 
 /// Length in bytes of the header that precedes each cached reply in a buffer of replies. The header
 /// holds a u16 offset from the buffer's base sequence number, a u8 status, and the u32 length of
@@ -60,7 +61,9 @@ impl BodyHasher {
         if body.len() >= size_of::<u64>() {
             return mix_bytes(body);
         }
-        let number = body.iter().fold(1, |number, byte| number << 8 | u64::from(*byte));
+        let number = body
+            .iter()
+            .fold(1, |number, byte| number << 8 | u64::from(*byte));
         if number != self.latest.0 {
             self.latest = (number, mix_bytes(body));
         }
@@ -82,7 +85,14 @@ pub(super) struct Written {
 impl Written {
     #[inline(always)]
     fn hash(&self, of_body: u64) -> u64 {
-        mix(&[3, self.client, self.seq, self.index, status_code(self.status).into(), of_body])
+        mix(&[
+            3,
+            self.client,
+            self.seq,
+            self.index,
+            status_code(self.status).into(),
+            of_body,
+        ])
     }
 }
 
@@ -110,11 +120,17 @@ impl ReplyCache {
     /// authenticated. The replies of one log entry share a buffer (a run). Returns the reply's
     /// hash, and the handle of a new buffer if the reply begins one.
     #[inline(always)]
-    pub(super) fn push(&mut self, write: Written, owner: u32, body: &[u8]) -> (u64, Option<Handle>) {
+    pub(super) fn push(
+        &mut self,
+        write: Written,
+        owner: u32,
+        body: &[u8],
+    ) -> (u64, Option<Handle>) {
         let hash = write.hash(self.hasher.hash(body));
         self.bytes.add(owner, cost(body));
         (self.sum, self.len) = (self.sum.wrapping_add(hash), self.len + 1);
-        let ([a, b, c, d], status) = ((body.len() as u32).to_le_bytes(), status_code(write.status));
+        let [a, b, c, d] = (body.len() as u32).to_le_bytes();
+        let status = status_code(write.status);
         let mut new = None;
         let distance = if let Some(run) = self.open.map(|open| self.runs.get_mut(open))
             && (run.index, run.client) == (write.index, write.client)
@@ -135,9 +151,25 @@ impl ReplyCache {
     }
 
     #[inline(never)]
-    fn begin(&mut self, Written { client, seq, index, .. }: Written, owner: u32, sum: u64) -> Handle {
+    fn begin(
+        &mut self,
+        Written {
+            client, seq, index, ..
+        }: Written,
+        owner: u32,
+        sum: u64,
+    ) -> Handle {
         self.close();
-        let run = Run { client, index, base: seq, sum, owner, last: 0, count: 1, replies: SmallBytes::new(&[]) };
+        let run = Run {
+            client,
+            index,
+            base: seq,
+            sum,
+            owner,
+            last: 0,
+            count: 1,
+            replies: SmallBytes::new(&[]),
+        };
         *self.open.insert(self.runs.push_back(run))
     }
 
@@ -162,7 +194,9 @@ impl ReplyCache {
             return Some(self.trim_part(handle, seq));
         }
         let len = self.bytes_of(handle).len();
-        let Run { owner, count, sum, .. } = self.runs.remove(handle);
+        let Run {
+            owner, count, sum, ..
+        } = self.runs.remove(handle);
         if self.open.take_if(|open| *open == handle).is_some() {
             self.buffer.clear();
             self.buffer.shrink_to(2 * RUN_BYTES_MAX);
@@ -173,13 +207,20 @@ impl ReplyCache {
 
     fn trim_part(&mut self, handle: Handle, seq: u64) -> u64 {
         self.close();
-        let (mut count, mut len, mut sum, mut first) = (0, 0, 0_u64, 0);
+        let mut count = 0;
+        let mut len = 0;
+        let mut sum = 0_u64;
+        let mut first = 0;
         for (write, body) in self.replies_of(handle) {
             first = write.seq;
             if first > seq {
                 break;
             }
-            (count, len, sum) = (count + 1, len + HEAD_LEN + body.len(), sum.wrapping_add(write.hash(mix_bytes(body))));
+            (count, len, sum) = (
+                count + 1,
+                len + HEAD_LEN + body.len(),
+                sum.wrapping_add(write.hash(mix_bytes(body))),
+            );
         }
         let run = self.runs.get_mut(handle);
         (run.count, run.sum) = (run.count - count, run.sum.wrapping_sub(sum));
@@ -193,37 +234,63 @@ impl ReplyCache {
     /// in their shared buffer, and `sum` is the sum of their hashes. `owner` is the client
     /// credential to which their memory was charged.
     fn forget(&mut self, owner: u32, (count, len): (u16, usize), sum: u64) {
-        self.bytes.remove(owner, len + usize::from(count) * (REPLY_COST - HEAD_LEN));
+        self.bytes
+            .remove(owner, len + usize::from(count) * (REPLY_COST - HEAD_LEN));
         (self.sum, self.len) = (self.sum.wrapping_sub(sum), self.len - usize::from(count));
     }
 
     /// Returns the cached reply to the write with sequence number `seq`, if it is in the buffer of
     /// replies that `handle` names.
     pub(super) fn get(&self, handle: Handle, seq: u64) -> Option<CachedReply> {
-        let run = Some(self.runs.get(handle)).filter(|run| seq <= run.base + u64::from(run.last))?;
-        let (Written { index, status, .. }, body) = self.replies_of(handle).find(|(write, _)| write.seq == seq)?;
+        let run =
+            Some(self.runs.get(handle)).filter(|run| seq <= run.base + u64::from(run.last))?;
+        let (Written { index, status, .. }, body) = self
+            .replies_of(handle)
+            .find(|(write, _)| write.seq == seq)?;
         let body = match &run.replies {
             SmallBytes::Long(bytes) => bytes.slice_ref(body),
             SmallBytes::Short { .. } => Bytes::copy_from_slice(body),
         };
-        Some(CachedReply { index, status, body })
+        Some(CachedReply {
+            index,
+            status,
+            body,
+        })
     }
 
     /// Iterates over the writes whose replies are cached in the buffer `handle`, each with the body
     /// of its reply. All belong to one log entry.
     pub(super) fn replies_of(&self, handle: Handle) -> impl Iterator<Item = (Written, &[u8])> {
-        let (&Run { client, index, base, .. }, mut rest) = (self.runs.get(handle), self.bytes_of(handle));
+        let &Run {
+            client,
+            index,
+            base,
+            ..
+        } = self.runs.get(handle);
+        let mut rest = self.bytes_of(handle);
         std::iter::from_fn(move || {
             let (&[e, f, status, a, b, c, d], behind) = rest.split_first_chunk()?;
             let body;
             (body, rest) = behind.split_at(u32::from_le_bytes([a, b, c, d]) as usize);
             let seq = base + u64::from(u16::from_le_bytes([e, f]));
-            Some((Written { client, seq, index, status: status_from(status)? }, body))
+            Some((
+                Written {
+                    client,
+                    seq,
+                    index,
+                    status: status_from(status)?,
+                },
+                body,
+            ))
         })
     }
 
     fn bytes_of(&self, handle: Handle) -> &[u8] {
-        if self.open == Some(handle) { &self.buffer } else { &self.runs.get(handle).replies }
+        if self.open == Some(handle) {
+            &self.buffer
+        } else {
+            &self.runs.get(handle).replies
+        }
     }
 
     /// Returns the owner of the cached replies at `handle`, as the id of the key with which their
@@ -272,7 +339,9 @@ impl ReplyCache {
     }
 
     fn replies(&self) -> impl Iterator<Item = (Written, &[u8])> {
-        self.runs.handles().flat_map(|handle| self.replies_of(handle))
+        self.runs
+            .handles()
+            .flat_map(|handle| self.replies_of(handle))
     }
 
     /// Encodes the number of replies, and then each reply as [`parse_reply`] decodes it.
@@ -289,21 +358,41 @@ impl ReplyCache {
     /// Checks that the cache's running totals (count, bytes and hash) match the replies that it
     /// holds. The error names the violated invariant.
     pub(super) fn check(&self) -> Result<(), String> {
-        let (mut len, mut bytes, mut sum) = (0, 0, 0_u64);
+        let mut len = 0;
+        let mut bytes = 0;
+        let mut sum = 0_u64;
         for (handle, run) in self.runs.handles().zip(self.runs.iter()) {
-            let (before, mut last) = ((len, sum), None);
+            let before = (len, sum);
+            let mut last = None;
             for (write, body) in self.replies_of(handle) {
-                invariant!(last.replace(write.seq) < Some(write.seq), "the seqs of a run rise");
-                (len, bytes, sum) = (len + 1, bytes + cost(body), sum.wrapping_add(write.hash(mix_bytes(body))));
+                invariant!(
+                    last.replace(write.seq) < Some(write.seq),
+                    "the seqs of a run rise"
+                );
+                (len, bytes, sum) = (
+                    len + 1,
+                    bytes + cost(body),
+                    sum.wrapping_add(write.hash(mix_bytes(body))),
+                );
             }
-            let stated = (usize::from(run.count), run.sum, Some(run.base + u64::from(run.last)));
-            invariant!((len - before.0, sum.wrapping_sub(before.1), last) == stated, "a run describes its replies");
+            let stated = (
+                usize::from(run.count),
+                run.sum,
+                Some(run.base + u64::from(run.last)),
+            );
+            invariant!(
+                (len - before.0, sum.wrapping_sub(before.1), last) == stated,
+                "a run describes its replies"
+            );
         }
         invariant!(
             (len, bytes, sum) == (self.len, self.bytes(), self.sum),
             "the hash and the size of the reply cache are those of its contents"
         );
-        invariant!(self.runs.iter().map(|run| run.index).is_sorted(), "cached replies are in log order");
+        invariant!(
+            self.runs.iter().map(|run| run.index).is_sorted(),
+            "cached replies are in log order"
+        );
         Ok(())
     }
 }
@@ -320,8 +409,17 @@ pub(super) fn parse_reply(from: &mut FieldReader<'_>) -> Result<(Written, Vec<u8
     let client = from.u64()?;
     let seq = from.u64()?;
     let index = from.u64()?;
-    let status = status_from(from.u8()?).ok_or(SnapshotError::Damaged("a reply has an unknown status"))?;
-    Ok((Written { client, seq, index, status }, from.body()?))
+    let status =
+        status_from(from.u8()?).ok_or(SnapshotError::Damaged("a reply has an unknown status"))?;
+    Ok((
+        Written {
+            client,
+            seq,
+            index,
+            status,
+        },
+        from.body()?,
+    ))
 }
 
 /// Code of a status in snapshots and hashes. It is independent of the code on the wire, which may
@@ -357,7 +455,12 @@ mod tests {
 
     /// Adds a reply. All replies of a key that follow each other have one entry.
     fn push(cache: &mut ReplyCache, owner: u32, len: usize) -> Option<Handle> {
-        let write = Written { client: owner.into(), seq: cache.len() as u64, index: 1, status: None };
+        let write = Written {
+            client: owner.into(),
+            seq: cache.len() as u64,
+            index: 1,
+            status: None,
+        };
         cache.push(write, owner, &vec![0; len]).1
     }
 
@@ -377,10 +480,21 @@ mod tests {
     #[test]
     fn a_run_loses_its_front_and_keeps_the_rest() {
         let mut cache = ReplyCache::default();
-        let [Some(run), None, None] = [5, 50, 7].map(|len| push(&mut cache, 1, len)) else { panic!("two runs") };
+        let [Some(run), None, None] = [5, 50, 7].map(|len| push(&mut cache, 1, len)) else {
+            panic!("two runs")
+        };
         assert_eq!(cache.trim(run, 0), Some(1));
-        assert_eq!([0, 1, 2].map(|seq| cache.get(run, seq).map(|reply| reply.body.len())), [None, Some(50), Some(7)]);
-        assert_eq!((cache.bytes(), cache.check()), (57 + 2 * REPLY_COST, Ok(())));
-        assert_eq!((cache.trim(run, 2), cache.bytes(), cache.sum()), (None, 0, 0));
+        assert_eq!(
+            [0, 1, 2].map(|seq| cache.get(run, seq).map(|reply| reply.body.len())),
+            [None, Some(50), Some(7)]
+        );
+        assert_eq!(
+            (cache.bytes(), cache.check()),
+            (57 + 2 * REPLY_COST, Ok(()))
+        );
+        assert_eq!(
+            (cache.trim(run, 2), cache.bytes(), cache.sum()),
+            (None, 0, 0)
+        );
     }
 }

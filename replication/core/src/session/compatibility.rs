@@ -82,15 +82,31 @@ impl Compatibility {
             return (Self::default(), None);
         }
         let Some(client_hello) = ClientHello::parse(client_hello) else {
-            return (Self { verdict: Verdict::Foreign, fingerprint: 0 }, Some("its ClientHello is malformed".into()));
+            return (
+                Self {
+                    verdict: Verdict::Foreign,
+                    fingerprint: 0,
+                },
+                Some("its ClientHello is malformed".into()),
+            );
         };
-        let fingerprint = if client_hello.is_typed() { client_hello.fingerprint() } else { 0 };
+        let fingerprint = if client_hello.is_typed() {
+            client_hello.fingerprint()
+        } else {
+            0
+        };
         let (verdict, difference) = match client_hello.fit(in_force) {
             Fit::Covered => (Verdict::Covered, None),
             Fit::Ahead => (Verdict::Ahead, None),
             Fit::Foreign(difference) => (Verdict::Foreign, Some(difference)),
         };
-        (Self { verdict, fingerprint }, difference)
+        (
+            Self {
+                verdict,
+                fingerprint,
+            },
+            difference,
+        )
     }
 
     /// Returns the compatibility of this session's client with the service after an upgrade to the
@@ -134,7 +150,11 @@ impl Compatibility {
     /// Hashes this compatibility status together with the session id `client`. The result goes into
     /// the hash of the session table. It is 0 for the default status.
     pub(super) fn hash(self, client: u64) -> u64 {
-        if self == Self::default() { 0 } else { mix(&[7, client, self.verdict as u64, self.fingerprint]) }
+        if self == Self::default() {
+            0
+        } else {
+            mix(&[7, client, self.verdict as u64, self.fingerprint])
+        }
     }
 
     /// Appends the encoding to `to`: the verdict on the client's compatibility as a `u8`, then the
@@ -153,6 +173,9 @@ impl Compatibility {
             3 => Verdict::Foreign,
             _ => return Err(SnapshotError::Damaged("a session has an unknown verdict")),
         };
-        Ok(Self { verdict, fingerprint: from.u64()? })
+        Ok(Self {
+            verdict,
+            fingerprint: from.u64()?,
+        })
     }
 }

@@ -15,7 +15,10 @@ pub(crate) struct FieldReader<'a> {
 impl<'a> FieldReader<'a> {
     /// Creates a reader for the next `len` bytes of `from`.
     pub(crate) fn new(from: &'a mut dyn Read, len: u64) -> Self {
-        Self { from: from.take(len), error: None }
+        Self {
+            from: from.take(len),
+            error: None,
+        }
     }
 
     pub(crate) fn u8(&mut self) -> Result<u8, SnapshotError> {
@@ -36,7 +39,9 @@ impl<'a> FieldReader<'a> {
 
     pub(crate) fn array<const LEN: usize>(&mut self) -> Result<[u8; LEN], SnapshotError> {
         let mut bytes = [0; LEN];
-        self.from.read_exact(&mut bytes).map_err(|error| self.fail(error))?;
+        self.from
+            .read_exact(&mut bytes)
+            .map_err(|error| self.fail(error))?;
         Ok(bytes)
     }
 
@@ -45,9 +50,16 @@ impl<'a> FieldReader<'a> {
         let len = self.u64()?;
         // The length may be damaged.
         let mut body = Vec::with_capacity(len.min(64 << 10) as usize);
-        (&mut self.from).take(len).read_to_end(&mut body).map_err(|error| self.fail(error))?;
+        (&mut self.from)
+            .take(len)
+            .read_to_end(&mut body)
+            .map_err(|error| self.fail(error))?;
         body.shrink_to_fit();
-        if body.len() as u64 == len { Ok(body) } else { Err(SnapshotError::Truncated) }
+        if body.len() as u64 == len {
+            Ok(body)
+        } else {
+            Err(SnapshotError::Truncated)
+        }
     }
 
     pub(crate) fn is_at_end(&self) -> bool {
@@ -64,8 +76,13 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-pub(crate) fn write_u64s(to: &mut dyn Write, numbers: impl IntoIterator<Item = u64>) -> io::Result<()> {
-    numbers.into_iter().try_for_each(|number| to.write_all(&number.to_be_bytes()))
+pub(crate) fn write_u64s(
+    to: &mut dyn Write,
+    numbers: impl IntoIterator<Item = u64>,
+) -> io::Result<()> {
+    numbers
+        .into_iter()
+        .try_for_each(|number| to.write_all(&number.to_be_bytes()))
 }
 
 /// Writes `body` after its length.

@@ -172,7 +172,8 @@ impl SessionTable {
         // Log time never decreases, so the least recently used session is the first to expire,
         // except for those with an expiry time of their own.
         while let Some(handle) = self.sessions.front() {
-            let is_in_use = self.time.since(self.sessions.get(handle).used_time) < self.limits.session_expiry;
+            let is_in_use =
+                self.time.since(self.sessions.get(handle).used_time) < self.limits.session_expiry;
             if is_in_use {
                 break;
             }
@@ -180,9 +181,9 @@ impl SessionTable {
             self.counters.expired += 1;
         }
         if self.own_expiries.may_be_due(self.time) {
-            for client in
-                self.own_expiries.take_expired(self.time, |client| own_end(&self.by_client, &self.sessions, client))
-            {
+            for client in self.own_expiries.take_expired(self.time, |client| {
+                own_end(&self.by_client, &self.sessions, client)
+            }) {
                 self.end(self.by_client[&client], SessionEnd::Expired);
                 self.counters.expired += 1;
             }
@@ -197,17 +198,32 @@ impl SessionTable {
     /// If entries arrive out of order.
     pub fn open(&mut self, index: LogIndex, time: Instant, address: Address, owner: u32) -> u64 {
         self.advance(time);
-        let newest = self.by_client.last_key_value().map_or(0, |(&client, _)| client);
-        assert!(index > newest, "session {index} opened after session {newest}");
+        let newest = self
+            .by_client
+            .last_key_value()
+            .map_or(0, |(&client, _)| client);
+        assert!(
+            index > newest,
+            "session {index} opened after session {newest}"
+        );
         while self.sessions.len() >= self.limits.sessions_max {
-            let Some(victim) = self.victim(owner) else { break };
+            let Some(victim) = self.victim(owner) else {
+                break;
+            };
             self.end(victim, SessionEnd::Evicted);
             self.counters.evicted += 1;
         }
         let window = Window::new(self.limits.seq_window);
-        let session = SessionState::new((index, owner), (index, self.time), address, self.time, window);
+        let session = SessionState::new(
+            (index, owner),
+            (index, self.time),
+            address,
+            self.time,
+            window,
+        );
         self.sum = self.sum.wrapping_add(session.hash);
-        self.by_client.insert(index, self.sessions.push_back(session));
+        self.by_client
+            .insert(index, self.sessions.push_back(session));
         self.owners.insert(owner, index);
         self.counters.opened += 1;
         index
@@ -238,7 +254,10 @@ impl SessionTable {
     /// cluster currently runs.
     pub(crate) fn set_compatibility(&mut self, client: u64, compatibility: Compatibility) {
         let session = self.sessions.get_mut(self.by_client[&client]);
-        self.sum = self.sum.wrapping_sub(session.compatibility.hash(client)).wrapping_add(compatibility.hash(client));
+        self.sum = self
+            .sum
+            .wrapping_sub(session.compatibility.hash(client))
+            .wrapping_add(compatibility.hash(client));
         session.compatibility = compatibility;
     }
 
@@ -247,7 +266,9 @@ impl SessionTable {
     pub(crate) fn compatibility(&self, client: u64) -> Compatibility {
         self.by_client
             .get(&client)
-            .map_or_else(Compatibility::default, |handle| self.sessions.get(*handle).compatibility)
+            .map_or_else(Compatibility::default, |handle| {
+                self.sessions.get(*handle).compatibility
+            })
     }
 
     /// Rechecks whether each client's message types are compatible with the service, when the
@@ -255,15 +276,20 @@ impl SessionTable {
     /// cannot be determined. Returns the ids of the sessions whose clients have become compatible
     /// for the first time, oldest first.
     pub(crate) fn change_version(&mut self, former: &Descriptor, new: &Descriptor) -> Vec<u64> {
-        let (change, mut fit_at_last) = (Change::between(former, new), Vec::new());
+        let change = Change::between(former, new);
+        let mut fit_at_last = Vec::new();
         // Many clients run the same program, and comparing a fingerprint takes time.
         let mut judged = BTreeMap::new();
         for (client, handle) in self.by_client.clone() {
             let before = self.sessions.get(handle).compatibility;
-            match *judged.entry(before).or_insert_with(|| before.after(change, new)) {
+            match *judged
+                .entry(before)
+                .or_insert_with(|| before.after(change, new))
+            {
                 Some(compatibility) => {
                     self.set_compatibility(client, compatibility);
-                    fit_at_last.extend((before.is_hidden() && compatibility.fits()).then_some(client));
+                    fit_at_last
+                        .extend((before.is_hidden() && compatibility.fits()).then_some(client));
                 }
                 None => self.end(handle, SessionEnd::Evicted),
             }
@@ -276,8 +302,11 @@ impl SessionTable {
         let session = self.sessions.get_mut(self.by_client[&client]);
         session.own_expiry = own_expiry;
         session.rehash(&mut self.sum);
-        self.own_expiries.insert(client, session.used_time + own_expiry);
-        self.own_expiries.prune(self.sessions.len(), |client| own_end(&self.by_client, &self.sessions, client));
+        self.own_expiries
+            .insert(client, session.used_time + own_expiry);
+        self.own_expiries.prune(self.sessions.len(), |client| {
+            own_end(&self.by_client, &self.sessions, client)
+        });
     }
 
     /// Chooses the session to evict when the table is full and a client with the credential `owner`
@@ -292,13 +321,21 @@ impl SessionTable {
         let (most, oldest) = self.owners.most()?;
         if self.owners.count(owner) >= most {
             // The new session would make this owner the one with the most.
-            let own = self.sessions.iter().take(LOOKED_AT_MAX).find(|session| session.owner == owner);
-            let own = own.map(|session| session.client).or_else(|| self.owners.first(owner))?;
+            let own = self
+                .sessions
+                .iter()
+                .take(LOOKED_AT_MAX)
+                .find(|session| session.owner == owner);
+            let own = own
+                .map(|session| session.client)
+                .or_else(|| self.owners.first(owner))?;
             return self.by_client.get(&own).copied();
         }
         let mut oldest_uses = self.sessions.iter().take(LOOKED_AT_MAX);
         let found = oldest_uses.find(|session| self.owners.count(session.owner) == most);
-        self.by_client.get(&found.map_or(oldest, |session| session.client)).copied()
+        self.by_client
+            .get(&found.map_or(oldest, |session| session.client))
+            .copied()
     }
 
     /// Decides whether to execute the request in the log entry at `index`, whose timestamp is
@@ -321,7 +358,9 @@ impl SessionTable {
     ) -> Admission {
         self.advance(time);
         self.enter(request, index, sender)
-            .map_or(Admission::Expired, |session| self.admit_in(session, request.seq, read_only))
+            .map_or(Admission::Expired, |session| {
+                self.admit_in(session, request.seq, read_only)
+            })
     }
 
     /// Performs the steps of [`admit`](Self::admit) that are needed only once per log entry. It
@@ -336,7 +375,8 @@ impl SessionTable {
         index: LogIndex,
         (address, owner): (Address, u32),
     ) -> Option<Handle> {
-        self.find(request.client, owner).inspect(|handle| self.touch(*handle, index, request.first_unacked, address))
+        self.find(request.client, owner)
+            .inspect(|handle| self.touch(*handle, index, request.first_unacked, address))
     }
 
     /// Decides whether an operation in the log entry being applied is executed, treated as a
@@ -365,7 +405,11 @@ impl SessionTable {
                     session.window.insert(seq);
                     self.sum = self.sum.wrapping_add(executed_hash(session.client, seq));
                 }
-                if fits { Admission::Execute } else { Admission::Refuse }
+                if fits {
+                    Admission::Execute
+                } else {
+                    Admission::Refuse
+                }
             }
         }
     }
@@ -388,8 +432,15 @@ impl SessionTable {
         body: &[u8],
     ) -> Option<u64> {
         // `admit` has moved the session of the write to the end.
-        let handle = self.sessions.back().expect("a reply is recorded right after the write was admitted");
-        assert_eq!(self.sessions.get(handle).client, client, "({client}, {seq}) has not been admitted");
+        let handle = self
+            .sessions
+            .back()
+            .expect("a reply is recorded right after the write was admitted");
+        assert_eq!(
+            self.sessions.get(handle).client,
+            client,
+            "({client}, {seq}) has not been admitted"
+        );
         self.record_in(handle, (seq, index), status, body)
     }
 
@@ -405,17 +456,34 @@ impl SessionTable {
     ) -> Option<u64> {
         let session = self.sessions.get(handle);
         let client = session.client;
-        verify!(session.window.contains(seq), "({client}, {seq}) has not been admitted");
-        verify!(session.cached(seq, &self.cache).is_none(), "the reply to ({client}, {seq}) is recorded once");
+        verify!(
+            session.window.contains(seq),
+            "({client}, {seq}) has not been admitted"
+        );
+        verify!(
+            session.cached(seq, &self.cache).is_none(),
+            "the reply to ({client}, {seq}) is recorded once"
+        );
         let owner = session.owner;
         if status == Some(ReplyStatus::Refused) {
-            self.sessions.get_mut(handle).note_refused(seq, self.limits.seq_window);
+            self.sessions
+                .get_mut(handle)
+                .note_refused(seq, self.limits.seq_window);
             self.sum = self.sum.wrapping_add(refused_hash(client, seq));
         }
         if self.cache.bytes() + cost(body) > self.limits.cache_bytes_max {
             self.make_room(owner, cost(body))?;
         }
-        Some(self.keep_reply((handle, owner), Written { client, seq, index, status }, body))
+        Some(self.keep_reply(
+            (handle, owner),
+            Written {
+                client,
+                seq,
+                index,
+                status,
+            },
+            body,
+        ))
     }
 
     /// Evicts cached replies until a new reply of `cost` bytes fits. `owner` identifies the
@@ -425,7 +493,11 @@ impl SessionTable {
     fn make_room(&mut self, owner: u32, cost: usize) -> Option<()> {
         while self.cache.bytes() + cost > self.limits.cache_bytes_max {
             self.counters.replies_evicted += 1;
-            self.evict_reply(self.cache.victim(owner).filter(|_| cost <= self.limits.cache_bytes_max)?);
+            self.evict_reply(
+                self.cache
+                    .victim(owner)
+                    .filter(|_| cost <= self.limits.cache_bytes_max)?,
+            );
         }
         Some(())
     }
@@ -445,9 +517,13 @@ impl SessionTable {
     /// Evicts the first reply of `run`, a buffer of cached replies. Its write still counts as
     /// executed.
     fn evict_reply(&mut self, run: Handle) {
-        let (Written { client, seq, .. }, _) = self.cache.replies_of(run).next().expect("no run is empty");
+        let (Written { client, seq, .. }, _) =
+            self.cache.replies_of(run).next().expect("no run is empty");
         let session = self.sessions.get_mut(self.by_client[&client]);
-        let place = session.runs.binary_search_by_key(&seq, |(first, _)| *first).expect("a session lists its runs");
+        let place = session
+            .runs
+            .binary_search_by_key(&seq, |(first, _)| *first)
+            .expect("a session lists its runs");
         session.trim(place, seq, &mut self.cache);
     }
 
@@ -457,15 +533,31 @@ impl SessionTable {
     #[cold]
     fn remembered(&self, handle: Handle, seq: u64) -> Remembered {
         let session = self.sessions.get(handle);
-        let is_refused = session.refused.as_ref().is_some_and(|refused| refused.contains(seq));
-        let gone = if is_refused { Remembered::Refused } else { Remembered::Gone };
-        session.cached(seq, &self.cache).map_or(gone, Remembered::Reply)
+        let is_refused = session
+            .refused
+            .as_ref()
+            .is_some_and(|refused| refused.contains(seq));
+        let gone = if is_refused {
+            Remembered::Refused
+        } else {
+            Remembered::Gone
+        };
+        session
+            .cached(seq, &self.cache)
+            .map_or(gone, Remembered::Reply)
     }
 
     /// Marks a session as used by the entry at `index`, which contains no request. Returns whether
     /// the session is open.
-    pub fn keep_alive(&mut self, (client, owner): (u64, u32), index: LogIndex, address: Address) -> bool {
-        let Some(handle) = self.find(client, owner) else { return false };
+    pub fn keep_alive(
+        &mut self,
+        (client, owner): (u64, u32),
+        index: LogIndex,
+        address: Address,
+    ) -> bool {
+        let Some(handle) = self.find(client, owner) else {
+            return false;
+        };
         if !mutated!(KeepAliveIgnored) {
             self.touch(handle, index, 0, address);
         }
@@ -474,7 +566,9 @@ impl SessionTable {
 
     /// Ends a session at its client's request. Returns whether it was open.
     pub fn close(&mut self, client: u64, reason: SessionEnd) -> bool {
-        let Some(&handle) = self.by_client.get(&client) else { return false };
+        let Some(&handle) = self.by_client.get(&client) else {
+            return false;
+        };
         self.end(handle, reason);
         true
     }
@@ -515,9 +609,13 @@ impl SessionTable {
     /// Returns the earliest time at which a session expires unless its client uses it again. The
     /// time is on the clock that timestamps log entries.
     pub fn next_expiry(&mut self) -> Option<Instant> {
-        let own = self.own_expiries.next(|client| own_end(&self.by_client, &self.sessions, client));
-        let oldest =
-            self.sessions.front().map(|handle| self.sessions.get(handle).used_time + self.limits.session_expiry);
+        let own = self
+            .own_expiries
+            .next(|client| own_end(&self.by_client, &self.sessions, client));
+        let oldest = self
+            .sessions
+            .front()
+            .map(|handle| self.sessions.get(handle).used_time + self.limits.session_expiry);
         own.into_iter().chain(oldest).min()
     }
 
@@ -526,7 +624,9 @@ impl SessionTable {
     /// authenticated.
     #[must_use]
     pub fn lookup(&self, client: u64, owner: u32, seq: u64) -> Lookup {
-        let Some(handle) = self.find(client, owner) else { return Lookup::NoSession };
+        let Some(handle) = self.find(client, owner) else {
+            return Lookup::NoSession;
+        };
         let window = &self.sessions.get(handle).window;
         if window.contains(seq) {
             Lookup::Executed(self.remembered(handle, seq))
@@ -540,8 +640,13 @@ impl SessionTable {
     /// Whether [`admit`](Self::admit) would certainly let the request be executed now.
     pub(crate) fn would_admit(&self, request: Session, owner: u32) -> bool {
         self.find(request.client, owner).is_some_and(|handle| {
-            let SessionState { window, compatibility, .. } = self.sessions.get(handle);
-            let is_inside = request.seq >= request.first_unacked && window.place(request.seq) == Place::Inside;
+            let SessionState {
+                window,
+                compatibility,
+                ..
+            } = self.sessions.get(handle);
+            let is_inside =
+                request.seq >= request.first_unacked && window.place(request.seq) == Place::Inside;
             is_inside && !window.contains(request.seq) && compatibility.fits()
         })
     }
@@ -551,10 +656,17 @@ impl SessionTable {
     /// already have accepted `request`.
     #[inline]
     pub(crate) fn caller(&self, request: &RequestHead) -> Caller {
-        let client = request.session.map(|session| session.client).filter(|client| !self.is_anonymous(*client));
+        let client = request
+            .session
+            .map(|session| session.client)
+            .filter(|client| !self.is_anonymous(*client));
         // Only a cluster without keys gives a session to a client that has none.
         let is_operator = request.operates || (request.key == 0 && request.session.is_some());
-        Caller { client: client.map(ClientId), key: request.key, is_operator }
+        Caller {
+            client: client.map(ClientId),
+            key: request.key,
+            is_operator,
+        }
     }
 
     /// Whether the session of `request` allows it to be executed as a read without a log entry.
@@ -565,10 +677,15 @@ impl SessionTable {
     /// The result is also false if the session has already recorded this operation. An earlier
     /// service version may have refused it as incompatible, and that refusal remains the reply.
     pub(crate) fn may_read_directly(&self, request: &RequestHead) -> bool {
-        let Some(Session { client, seq, .. }) = request.session else { return true };
-        self.find(client, request.key).map(|handle| self.sessions.get(handle)).is_some_and(|session| {
-            session.compatibility.fits() && !guard!("direct-read-of-executed-seq", session.window.contains(seq))
-        })
+        let Some(Session { client, seq, .. }) = request.session else {
+            return true;
+        };
+        self.find(client, request.key)
+            .map(|handle| self.sessions.get(handle))
+            .is_some_and(|session| {
+                session.compatibility.fits()
+                    && !guard!("direct-read-of-executed-seq", session.window.contains(seq))
+            })
     }
 
     /// Whether the session `client` is open and anonymous: its client has asked that the replicated
@@ -636,18 +753,32 @@ impl SessionTable {
     /// # Panics
     /// If `sessions_max` or `seq_window` is 0.
     pub fn set_limits(&mut self, limits: SessionLimits) {
-        assert!(limits.sessions_max >= 1 && limits.seq_window >= 1, "the limits must be at least 1");
+        assert!(
+            limits.sessions_max >= 1 && limits.seq_window >= 1,
+            "the limits must be at least 1"
+        );
         let is_same_window = limits.seq_window == self.limits.seq_window;
         self.limits = limits;
-        guard!("sessions-outlive-window-change", !is_same_window && !self.is_empty());
-        let sessions_max = if is_same_window { limits.sessions_max } else { 0 };
+        guard!(
+            "sessions-outlive-window-change",
+            !is_same_window && !self.is_empty()
+        );
+        let sessions_max = if is_same_window {
+            limits.sessions_max
+        } else {
+            0
+        };
         while self.sessions.len() > sessions_max {
-            let Some(least_recently_used) = self.sessions.front() else { break };
+            let Some(least_recently_used) = self.sessions.front() else {
+                break;
+            };
             self.end(least_recently_used, SessionEnd::Evicted);
             self.counters.evicted += 1;
         }
         while self.cache.bytes() > limits.cache_bytes_max {
-            let Some(oldest) = self.cache.oldest() else { break };
+            let Some(oldest) = self.cache.oldest() else {
+                break;
+            };
             self.evict_reply(oldest);
             self.counters.replies_evicted += 1;
         }
@@ -670,15 +801,22 @@ impl SessionTable {
     /// authentication key with the number `owner`.
     fn find(&self, client: u64, owner: u32) -> Option<Handle> {
         let handle = *self.by_client.get(&client)?;
-        (!guard!("session-of-other-key", self.sessions.get(handle).owner != owner) || mutated!(SessionsOfOthersUsed))
-            .then_some(handle)
+        (!guard!(
+            "session-of-other-key",
+            self.sessions.get(handle).owner != owner
+        ) || mutated!(SessionsOfOthersUsed))
+        .then_some(handle)
     }
 
     /// Marks a session as used by the entry at `index`. Forgets its executed operations and cached
     /// replies with sequence numbers below `first_unacked`.
     fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, address: Address) {
         let session = self.sessions.get_mut(handle);
-        verify!(session.used_index <= index, "entry {index} does not precede entry {}", session.used_index);
+        verify!(
+            session.used_index <= index,
+            "entry {index} does not precede entry {}",
+            session.used_index
+        );
         let client = session.client;
         session.used_index = index;
         session.used_time = self.time;
@@ -687,10 +825,16 @@ impl SessionTable {
             self.sum = self.sum.wrapping_sub(executed_hash(client, seq));
         });
         if let Some(refused) = &mut session.refused {
-            refused.advance(first_unacked, |seq| self.sum = self.sum.wrapping_sub(refused_hash(client, seq)));
+            refused.advance(first_unacked, |seq| {
+                self.sum = self.sum.wrapping_sub(refused_hash(client, seq))
+            });
         }
         session.rehash(&mut self.sum);
-        while session.runs.front().is_some_and(|(first, _)| *first < first_unacked) {
+        while session
+            .runs
+            .front()
+            .is_some_and(|(first, _)| *first < first_unacked)
+        {
             session.trim(0, first_unacked - 1, &mut self.cache);
         }
         self.sessions.move_to_back(handle);
@@ -706,7 +850,10 @@ impl SessionTable {
         }
         self.by_client.remove(&session.client);
         self.owners.remove(session.owner, session.client);
-        self.sum = self.sum.wrapping_sub(session.hash).wrapping_sub(session.compatibility.hash(session.client));
+        self.sum = self
+            .sum
+            .wrapping_sub(session.hash)
+            .wrapping_sub(session.compatibility.hash(session.client));
         self.sum = self.sum.wrapping_sub(session.hash_of_seqs());
         for (_, run) in session.runs {
             self.cache.trim(run, u64::MAX);
@@ -743,8 +890,20 @@ impl SessionTable {
             to.write_all(&session.owner.to_be_bytes())?;
             to.write_all(&session.address.to_bytes())?;
             let is_anonymous = self.anonymous.contains(&session.client);
-            let terms = SessionTerms { expiry: session.own_expiry, is_anonymous }.to_word();
-            write_u64s(to, [session.opened.as_nanos(), session.used_index, session.used_time.as_nanos(), terms])?;
+            let terms = SessionTerms {
+                expiry: session.own_expiry,
+                is_anonymous,
+            }
+            .to_word();
+            write_u64s(
+                to,
+                [
+                    session.opened.as_nanos(),
+                    session.used_index,
+                    session.used_time.as_nanos(),
+                    terms,
+                ],
+            )?;
             session.compatibility.write(to)?;
 
             write_u64s(to, [session.window.first(), session.window.len()])?;
@@ -770,10 +929,16 @@ impl SessionTable {
     }
 
     /// Like [`SessionTable::restore`], but from a stream.
-    pub(crate) fn read(limits: SessionLimits, from: &mut FieldReader<'_>) -> Result<Self, SnapshotError> {
+    pub(crate) fn read(
+        limits: SessionLimits,
+        from: &mut FieldReader<'_>,
+    ) -> Result<Self, SnapshotError> {
         let version = from.u16()?;
         if version != FORMAT {
-            return Err(SnapshotError::Version { found: version, expected: FORMAT });
+            return Err(SnapshotError::Version {
+                found: version,
+                expected: FORMAT,
+            });
         }
         let mut table = Self::new(limits);
         table.time = Instant::from_nanos(from.u64()?);
@@ -781,17 +946,22 @@ impl SessionTable {
         for _ in 0..from.u64()? {
             newest = table.restore_session(from, newest)?;
         }
-        let (mut newest, mut restored) = (0, BTreeSet::new());
+        let mut newest = 0;
+        let mut restored = BTreeSet::new();
         for _ in 0..from.u64()? {
             newest = table.restore_reply(from, newest, &mut restored)?;
         }
         // The hash detects all remaining inconsistencies.
         table.sum = table.sum_from_scratch();
         if from.u64()? != table.hash() {
-            return Err(SnapshotError::Damaged("the session table has another hash than when it was saved"));
+            return Err(SnapshotError::Damaged(
+                "the session table has another hash than when it was saved",
+            ));
         }
         if !from.is_at_end() {
-            return Err(SnapshotError::Damaged("there are bytes after the session table"));
+            return Err(SnapshotError::Damaged(
+                "there are bytes after the session table",
+            ));
         }
         Ok(table)
     }
@@ -808,16 +978,30 @@ impl SessionTable {
         let address = Address::v6(from.array()?.into(), from.u16()?);
         let opened = Instant::from_nanos(from.u64()?);
         let used = (from.u64()?, Instant::from_nanos(from.u64()?));
-        let SessionTerms { expiry: own_expiry, is_anonymous } = SessionTerms::from_word(from.u64()?);
+        let SessionTerms {
+            expiry: own_expiry,
+            is_anonymous,
+        } = SessionTerms::from_word(from.u64()?);
         let compatibility = Compatibility::parse(from)?;
         if opened > used.1 {
-            return Err(SnapshotError::Damaged("a session was used before it was opened"));
+            return Err(SnapshotError::Damaged(
+                "a session was used before it was opened",
+            ));
         }
-        if client == 0 || used.0 < client || used.0 < newest.0 || used.1 < newest.1 || used.1 > self.time {
-            return Err(SnapshotError::Damaged("a session's last use is out of order"));
+        if client == 0
+            || used.0 < client
+            || used.0 < newest.0
+            || used.1 < newest.1
+            || used.1 > self.time
+        {
+            return Err(SnapshotError::Damaged(
+                "a session's last use is out of order",
+            ));
         }
         if self.sessions.len() >= self.limits.sessions_max {
-            return Err(SnapshotError::Damaged("there are more sessions than sessions_max"));
+            return Err(SnapshotError::Damaged(
+                "there are more sessions than sessions_max",
+            ));
         }
         let mut window = Window::new(self.limits.seq_window);
         window.advance(from.u64()?, |_| ());
@@ -825,22 +1009,33 @@ impl SessionTable {
         for _ in 0..from.u64()? {
             let seq = from.u64()?;
             if above.is_some_and(|above| seq <= above) || window.place(seq) != Place::Inside {
-                return Err(SnapshotError::Damaged("an executed seq is out of order or outside the window"));
+                return Err(SnapshotError::Damaged(
+                    "an executed seq is out of order or outside the window",
+                ));
             }
             window.insert(seq);
             above = Some(seq);
         }
-        let mut session =
-            SessionState { compatibility, ..SessionState::new((client, owner), used, address, opened, window) };
+        let mut session = SessionState {
+            compatibility,
+            ..SessionState::new((client, owner), used, address, opened, window)
+        };
         let mut above = None;
         for _ in 0..from.u64()? {
             let seq = from.u64()?;
-            if above.replace(seq).is_some_and(|above| seq <= above) || !session.window.contains(seq) {
-                return Err(SnapshotError::Damaged("a refused seq is out of order or was not admitted"));
+            if above.replace(seq).is_some_and(|above| seq <= above) || !session.window.contains(seq)
+            {
+                return Err(SnapshotError::Damaged(
+                    "a refused seq is out of order or was not admitted",
+                ));
             }
             session.note_refused(seq, self.limits.seq_window);
         }
-        if self.by_client.insert(client, self.sessions.push_back(session)).is_some() {
+        if self
+            .by_client
+            .insert(client, self.sessions.push_back(session))
+            .is_some()
+        {
             return Err(SnapshotError::Damaged("a session occurs twice"));
         }
         self.owners.insert(owner, client);
@@ -862,7 +1057,12 @@ impl SessionTable {
         newest: LogIndex,
         restored: &mut BTreeSet<(u64, u64)>,
     ) -> Result<LogIndex, SnapshotError> {
-        let (write @ Written { client, seq, index, .. }, body) = cache::parse_reply(from)?;
+        let (
+            write @ Written {
+                client, seq, index, ..
+            },
+            body,
+        ) = cache::parse_reply(from)?;
         if index < newest.max(1) {
             return Err(SnapshotError::Damaged("a reply is out of order"));
         }
@@ -870,8 +1070,11 @@ impl SessionTable {
             return Err(SnapshotError::Damaged("the replies exceed cache_bytes_max"));
         }
         let handle = self.by_client.get(&client).copied();
-        let Some(handle) = handle.filter(|&handle| self.sessions.get(handle).window.contains(seq)) else {
-            return Err(SnapshotError::Damaged("a reply belongs to a write that was not executed"));
+        let Some(handle) = handle.filter(|&handle| self.sessions.get(handle).window.contains(seq))
+        else {
+            return Err(SnapshotError::Damaged(
+                "a reply belongs to a write that was not executed",
+            ));
         };
         let session = self.sessions.get(handle);
         if !restored.insert((client, seq)) {
@@ -889,41 +1092,100 @@ impl SessionTable {
     /// The first violated invariant.
     pub fn check(&self) -> Result<(), String> {
         self.cache.check()?;
-        let fits = self.len() <= self.limits.sessions_max && self.cached_bytes() <= self.limits.cache_bytes_max;
-        invariant!(fits, "the sessions and their cached replies are within the limits");
-        let is_indexed = |(client, handle): (&u64, &Handle)| self.sessions.get(*handle).client == *client;
-        let are_indexed = self.by_client.len() == self.len() && self.by_client.iter().all(is_indexed);
+        let fits = self.len() <= self.limits.sessions_max
+            && self.cached_bytes() <= self.limits.cache_bytes_max;
+        invariant!(
+            fits,
+            "the sessions and their cached replies are within the limits"
+        );
+        let is_indexed =
+            |(client, handle): (&u64, &Handle)| self.sessions.get(*handle).client == *client;
+        let are_indexed =
+            self.by_client.len() == self.len() && self.by_client.iter().all(is_indexed);
         invariant!(are_indexed, "each session is found by its id");
-        let is_ordered = self.sessions.iter().map(|session| session.used_time).is_sorted();
+        let is_ordered = self
+            .sessions
+            .iter()
+            .map(|session| session.used_time)
+            .is_sorted();
         invariant!(is_ordered, "the sessions are ordered by their last use");
         let replies = self.sessions.iter().flat_map(|of| {
-            let replies = of.runs.iter().flat_map(|(_, run)| self.cache.replies_of(*run));
+            let replies = of
+                .runs
+                .iter()
+                .flat_map(|(_, run)| self.cache.replies_of(*run));
             replies.filter(|(write, _)| of.window.contains(write.seq))
         });
         let is_owned = replies.count() == self.cache.len();
-        invariant!(is_owned, "each cached reply belongs to an executed, unacknowledged write of an open session");
-        invariant!(self.sum == self.sum_from_scratch(), "the hash of the session table is that of its contents");
+        invariant!(
+            is_owned,
+            "each cached reply belongs to an executed, unacknowledged write of an open session"
+        );
+        invariant!(
+            self.sum == self.sum_from_scratch(),
+            "the hash of the session table is that of its contents"
+        );
         self.owners.check(self.len())?;
-        invariant!(self.anonymous.iter().all(|id| self.by_client.contains_key(id)), "anonymous sessions are open");
+        invariant!(
+            self.anonymous
+                .iter()
+                .all(|id| self.by_client.contains_key(id)),
+            "anonymous sessions are open"
+        );
         self.own_expiries.check(
-            self.by_client.keys().filter_map(|id| Some((*id, own_end(&self.by_client, &self.sessions, *id)?))),
+            self.by_client
+                .keys()
+                .filter_map(|id| Some((*id, own_end(&self.by_client, &self.sessions, *id)?))),
         )?;
-        self.sessions.iter().try_for_each(|session| self.check_session(session))
+        self.sessions
+            .iter()
+            .try_for_each(|session| self.check_session(session))
     }
 
     fn check_session(&self, session: &SessionState) -> Result<(), String> {
-        let SessionState { client, owner, window, refused, runs, .. } = session;
+        let SessionState {
+            client,
+            owner,
+            window,
+            refused,
+            runs,
+            ..
+        } = session;
         window.check()?;
-        invariant!(self.owners.contains(*owner, *client), "session {client} counts for its client key");
-        invariant!(session.refused().all(|seq| window.contains(seq)), "only admitted seqs are refused");
-        invariant!(runs.iter().is_sorted_by(|a, b| a.0 < b.0), "the runs of a session are ordered by seq");
+        invariant!(
+            self.owners.contains(*owner, *client),
+            "session {client} counts for its client key"
+        );
+        invariant!(
+            session.refused().all(|seq| window.contains(seq)),
+            "only admitted seqs are refused"
+        );
+        invariant!(
+            runs.iter().is_sorted_by(|a, b| a.0 < b.0),
+            "the runs of a session are ordered by seq"
+        );
         for &(first, run) in runs {
-            let mut writes = self.cache.replies_of(run).map(|(write, _)| write).peekable();
-            let found = (writes.peek().map(|write| (write.client, write.seq)), self.cache.owner_of(run));
-            invariant!(found == (Some((*client, first)), *owner), "a session lists its own replies");
+            let mut writes = self
+                .cache
+                .replies_of(run)
+                .map(|(write, _)| write)
+                .peekable();
+            let found = (
+                writes.peek().map(|write| (write.client, write.seq)),
+                self.cache.owner_of(run),
+            );
+            invariant!(
+                found == (Some((*client, first)), *owner),
+                "a session lists its own replies"
+            );
             for Written { seq, status, .. } in writes {
-                let is_refused = refused.as_ref().is_some_and(|refused| refused.contains(seq));
-                invariant!(is_refused == (status == Some(ReplyStatus::Refused)), "a refusal outlasts its reply");
+                let is_refused = refused
+                    .as_ref()
+                    .is_some_and(|refused| refused.contains(seq));
+                invariant!(
+                    is_refused == (status == Some(ReplyStatus::Refused)),
+                    "a refusal outlasts its reply"
+                );
             }
         }
         Ok(())
@@ -955,7 +1217,10 @@ impl SessionState {
         opened: Instant,
         window: Window,
     ) -> Self {
-        let (own_expiry, runs, hash, compatibility) = (Duration::ZERO, VecDeque::new(), 0, Compatibility::default());
+        let own_expiry = Duration::ZERO;
+        let runs = VecDeque::new();
+        let hash = 0;
+        let compatibility = Compatibility::default();
         let mut session = Self {
             client,
             used_index,
@@ -978,7 +1243,9 @@ impl SessionState {
     /// admitted it. `width` is the size of the session's sliding window of sequence numbers.
     #[cold]
     fn note_refused(&mut self, seq: u64, width: u64) {
-        let refused = self.refused.get_or_insert_with(|| Box::new(Window::new(width)));
+        let refused = self
+            .refused
+            .get_or_insert_with(|| Box::new(Window::new(width)));
         refused.advance(self.window.first(), |_| ());
         refused.insert(seq);
     }
@@ -992,15 +1259,22 @@ impl SessionState {
     /// Hashes each sequence number that this session records as executed or refused, and returns
     /// the sum of these hashes.
     fn hash_of_seqs(&self) -> u64 {
-        let executed = self.window.iter().map(|seq| executed_hash(self.client, seq));
-        executed.chain(self.refused().map(|seq| refused_hash(self.client, seq))).fold(0, u64::wrapping_add)
+        let executed = self
+            .window
+            .iter()
+            .map(|seq| executed_hash(self.client, seq));
+        executed
+            .chain(self.refused().map(|seq| refused_hash(self.client, seq)))
+            .fold(0, u64::wrapping_add)
     }
 
     /// Returns the cached reply to the write `seq`, or `None` if it is not cached. For an evicted
     /// reply, the search visits all of this session's earlier reply buffers, of which there are
     /// fewer than `seq_window`.
     fn cached(&self, seq: u64, cache: &ReplyCache) -> Option<CachedReply> {
-        let earlier = self.runs.range(..self.runs.partition_point(|(first, _)| *first <= seq));
+        let earlier = self
+            .runs
+            .range(..self.runs.partition_point(|(first, _)| *first <= seq));
         earlier.rev().find_map(|(_, run)| cache.get(*run, seq))
     }
 
@@ -1012,7 +1286,10 @@ impl SessionState {
         if self.runs.back().is_none_or(|(last, _)| *last < first) {
             self.runs.push_back((first, run));
         } else {
-            self.runs.insert(self.runs.partition_point(|(other, _)| *other < first), (first, run));
+            self.runs.insert(
+                self.runs.partition_point(|(other, _)| *other < first),
+                (first, run),
+            );
         }
     }
 
@@ -1020,8 +1297,13 @@ impl SessionState {
     /// buffer with this session's replies for one log entry.
     #[inline]
     fn trim(&mut self, place: usize, seq: u64, cache: &mut ReplyCache) {
-        let removed = if place == 0 { self.runs.pop_front() } else { self.runs.remove(place) };
-        if let Some((first, run)) = removed.and_then(|(_, run)| Some((cache.trim(run, seq)?, run))) {
+        let removed = if place == 0 {
+            self.runs.pop_front()
+        } else {
+            self.runs.remove(place)
+        };
+        if let Some((first, run)) = removed.and_then(|(_, run)| Some((cache.trim(run, seq)?, run)))
+        {
             self.list(first, run);
         }
     }
@@ -1036,16 +1318,28 @@ impl SessionState {
 
     fn hash_now(&self) -> u64 {
         let address = self.address.word();
-        let lifetime = self.opened.as_nanos().rotate_left(16) ^ (self.own_expiry.as_nanos() as u64).rotate_left(40);
+        let lifetime = self.opened.as_nanos().rotate_left(16)
+            ^ (self.own_expiry.as_nanos() as u64).rotate_left(40);
         let origin = address ^ lifetime ^ u64::from(self.owner).rotate_left(48);
-        mix(&[1, self.client, self.used_index, self.used_time.as_nanos(), self.window.first(), origin])
+        mix(&[
+            1,
+            self.client,
+            self.used_index,
+            self.used_time.as_nanos(),
+            self.window.first(),
+            origin,
+        ])
     }
 }
 
 /// Returns when the session `client` expires unless it is used again, on the clock with which the
 /// leader timestamps log entries. `None` if the session has ended, or uses the cluster's default
 /// timeout instead of its own.
-fn own_end(by_client: &BTreeMap<u64, Handle>, sessions: &OrderedSlab<SessionState>, client: u64) -> Option<Instant> {
+fn own_end(
+    by_client: &BTreeMap<u64, Handle>,
+    sessions: &OrderedSlab<SessionState>,
+    client: u64,
+) -> Option<Instant> {
     let session = sessions.get(*by_client.get(&client)?);
     (!session.own_expiry.is_zero()).then(|| session.used_time + session.own_expiry)
 }
@@ -1055,7 +1349,8 @@ fn own_end(by_client: &BTreeMap<u64, Handle>, sessions: &OrderedSlab<SessionStat
 /// acknowledges `later` as finished.
 #[inline]
 pub(crate) fn excludes(earlier: &Session, later: &Session) -> bool {
-    earlier.client == later.client && (earlier.seq == later.seq || earlier.first_unacked > later.seq)
+    earlier.client == later.client
+        && (earlier.seq == later.seq || earlier.first_unacked > later.seq)
 }
 
 fn anonymous_hash(client: u64) -> u64 {

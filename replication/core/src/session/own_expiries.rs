@@ -43,7 +43,11 @@ impl OwnExpiries {
 
     /// Removes the sessions that have expired at `now`, and returns their ids in the order of their
     /// expiry.
-    pub(super) fn take_expired(&mut self, now: Instant, end_of: impl Fn(u64) -> Option<Instant>) -> Vec<u64> {
+    pub(super) fn take_expired(
+        &mut self,
+        now: Instant,
+        end_of: impl Fn(u64) -> Option<Instant>,
+    ) -> Vec<u64> {
         let mut expired = Vec::new();
         while self.may_be_due(now)
             && let Some((_, client)) = self.bounds.pop_first()
@@ -61,10 +65,21 @@ impl OwnExpiries {
     /// Checks that every session will be examined no later than it expires. `ends` yields the id
     /// and actual expiry time of each open session that has its own expiry time. The time stored
     /// here for that session must not be later. The error describes the violated invariant.
-    pub(super) fn check(&self, mut ends: impl Iterator<Item = (u64, Instant)>) -> Result<(), String> {
-        let bounds: BTreeMap<u64, Instant> = self.bounds.iter().map(|(bound, client)| (*client, *bound)).collect();
-        let are_bounded = ends.all(|(client, end)| bounds.get(&client).is_some_and(|bound| *bound <= end));
-        invariant!(are_bounded, "each session with its own expiry time is looked at by its end");
+    pub(super) fn check(
+        &self,
+        mut ends: impl Iterator<Item = (u64, Instant)>,
+    ) -> Result<(), String> {
+        let bounds: BTreeMap<u64, Instant> = self
+            .bounds
+            .iter()
+            .map(|(bound, client)| (*client, *bound))
+            .collect();
+        let are_bounded =
+            ends.all(|(client, end)| bounds.get(&client).is_some_and(|bound| *bound <= end));
+        invariant!(
+            are_bounded,
+            "each session with its own expiry time is looked at by its end"
+        );
         Ok(())
     }
 
@@ -90,7 +105,8 @@ mod tests {
 
     #[test]
     fn real_ends_decide_and_bounds_do_not() {
-        let (at, mut expiries) = (Instant::from_nanos, OwnExpiries::default());
+        let at = Instant::from_nanos;
+        let mut expiries = OwnExpiries::default();
         (1..=4).for_each(|client| expiries.insert(client, at(client)));
         // Session 1 was used again, and session 2 has ended.
         let end_of = |client| [Some(9), None, Some(8), Some(4)][client as usize - 1].map(at);

@@ -22,7 +22,9 @@ impl Owners {
     }
 
     pub(super) fn remove(&mut self, owner: u32, session: u64) {
-        let Some(sessions) = self.sessions.get_mut(&owner) else { return };
+        let Some(sessions) = self.sessions.get_mut(&owner) else {
+            return;
+        };
         self.by_count.remove(&(sessions.len(), owner));
         sessions.remove(&session);
         if sessions.is_empty() {
@@ -37,15 +39,24 @@ impl Owners {
     }
 
     pub(super) fn contains(&self, owner: u32, session: u64) -> bool {
-        self.sessions.get(&owner).is_some_and(|sessions| sessions.contains(&session))
+        self.sessions
+            .get(&owner)
+            .is_some_and(|sessions| sessions.contains(&session))
     }
 
     /// Checks that the session counts of all client keys are consistent, and add up to the number
     /// of `open` sessions. The error names the violated invariant.
     pub(super) fn check(&self, open: usize) -> Result<(), String> {
-        let counts: BTreeSet<_> = self.sessions.iter().map(|(owner, sessions)| (sessions.len(), *owner)).collect();
+        let counts: BTreeSet<_> = self
+            .sessions
+            .iter()
+            .map(|(owner, sessions)| (sessions.len(), *owner))
+            .collect();
         let total: usize = counts.iter().map(|(count, _)| count).sum();
-        invariant!(counts == self.by_count && total == open, "each client key counts exactly its open sessions");
+        invariant!(
+            counts == self.by_count && total == open,
+            "each client key counts exactly its open sessions"
+        );
         Ok(())
     }
 

@@ -23,8 +23,16 @@ pub(super) enum Place {
 
 impl Window {
     pub(super) fn new(width: u64) -> Self {
-        let bits = usize::try_from(width).expect("the width of the window fits a usize").next_power_of_two().max(64);
-        Self { first: 0, width, executed: 0, words: vec![0; bits / 64].into() }
+        let bits = usize::try_from(width)
+            .expect("the width of the window fits a usize")
+            .next_power_of_two()
+            .max(64);
+        Self {
+            first: 0,
+            width,
+            executed: 0,
+            words: vec![0; bits / 64].into(),
+        }
     }
 
     pub(super) const fn first(&self) -> u64 {
@@ -50,7 +58,10 @@ impl Window {
     /// Adds `seq`, which must lie inside the window and not be in it yet.
     #[inline(always)]
     pub(super) fn insert(&mut self, seq: u64) {
-        verify!(self.place(seq) == Place::Inside && !self.contains(seq), "seq {seq} is new and inside the window");
+        verify!(
+            self.place(seq) == Place::Inside && !self.contains(seq),
+            "seq {seq} is new and inside the window"
+        );
         let (word, bit) = self.bit(seq);
         self.words[word] |= bit;
         self.executed += 1;
@@ -76,7 +87,8 @@ impl Window {
     /// order.
     pub(super) fn iter(&self) -> impl Iterator<Item = u64> {
         let seqs = (0..self.width).map_while(|offset| self.first.checked_add(offset));
-        seqs.filter(|&seq| self.contains(seq)).take(self.executed as usize)
+        seqs.filter(|&seq| self.contains(seq))
+            .take(self.executed as usize)
     }
 
     /// Number of operations that the session has executed within this window of recent sequence
@@ -88,8 +100,15 @@ impl Window {
     /// Checks that this bitmap of a session's recently executed sequence numbers has no bit left
     /// over from an older number. Returns the violated invariant.
     pub(super) fn check(&self) -> Result<(), String> {
-        let bits: u64 = self.words.iter().map(|word| u64::from(word.count_ones())).sum();
-        invariant!(bits == self.executed, "a window has one bit for each executed seq");
+        let bits: u64 = self
+            .words
+            .iter()
+            .map(|word| u64::from(word.count_ones()))
+            .sum();
+        invariant!(
+            bits == self.executed,
+            "a window has one bit for each executed seq"
+        );
         Ok(())
     }
 
@@ -111,7 +130,10 @@ mod tests {
     #[test]
     fn at_the_limit_and_one_past_it() {
         let mut window = Window::new(3);
-        assert_eq!([0, 2, 3].map(|seq| window.place(seq)), [Place::Inside, Place::Inside, Place::Above]);
+        assert_eq!(
+            [0, 2, 3].map(|seq| window.place(seq)),
+            [Place::Inside, Place::Inside, Place::Above]
+        );
         window.insert(2);
         window.advance(2, |_| panic!("0 and 1 were not executed"));
         assert_eq!(

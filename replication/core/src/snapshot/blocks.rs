@@ -15,11 +15,15 @@ pub(crate) struct BlockWriter<'a> {
 
 impl<'a> BlockWriter<'a> {
     pub(crate) fn new(to: &'a mut dyn Write) -> Self {
-        Self { to, block: Vec::new() }
+        Self {
+            to,
+            block: Vec::new(),
+        }
     }
 
     fn put_block(&mut self) -> io::Result<()> {
-        self.to.write_all(&(self.block.len() as u32).to_be_bytes())?;
+        self.to
+            .write_all(&(self.block.len() as u32).to_be_bytes())?;
         self.to.write_all(&self.block)?;
         self.block.clear();
         Ok(())
@@ -69,7 +73,8 @@ impl Read for BlockReader<'_> {
         if let Err(error) = &read
             && error.kind() != io::ErrorKind::Interrupted
         {
-            self.error.get_or_insert_with(|| io::Error::new(error.kind(), error.to_string()));
+            self.error
+                .get_or_insert_with(|| io::Error::new(error.kind(), error.to_string()));
         }
         read
     }
@@ -77,7 +82,12 @@ impl Read for BlockReader<'_> {
 
 impl<'a> BlockReader<'a> {
     pub(crate) fn new(from: &'a mut dyn Read) -> Self {
-        Self { from, left: 0, ended: false, error: None }
+        Self {
+            from,
+            left: 0,
+            ended: false,
+            error: None,
+        }
     }
 
     fn read_some(&mut self, to: &mut [u8]) -> io::Result<usize> {

@@ -38,14 +38,17 @@ impl MemorySnapshotStore {
     /// # Panics
     /// If there is no such byte.
     pub fn damage(&mut self, id: u64, number: u64, at: usize) {
-        let kept = self.find(id).expect("the snapshot to damage is in the snapshot store");
+        let kept = self
+            .find(id)
+            .expect("the snapshot to damage is in the snapshot store");
         let mut chunks = kept.chunks.clone();
         let chunk = &mut chunks[number as usize];
         let mut bytes = chunk.bytes.to_vec();
         bytes[at] ^= 1;
         chunk.bytes = bytes.into();
         let info = kept.info;
-        self.kept.insert((info.index, id), Arc::new(Kept { info, chunks }));
+        self.kept
+            .insert((info.index, id), Arc::new(Kept { info, chunks }));
     }
 
     fn find(&self, id: u64) -> Option<&Arc<Kept>> {
@@ -66,7 +69,8 @@ impl SnapshotStore for MemorySnapshotStore {
             chunks.push(chunk);
             Ok(())
         })?;
-        self.kept.insert((index, info.id), Arc::new(Kept { info, chunks }));
+        self.kept
+            .insert((index, info.id), Arc::new(Kept { info, chunks }));
         Ok(info)
     }
 
@@ -75,10 +79,15 @@ impl SnapshotStore for MemorySnapshotStore {
     }
 
     fn read(&mut self, id: u64, number: u64) -> Result<Option<Chunk>, StorageError> {
-        let chunk = self.find(id).and_then(|kept| kept.chunks.get(usize::try_from(number).ok()?)).cloned();
+        let chunk = self
+            .find(id)
+            .and_then(|kept| kept.chunks.get(usize::try_from(number).ok()?))
+            .cloned();
         match chunk {
             Some(chunk) if super::chunk_checksum(number, &chunk.bytes) != chunk.checksum => {
-                Err(StorageError::Damaged(format!("chunk {number} of snapshot {id:016x} does not match its checksum")))
+                Err(StorageError::Damaged(format!(
+                    "chunk {number} of snapshot {id:016x} does not match its checksum"
+                )))
             }
             chunk => Ok(chunk),
         }
@@ -89,12 +98,25 @@ impl SnapshotStore for MemorySnapshotStore {
     }
 
     fn open(&mut self, id: u64) -> Result<Option<Opened>, StorageError> {
-        let Some(kept) = self.find(id).cloned() else { return Ok(None) };
+        let Some(kept) = self.find(id).cloned() else {
+            return Ok(None);
+        };
         let info = kept.info;
-        let read = move |number| kept.chunks.get(number as usize).cloned().ok_or(io::ErrorKind::UnexpectedEof.into());
+        let read = move |number| {
+            kept.chunks
+                .get(number as usize)
+                .cloned()
+                .ok_or(io::ErrorKind::UnexpectedEof.into())
+        };
         let mut state = Joined::new(info, read);
-        let meta = state.meta().map_err(|error| StorageError::Damaged(format!("snapshot {id:016x}: {error}")))?;
-        Ok(Some(Opened { info, meta, state: Box::new(state) }))
+        let meta = state
+            .meta()
+            .map_err(|error| StorageError::Damaged(format!("snapshot {id:016x}: {error}")))?;
+        Ok(Some(Opened {
+            info,
+            meta,
+            state: Box::new(state),
+        }))
     }
 
     fn begin(&mut self, info: SnapshotInfo) -> Result<(), StorageError> {
@@ -120,27 +142,36 @@ impl SnapshotStore for MemorySnapshotStore {
     }
 
     fn receiving(&self) -> Option<SnapshotInfo> {
-        self.receiving.as_ref().map(|(reception, _)| reception.info())
+        self.receiving
+            .as_ref()
+            .map(|(reception, _)| reception.info())
     }
 
     fn missing(&self, from: u64) -> Option<u64> {
-        self.receiving.as_ref().and_then(|(reception, _)| reception.missing(from))
+        self.receiving
+            .as_ref()
+            .and_then(|(reception, _)| reception.missing(from))
     }
 
     fn seal(&mut self) -> Result<Sealed, StorageError> {
-        let Some((reception, chunks)) = self.receiving.take() else { return Ok(Sealed::NothingBegun) };
+        let Some((reception, chunks)) = self.receiving.take() else {
+            return Ok(Sealed::NothingBegun);
+        };
         if let Some(missing) = reception.missing(0) {
             self.receiving = Some((reception, chunks));
             return Ok(Sealed::Missing(missing));
         }
         let info = reception.info();
         let mut identity = SnapshotHasher::new(info.index, info.term);
-        chunks.values().for_each(|chunk| identity.add(chunk.checksum));
+        chunks
+            .values()
+            .for_each(|chunk| identity.add(chunk.checksum));
         if identity.finish(info.len) != info.id {
             return Ok(Sealed::Another);
         }
         let chunks = chunks.into_values().collect();
-        self.kept.insert((info.index, info.id), Arc::new(Kept { info, chunks }));
+        self.kept
+            .insert((info.index, info.id), Arc::new(Kept { info, chunks }));
         Ok(Sealed::Whole(info))
     }
 

@@ -50,7 +50,9 @@ pub use crate::storage::snapshot_info::{CHUNK_LEN, SnapshotInfo, chunks_of};
 pub use memory::MemorySnapshotStore;
 pub use stream::chunk_checksum;
 pub use window::ChunkWindow;
-pub use work::{Reader, SCRUB_STEP_CHUNKS, SnapshotStoreEvent, SnapshotStoreWork, SnapshotWanted, keep};
+pub use work::{
+    Reader, SCRUB_STEP_CHUNKS, SnapshotStoreEvent, SnapshotStoreWork, SnapshotWanted, keep,
+};
 
 /// A part of a snapshot's stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -96,7 +98,9 @@ pub struct Opened {
 
 impl std::fmt::Debug for Opened {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Opened").field("info", &self.info).finish_non_exhaustive()
+        f.debug_struct("Opened")
+            .field("info", &self.info)
+            .finish_non_exhaustive()
     }
 }
 

@@ -19,7 +19,11 @@ pub struct Reception {
 impl Reception {
     /// Starts tracking which chunks of the snapshot `info` have arrived, with none so far.
     pub fn new(info: SnapshotInfo) -> Self {
-        Self { info, there: Vec::new(), count: 0 }
+        Self {
+            info,
+            there: Vec::new(),
+            count: 0,
+        }
     }
 
     /// The snapshot that is being received.
@@ -30,8 +34,15 @@ impl Reception {
     /// Checks a chunk. The caller must store it only if the result is [`Received::New`], and then
     /// call [`Self::insert`].
     pub fn judge(&self, chunk: &Chunk) -> Received {
-        let Chunk { number, checksum, ref bytes } = *chunk;
-        if number >= self.info.chunks() || bytes.len() != self.info.chunk_len(number) || self.info.len > LEN_MAX {
+        let Chunk {
+            number,
+            checksum,
+            ref bytes,
+        } = *chunk;
+        if number >= self.info.chunks()
+            || bytes.len() != self.info.chunk_len(number)
+            || self.info.len > LEN_MAX
+        {
             Received::Refused(Refusal::Mismatch)
         } else if self.contains(number) {
             Received::Known
@@ -70,12 +81,17 @@ impl Reception {
             }
         }
         verify!(!self.contains(number), "a missing chunk has not arrived");
-        verify!(from > 0 || number < self.info.chunks(), "an incomplete snapshot has a missing chunk");
+        verify!(
+            from > 0 || number < self.info.chunks(),
+            "an incomplete snapshot has a missing chunk"
+        );
         (number < self.info.chunks()).then_some(number)
     }
 
     fn contains(&self, number: u64) -> bool {
-        self.there.get((number / 64) as usize).is_some_and(|word| word >> (number % 64) & 1 == 1)
+        self.there
+            .get((number / 64) as usize)
+            .is_some_and(|word| word >> (number % 64) & 1 == 1)
     }
 }
 
@@ -96,7 +112,8 @@ mod tests {
         ) {
             let info = SnapshotInfo { id: 1, index: 1, term: 1, len: chunks * CHUNK_LEN as u64 - 5 };
             prop_assert_eq!(info.chunks(), chunks);
-            let (mut reception, mut model) = (Reception::new(info), BTreeSet::new());
+            let mut reception = Reception::new(info);
+            let mut model = BTreeSet::new();
             for number in order {
                 let number = number.index(chunks as usize) as u64;
                 prop_assert_eq!(reception.contains(number), model.contains(&number));
@@ -113,18 +130,43 @@ mod tests {
 
     #[test]
     fn chunks_that_do_not_fit_or_match_are_refused() {
-        let info = SnapshotInfo { id: 1, index: 1, term: 1, len: CHUNK_LEN as u64 + 3 };
+        let info = SnapshotInfo {
+            id: 1,
+            index: 1,
+            term: 1,
+            len: CHUNK_LEN as u64 + 3,
+        };
         let reception = Reception::new(info);
         let chunk = |number, len: usize| {
             let bytes = vec![7; len];
-            Chunk { number, checksum: chunk_checksum(number, &bytes), bytes: bytes.into() }
+            Chunk {
+                number,
+                checksum: chunk_checksum(number, &bytes),
+                bytes: bytes.into(),
+            }
         };
         assert_eq!(reception.judge(&chunk(0, CHUNK_LEN)), Received::New);
         assert_eq!(reception.judge(&chunk(1, 3)), Received::New);
-        for (number, len) in [(0, CHUNK_LEN - 1), (0, CHUNK_LEN + 1), (1, 2), (1, CHUNK_LEN), (2, 0), (u64::MAX, 0)] {
-            assert_eq!(reception.judge(&chunk(number, len)), Received::Refused(Refusal::Mismatch));
+        for (number, len) in [
+            (0, CHUNK_LEN - 1),
+            (0, CHUNK_LEN + 1),
+            (1, 2),
+            (1, CHUNK_LEN),
+            (2, 0),
+            (u64::MAX, 0),
+        ] {
+            assert_eq!(
+                reception.judge(&chunk(number, len)),
+                Received::Refused(Refusal::Mismatch)
+            );
         }
-        let elsewhere = Chunk { checksum: chunk_checksum(1, &[7; CHUNK_LEN]), ..chunk(0, CHUNK_LEN) };
-        assert_eq!(reception.judge(&elsewhere), Received::Refused(Refusal::Checksum));
+        let elsewhere = Chunk {
+            checksum: chunk_checksum(1, &[7; CHUNK_LEN]),
+            ..chunk(0, CHUNK_LEN)
+        };
+        assert_eq!(
+            reception.judge(&elsewhere),
+            Received::Refused(Refusal::Checksum)
+        );
     }
 }

@@ -55,7 +55,11 @@ pub fn cut(
     state: Box<dyn SnapshotView>,
     keep: &mut dyn FnMut(Chunk) -> Result<(), StorageError>,
 ) -> Result<SnapshotInfo, StorageError> {
-    assert!(meta.len() <= META_MAX, "the metadata is {} bytes long", meta.len());
+    assert!(
+        meta.len() <= META_MAX,
+        "the metadata is {} bytes long",
+        meta.len()
+    );
     let mut cutter = Cutter {
         chunk: Vec::with_capacity(CHUNK_LEN),
         number: 0,
@@ -64,14 +68,22 @@ pub fn cut(
         error: None,
     };
     let len = (meta.len() as u32).to_be_bytes();
-    let written = cutter.write_all(&len).and_then(|()| cutter.write_all(meta)).and_then(|()| state.write(&mut cutter));
+    let written = cutter
+        .write_all(&len)
+        .and_then(|()| cutter.write_all(meta))
+        .and_then(|()| state.write(&mut cutter));
     let rest = cutter.chunk.len() as u64;
     let len = cutter.number * CHUNK_LEN as u64 + rest;
     let written = written.and_then(|()| if rest > 0 { cutter.put() } else { Ok(()) });
     match (cutter.error, written) {
         (Some(error), _) => Err(error),
         (None, Err(error)) => Err(StorageError::State(error.to_string())),
-        (None, Ok(())) => Ok(SnapshotInfo { id: cutter.identity.finish(len), index, term, len }),
+        (None, Ok(())) => Ok(SnapshotInfo {
+            id: cutter.identity.finish(len),
+            index,
+            term,
+            len,
+        }),
     }
 }
 
@@ -90,7 +102,11 @@ impl Cutter<'_> {
         let bytes = std::mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK_LEN));
         let checksum = chunk_checksum(self.number, &bytes);
         self.identity.add(checksum);
-        let kept = (self.keep)(Chunk { number: self.number, checksum, bytes: bytes.into() });
+        let kept = (self.keep)(Chunk {
+            number: self.number,
+            checksum,
+            bytes: bytes.into(),
+        });
         self.number += 1;
         kept.map_err(|error| {
             let said = io::Error::other(error.to_string());
@@ -131,7 +147,13 @@ impl<F: FnMut(u64) -> io::Result<Chunk>> Joined<F> {
     /// Creates a reader of the snapshot `info`. `read` returns its chunks by number.
     pub fn new(info: SnapshotInfo, read: F) -> Self {
         let identity = Some(SnapshotHasher::new(info.index, info.term));
-        Self { info, read, next: 0, bytes: Bytes::new(), identity }
+        Self {
+            info,
+            read,
+            next: 0,
+            bytes: Bytes::new(),
+            identity,
+        }
     }
 
     /// Reads the metadata. Must be called first.
@@ -148,12 +170,19 @@ impl<F: FnMut(u64) -> io::Result<Chunk>> Joined<F> {
     }
 
     fn next_chunk(&mut self) -> io::Result<()> {
-        let Chunk { number, checksum, bytes } = (self.read)(self.next)?;
+        let Chunk {
+            number,
+            checksum,
+            bytes,
+        } = (self.read)(self.next)?;
         if number != self.next
             || bytes.len() != self.info.chunk_len(number)
             || chunk_checksum(number, &bytes) != checksum
         {
-            return Err(damaged(&format!("chunk {} does not match its checksum", self.next)));
+            return Err(damaged(&format!(
+                "chunk {} does not match its checksum",
+                self.next
+            )));
         }
         self.next += 1;
         if let Some(identity) = &mut self.identity {
@@ -201,7 +230,15 @@ mod tests {
             kept.push(chunk);
             Ok(())
         });
-        assert_eq!(info, Ok(SnapshotInfo { id: FIXED[2], index: 7, term: 2, len: 13 }));
+        assert_eq!(
+            info,
+            Ok(SnapshotInfo {
+                id: FIXED[2],
+                index: 7,
+                term: 2,
+                len: 13
+            })
+        );
         assert_eq!(&kept[0].bytes[..], b"\0\0\0\x04metastate");
     }
 
@@ -215,9 +252,17 @@ mod tests {
         let own = cut(7, 2, b"meta", Box::new(b"state".to_vec()), &mut keep).unwrap();
         let other = cut(7, 2, b"meta", Box::new(b"other".to_vec()), &mut |_| Ok(())).unwrap();
 
-        let is_read = |info| Joined::new(info, |number: u64| Ok(kept[number as usize].clone())).meta().is_ok();
+        let is_read = |info| {
+            Joined::new(info, |number: u64| Ok(kept[number as usize].clone()))
+                .meta()
+                .is_ok()
+        };
         assert_eq!([own, other].map(is_read), [true, false]);
     }
 
-    const FIXED: [u64; 3] = [0xbd60_acb6_58c7_9e45, 0xabeb_e8bc_1303_bbd2, 0x94a4_5831_397a_0651];
+    const FIXED: [u64; 3] = [
+        0xbd60_acb6_58c7_9e45,
+        0xabeb_e8bc_1303_bbd2,
+        0x94a4_5831_397a_0651,
+    ];
 }

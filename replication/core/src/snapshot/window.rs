@@ -79,8 +79,13 @@ impl ChunkWindow {
     /// Returns the number of snapshot chunks to request now. It is 0 while the congestion window
     /// has little room, because each request costs a datagram too.
     pub fn room(&self) -> usize {
-        let (room, size) = (self.flow.room() / CHUNK_LEN, self.flow.size() / CHUNK_LEN);
-        if room >= (size / 4).min(GROUP) { room } else { 0 }
+        let room = self.flow.room() / CHUNK_LEN;
+        let size = self.flow.size() / CHUNK_LEN;
+        if room >= (size / 4).min(GROUP) {
+            room
+        } else {
+            0
+        }
     }
 
     /// Returns the number of chunks in flight.
@@ -120,13 +125,27 @@ impl ChunkWindow {
             return;
         }
         self.turns += 1;
-        self.asked.insert(number, Asked { at: now, turn: self.turns, is_retransmitted: number < self.fresh });
+        self.asked.insert(
+            number,
+            Asked {
+                at: now,
+                turn: self.turns,
+                is_retransmitted: number < self.fresh,
+            },
+        );
         self.order.insert(self.turns, number);
         self.fresh = self.fresh.max(number.saturating_add(1));
         self.flow.sent(now, CHUNK_LEN);
-        verify!(self.order.len() == self.asked.len(), "each chunk in flight has one turn");
         verify!(
-            self.flow.room() == self.flow.size().saturating_sub(self.asked.len() * CHUNK_LEN),
+            self.order.len() == self.asked.len(),
+            "each chunk in flight has one turn"
+        );
+        verify!(
+            self.flow.room()
+                == self
+                    .flow
+                    .size()
+                    .saturating_sub(self.asked.len() * CHUNK_LEN),
             "exactly the chunks in flight take room in the window"
         );
     }
@@ -141,8 +160,13 @@ impl ChunkWindow {
         // A retransmitted chunk may answer the earlier question. It counts unless it is faster than
         // the path, because after a timeout a whole window of chunks is retransmitted.
         let elapsed = now.since(asked.at);
-        let counts = !asked.is_retransmitted || self.path.base().is_some_and(|base| elapsed >= base);
-        let queue = if counts { Queueing::observe(&mut self.path, now, elapsed) } else { Queueing::Begun };
+        let counts =
+            !asked.is_retransmitted || self.path.base().is_some_and(|base| elapsed >= base);
+        let queue = if counts {
+            Queueing::observe(&mut self.path, now, elapsed)
+        } else {
+            Queueing::Begun
+        };
         self.flow.arrived(now, asked.at, CHUNK_LEN, queue);
         if counts && asked.turn > self.latest.0 {
             self.latest = (asked.turn, round_trip.unwrap_or(self.latest.1));
@@ -164,7 +188,9 @@ impl ChunkWindow {
     /// requested later has arrived, and the time allowed for reordering has passed.
     pub fn take_overtaken(&mut self, now: Instant) -> Vec<u64> {
         let (turn, round_trip) = self.latest;
-        self.take_lost(now, |asked| asked.turn < turn && now.since(asked.at) > round_trip * 5 / 4 + REORDERING)
+        self.take_lost(now, |asked| {
+            asked.turn < turn && now.since(asked.at) > round_trip * 5 / 4 + REORDERING
+        })
     }
 
     /// Declares all chunks in flight lost, because the source is silent. Returns their numbers.
@@ -176,16 +202,23 @@ impl ChunkWindow {
     /// network path. The new window grows to at most `chunks_max` chunks. Returns the numbers of
     /// the chunks that were in flight.
     pub fn change_source(&mut self, chunks_max: usize) -> Vec<u64> {
-        std::mem::replace(self, Self::new(chunks_max)).asked.into_keys().collect()
+        std::mem::replace(self, Self::new(chunks_max))
+            .asked
+            .into_keys()
+            .collect()
     }
 
     fn take_lost(&mut self, now: Instant, is_lost: impl Fn(&Asked) -> bool) -> Vec<u64> {
         let mut lost = Vec::new();
         while let Some(oldest) = self.order.first_entry() {
-            let Some(asked) = self.asked.get(oldest.get()).copied().filter(&is_lost) else { break };
+            let Some(asked) = self.asked.get(oldest.get()).copied().filter(&is_lost) else {
+                break;
+            };
             let number = oldest.remove();
             self.asked.remove(&number);
-            if self.arrivals >= ARRIVALS_PER_RARE_LOSS && self.flow.size() < TOLERANT_BELOW * CHUNK_LEN {
+            if self.arrivals >= ARRIVALS_PER_RARE_LOSS
+                && self.flow.size() < TOLERANT_BELOW * CHUNK_LEN
+            {
                 self.arrivals -= ARRIVALS_PER_RARE_LOSS;
             } else if self.path.base().is_some() {
                 // A timeout from before the first measurement may be shorter than the round trip.
@@ -209,13 +242,18 @@ mod tests {
 
     #[test]
     fn the_window_doubles_in_each_round_trip_up_to_its_limit() {
-        let (mut window, mut next) = (ChunkWindow::new(50), 0);
+        let mut window = ChunkWindow::new(50);
+        let mut next = 0;
         let flights = [0, 60, 120, 180, 240].map(|sent| {
             let numbers = next..next + window.room() as u64;
             next = numbers.end;
-            numbers.clone().for_each(|number| window.ask(at(sent), number));
+            numbers
+                .clone()
+                .for_each(|number| window.ask(at(sent), number));
             assert_eq!(window.room(), 0);
-            numbers.filter_map(|number| window.arrived(at(sent + 60), number)).count()
+            numbers
+                .filter_map(|number| window.arrived(at(sent + 60), number))
+                .count()
         });
         assert_eq!(flights, [8, 16, 32, 50, 50]);
     }
@@ -225,9 +263,15 @@ mod tests {
         let mut window = ChunkWindow::new(50);
         (0..3).for_each(|number| window.ask(at(0), number));
         assert_eq!(window.arrived(at(40), 1), Some(Duration::from_millis(40)));
-        assert_eq!([51, 52].map(|millis| window.take_overtaken(at(millis))), [vec![], vec![0]]);
+        assert_eq!(
+            [51, 52].map(|millis| window.take_overtaken(at(millis))),
+            [vec![], vec![0]]
+        );
         window.ask(at(52), 0);
-        assert_eq!((window.arrived(at(53), 0), window.take_all(at(99))), (None, vec![2]));
+        assert_eq!(
+            (window.arrived(at(53), 0), window.take_all(at(99))),
+            (None, vec![2])
+        );
     }
 
     #[test]
@@ -237,7 +281,11 @@ mod tests {
             (0..2).for_each(|number| window.ask(at(0), number));
             window.arrived(at(40), 0);
             window.note_asked_earlier(1000);
-            let lost = if changes_source { window.change_source(1024) } else { window.take_all(at(200)) };
+            let lost = if changes_source {
+                window.change_source(1024)
+            } else {
+                window.take_all(at(200))
+            };
             assert_eq!(lost, [1]);
             let room = window.room();
             (1..=room as u64).for_each(|number| window.ask(at(200), number));
@@ -261,6 +309,13 @@ mod tests {
         let room = window.room();
         window.ask(at(0), 0);
         window.forget(0);
-        assert_eq!((window.arrived(at(1), 0), window.room(), window.take_all(at(9))), (None, room, vec![]));
+        assert_eq!(
+            (
+                window.arrived(at(1), 0),
+                window.room(),
+                window.take_all(at(9))
+            ),
+            (None, room, vec![])
+        );
     }
 }

@@ -210,7 +210,13 @@ pub fn keep(
     wanted: &SnapshotWanted,
     state: Box<dyn SnapshotView>,
 ) -> Result<SnapshotStoreEvent, StorageError> {
-    let SnapshotWanted { index, term, ref meta } = *wanted;
+    let SnapshotWanted {
+        index,
+        term,
+        ref meta,
+    } = *wanted;
     let saved = snapshot_store.put(index, term, meta, state);
-    saved.map(|info| SnapshotStoreEvent::Saved { info, growth: 0 }).or_else(SnapshotStoreEvent::of_failed_save)
+    saved
+        .map(|info| SnapshotStoreEvent::Saved { info, growth: 0 })
+        .or_else(SnapshotStoreEvent::of_failed_save)
 }

@@ -40,12 +40,16 @@ impl DiskSpace {
 
     /// Returns how many bytes are missing to write `bytes` and stay above the floor.
     pub fn missing_for(self, bytes: u64) -> u64 {
-        self.floor().saturating_add(bytes).saturating_sub(self.available)
+        self.floor()
+            .saturating_add(bytes)
+            .saturating_sub(self.available)
     }
 
     /// Returns how many bytes are missing to write `bytes` and stay above the reserve.
     pub fn missing_above_reserve(self, bytes: u64) -> u64 {
-        self.reserve().saturating_add(bytes).saturating_sub(self.available)
+        self.reserve()
+            .saturating_add(bytes)
+            .saturating_sub(self.available)
     }
 
     /// Maximum size of a WAL segment, which is the unit in which the WAL frees space.

@@ -12,8 +12,8 @@ use crate::id::{MemberId, NodeId};
 pub enum StorageError {
     /// The disk is full.
     #[error(
-        "the disk is full: {0}. No acknowledged request is lost; free disk space, or move the node's directory to a \
-         larger disk, so that its next start succeeds"
+        "the disk is full: {0}. No acknowledged request is lost; free disk space, or move the \
+         node's directory to a larger disk, so that its next start succeeds"
     )]
     Full(Fault),
     /// The service has returned an error or panicked while it wrote a snapshot.
@@ -21,24 +21,27 @@ pub enum StorageError {
     State(String),
     /// The operating system reports an error.
     #[error(
-        "the disk fails: {0}. Acknowledged requests are safe if the disk keeps what it has synced; see the system's log"
+        "the disk fails: {0}. Acknowledged requests are safe if the disk keeps what it has \
+         synced; see the system's log"
     )]
     Io(Fault),
     /// The process or the system has reached its limit on open files.
     #[error(
-        "no further file can be opened: {0}. No acknowledged request is lost; close other files of this process, or \
-         raise the limit (`ulimit -n`, or LimitNOFILE= for systemd), so that the node's next start succeeds"
+        "no further file can be opened: {0}. No acknowledged request is lost; close other files \
+         of this process, or raise the limit (`ulimit -n`, or LimitNOFILE= for systemd), so that \
+         the node's next start succeeds"
     )]
     OpenFiles(Fault),
     /// The stored data differs from what was written.
     #[error(
-        "the stored data is damaged: {0}. A node that starts gets the missing data from the other members of its \
-         group. If there are none, repair the disk or restore a backup"
+        "the stored data is damaged: {0}. A node that starts gets the missing data from the other \
+         members of its group. If there are none, repair the disk or restore a backup"
     )]
     Damaged(String),
     /// The data has the format of another version.
     #[error(
-        "the stored data has format {found}, and this version reads format {known}; start the version that wrote it"
+        "the stored data has format {found}, and this version reads format {known}; start the \
+         version that wrote it"
     )]
     Version {
         /// The format found.
@@ -51,8 +54,8 @@ pub enum StorageError {
     InUse(PathBuf),
     /// The data belongs to another node.
     #[error(
-        "{} holds the data of node {found:?} of group {found_group}, not of node {expected} of group {expected_group}; \
-         check `data_dir`, `group` and the node's id",
+        "{} holds the data of node {found:?} of group {found_group}, not of node {expected} of \
+         group {expected_group}; check `data_dir`, `group` and the node's id",
         path.display()
     )]
     Foreign {
@@ -72,8 +75,8 @@ pub enum StorageError {
     Untrusted(String),
     /// The directory contains files, but no node's data.
     #[error(
-        "{} holds files and no node's data; choose an empty directory as `data_dir`. After an interrupted restore, \
-         delete this one and restore again",
+        "{} holds files and no node's data; choose an empty directory as `data_dir`. After an \
+         interrupted restore, delete this one and restore again",
         .0.display()
     )]
     NotAStore(PathBuf),
@@ -164,7 +167,10 @@ fn classify(text: String, error: io::Error) -> StorageError {
         _ if is_out_of_descriptors(&error) => StorageError::OpenFiles,
         _ => StorageError::Io,
     };
-    variant(Fault { text, cause: Some(Arc::new(error)) })
+    variant(Fault {
+        text,
+        cause: Some(Arc::new(error)),
+    })
 }
 
 /// Whether the process or the system has reached its limit on open files.
@@ -173,12 +179,17 @@ fn classify(text: String, error: io::Error) -> StorageError {
 pub fn is_out_of_descriptors(error: &io::Error) -> bool {
     /// `ENFILE` and `EMFILE`, on Linux and macOS. The standard library has no stable kind for them.
     const CODES: [i32; 2] = [23, 24];
-    error.raw_os_error().is_some_and(|code| CODES.contains(&code))
+    error
+        .raw_os_error()
+        .is_some_and(|code| CODES.contains(&code))
 }
 
 /// Returns the [`StorageError::OpenFiles`] that a reader of a snapshot has wrapped in `error`.
 pub(crate) fn wrapped_open_files(error: &io::Error) -> Option<&StorageError> {
-    error.get_ref()?.downcast_ref().filter(|wrapped| matches!(wrapped, StorageError::OpenFiles(_)))
+    error
+        .get_ref()?
+        .downcast_ref()
+        .filter(|wrapped| matches!(wrapped, StorageError::OpenFiles(_)))
 }
 
 #[cfg(test)]

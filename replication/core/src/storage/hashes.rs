@@ -35,13 +35,18 @@ impl StateHash {
     /// Whether `self` and `other`, the hashes of two replicas at the same index, show that the
     /// replicas differ.
     pub(crate) fn contradicts(&self, other: &Self) -> bool {
-        self.replies != other.replies || self.state.zip(other.state_like(self)).is_some_and(|(one, two)| one != two)
+        self.replies != other.replies
+            || self
+                .state
+                .zip(other.state_like(self))
+                .is_some_and(|(one, two)| one != two)
     }
 
     /// Returns the hash of the service's state, if it is comparable with that in `other`. That is
     /// so if both are hashes of the service's tables, or both were computed by the service itself.
     pub(crate) fn state_like(&self, other: &Self) -> Option<u64> {
-        self.state.filter(|_| self.is_of_tables == other.is_of_tables)
+        self.state
+            .filter(|_| self.is_of_tables == other.is_of_tables)
     }
 }
 
@@ -78,21 +83,33 @@ impl ConfirmedHashes {
         }
         self.0.push((hash, outcome));
         verify!(
-            self.0.len() <= HASHES_MAX && self.0.iter().rev().nth(1).is_none_or(|(last, _)| last.index < hash.index),
+            self.0.len() <= HASHES_MAX
+                && self
+                    .0
+                    .iter()
+                    .rev()
+                    .nth(1)
+                    .is_none_or(|(last, _)| last.index < hash.index),
             "the stored hashes are bounded, and in the order of the log"
         );
     }
 
     /// Adds the state hashes that a later batch of journal writes has recorded.
     pub fn update(&mut self, later: &Self) {
-        later.iter().for_each(|(hash, outcome)| self.push(hash, outcome));
+        later
+            .iter()
+            .for_each(|(hash, outcome)| self.push(hash, outcome));
     }
 
     /// Removes the state hashes up to the log index `index`. They are no longer needed, because
     /// they have been compared or a snapshot includes their entries.
     pub fn remove_up_to(&mut self, index: LogIndex) {
-        self.0.drain(..self.0.partition_point(|(hash, _)| hash.index <= index));
-        verify!(self.0.first().is_none_or(|(hash, _)| hash.index > index), "no hash up to {index} is left");
+        self.0
+            .drain(..self.0.partition_point(|(hash, _)| hash.index <= index));
+        verify!(
+            self.0.first().is_none_or(|(hash, _)| hash.index > index),
+            "no hash up to {index} is left"
+        );
     }
 
     /// Removes the hashes from `index` on.
@@ -102,7 +119,9 @@ impl ConfirmedHashes {
 
     /// Iterates over the stored hashes of the replicated state, oldest first, each with the outcome
     /// of its comparison with the other replicas.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = (StateHash, Outcome)> + DoubleEndedIterator {
+    pub fn iter(
+        &self,
+    ) -> impl ExactSizeIterator<Item = (StateHash, Outcome)> + DoubleEndedIterator {
         self.0.iter().copied()
     }
 
@@ -115,7 +134,9 @@ impl ConfirmedHashes {
 impl FromIterator<StateHash> for ConfirmedHashes {
     fn from_iter<I: IntoIterator<Item = StateHash>>(hashes: I) -> Self {
         let mut all = Self::default();
-        hashes.into_iter().for_each(|hash| all.push(hash, Outcome::Confirmed));
+        hashes
+            .into_iter()
+            .for_each(|hash| all.push(hash, Outcome::Confirmed));
         all
     }
 }
@@ -125,7 +146,12 @@ mod tests {
     use super::*;
 
     fn up_to(last: usize) -> ConfirmedHashes {
-        (1..=last as u64).map(|index| StateHash { index, ..StateHash::default() }).collect()
+        (1..=last as u64)
+            .map(|index| StateHash {
+                index,
+                ..StateHash::default()
+            })
+            .collect()
     }
 
     fn indices(hashes: &ConfirmedHashes) -> Vec<LogIndex> {
@@ -136,7 +162,10 @@ mod tests {
     fn one_past_the_limit_every_second_hash_is_dropped_and_the_newest_ones_stay() {
         assert_eq!(up_to(HASHES_MAX).iter().len(), HASHES_MAX);
         let last = HASHES_MAX as u64;
-        assert_eq!(indices(&up_to(HASHES_MAX + 1)), (2..=last).step_by(2).chain([last + 1]).collect::<Vec<_>>());
+        assert_eq!(
+            indices(&up_to(HASHES_MAX + 1)),
+            (2..=last).step_by(2).chain([last + 1]).collect::<Vec<_>>()
+        );
     }
 
     /// The first batch of each segment of the journal repeats all hashes.

@@ -31,7 +31,11 @@ pub trait Journal: Send {
     /// # Errors
     /// [`StorageError::Damaged`] or [`StorageError::Io`] if the record `first` cannot be read.
     /// Damage after that record only shortens the result.
-    fn read(&mut self, first: LogIndex, bytes_max: usize) -> Result<Vec<StoredRecord>, StorageError>;
+    fn read(
+        &mut self,
+        first: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredRecord>, StorageError>;
 
     /// Checks the next [`SCRUB_STEP_BYTES`] of the journal for damage. Returns whether that has
     /// completed a pass over the whole journal.
@@ -70,8 +74,12 @@ impl MemoryJournal {
     /// # Panics
     /// If the record before it is missing, or if `index` was already removed.
     pub fn put_record(&mut self, index: LogIndex, record: StoredRecord) {
-        let (base, last) = (self.terms.base().0, self.terms.last());
-        assert!((base + 1..=last + 1).contains(&index), "record {index} must follow the records {base} to {last}");
+        let base = self.terms.base().0;
+        let last = self.terms.last();
+        assert!(
+            (base + 1..=last + 1).contains(&index),
+            "record {index} must follow the records {base} to {last}"
+        );
         self.terms.put(index, [record.term]);
         self.records.truncate((index - base - 1) as usize);
         self.records.push_back(record);
@@ -80,22 +88,35 @@ impl MemoryJournal {
     /// Removes the records from `first` on.
     pub fn truncate(&mut self, first: LogIndex) {
         self.terms.truncate(first);
-        self.records.truncate((self.terms.last() - self.terms.base().0) as usize);
+        self.records
+            .truncate((self.terms.last() - self.terms.base().0) as usize);
     }
 
     /// Removes the records up to the entry with this index and term, as [`Terms::compact`] does.
     pub fn put_compacted(&mut self, compacted: (LogIndex, Term)) {
         self.terms.compact(compacted);
         let kept = self.terms.base().0 + 1..=self.terms.last();
-        self.records.drain(..self.records.len() - kept.clone().count());
+        self.records
+            .drain(..self.records.len() - kept.clone().count());
     }
 }
 
 impl Journal for MemoryJournal {
-    fn read(&mut self, first: LogIndex, bytes_max: usize) -> Result<Vec<StoredRecord>, StorageError> {
-        let Some(at) = first.checked_sub(self.terms.base().0 + 1) else { return Ok(Vec::new()) };
-        let (mut records, mut bytes) = (Vec::new(), 0);
-        for (record, index) in self.records.range(self.records.len().min(at as usize)..).zip(first..) {
+    fn read(
+        &mut self,
+        first: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredRecord>, StorageError> {
+        let Some(at) = first.checked_sub(self.terms.base().0 + 1) else {
+            return Ok(Vec::new());
+        };
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        for (record, index) in self
+            .records
+            .range(self.records.len().min(at as usize)..)
+            .zip(first..)
+        {
             if index > first && bytes >= bytes_max {
                 break;
             }
@@ -111,6 +132,10 @@ impl Journal for MemoryJournal {
 
     fn size_after(&self, index: LogIndex) -> u64 {
         let skipped = index.saturating_sub(self.terms.base().0) as usize;
-        self.records.iter().skip(skipped).map(|record| (ENTRY_LEN + record.body.len()) as u64).sum()
+        self.records
+            .iter()
+            .skip(skipped)
+            .map(|record| (ENTRY_LEN + record.body.len()) as u64)
+            .sum()
     }
 }

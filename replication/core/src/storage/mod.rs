@@ -47,7 +47,9 @@ use bytes::Bytes;
 use crate::id::{LogIndex, MemberId, Term};
 pub use crate::storage::disk_space::DiskSpace;
 pub(crate) use crate::storage::error::wrapped_open_files;
-pub use crate::storage::error::{Fault, StorageError, io_error, io_error_at, io_error_in, is_out_of_descriptors};
+pub use crate::storage::error::{
+    Fault, StorageError, io_error, io_error_at, io_error_in, is_out_of_descriptors,
+};
 use crate::storage::hashes::ConfirmedHashes;
 pub use crate::storage::identity::{Data, Identity};
 pub use crate::storage::journal::{Journal, MemoryJournal};

@@ -51,13 +51,18 @@ impl StoredRecord {
     /// nothing if they are incomplete.
     pub fn parse(from: &mut impl Buf) -> Option<Self> {
         let mut head = from.chunk().get(..Self::HEAD_LEN)?;
-        let (term, mut entry) = (head.get_u64(), [0; ENTRY_LEN]);
+        let term = head.get_u64();
+        let mut entry = [0; ENTRY_LEN];
         head.copy_to_slice(&mut entry);
         let len = head.get_u32() as usize;
         if from.remaining() - Self::HEAD_LEN < len {
             return None;
         }
         from.advance(Self::HEAD_LEN);
-        Some(Self { term, entry, body: from.copy_to_bytes(len) })
+        Some(Self {
+            term,
+            entry,
+            body: from.copy_to_bytes(len),
+        })
     }
 }

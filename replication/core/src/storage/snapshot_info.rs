@@ -26,7 +26,10 @@ impl SnapshotInfo {
     /// Encodes the fields in network byte order.
     pub fn emit(&self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
-        for (to, value) in bytes.chunks_exact_mut(8).zip([self.id, self.index, self.term, self.len]) {
+        for (to, value) in bytes
+            .chunks_exact_mut(8)
+            .zip([self.id, self.index, self.term, self.len])
+        {
             to.copy_from_slice(&value.to_be_bytes());
         }
         bytes
@@ -36,7 +39,12 @@ impl SnapshotInfo {
     pub fn parse(bytes: &[u8; Self::LEN]) -> Self {
         let (words, _) = bytes.as_chunks();
         let word = |at: usize| u64::from_be_bytes(words[at]);
-        Self { id: word(0), index: word(1), term: word(2), len: word(3) }
+        Self {
+            id: word(0),
+            index: word(1),
+            term: word(2),
+            len: word(3),
+        }
     }
 
     /// Whether this names the state that a node has saved in place in its on-disk tables

@@ -69,7 +69,9 @@ impl Starts {
     pub fn has_batch(&self, process: u32, number: u64) -> bool {
         let loaded = self.0.back().map_or(0, |newest| newest.loaded);
         let writer = self.0.iter().rev().find(|start| start.loaded < number);
-        number <= loaded && writer.is_none_or(|writer| !guard!("batch-of-other-process", writer.process != process))
+        number <= loaded
+            && writer
+                .is_none_or(|writer| !guard!("batch-of-other-process", writer.process != process))
     }
 }
 
@@ -86,15 +88,23 @@ mod tests {
     use super::*;
 
     fn starts(all: impl IntoIterator<Item = (u32, u64)>) -> Starts {
-        all.into_iter().map(|(process, loaded)| Start { process, loaded }).collect()
+        all.into_iter()
+            .map(|(process, loaded)| Start { process, loaded })
+            .collect()
     }
 
     #[test]
     fn a_batch_belongs_to_the_last_process_that_started_before_it() {
         // Process 6 ended before its first batch was complete.
         let starts = starts([(5, 0), (6, 10), (7, 10), (8, 13)]);
-        assert_eq!([10, 11].map(|number| starts.has_batch(5, number)), [true, false]);
-        assert_eq!([10, 11, 13, 14].map(|number| starts.has_batch(7, number)), [false, true, true, false]);
+        assert_eq!(
+            [10, 11].map(|number| starts.has_batch(5, number)),
+            [true, false]
+        );
+        assert_eq!(
+            [10, 11, 13, 14].map(|number| starts.has_batch(7, number)),
+            [false, true, true, false]
+        );
         assert!(!starts.has_batch(6, 11) && !starts.has_batch(9, 12));
         assert!(!Starts::default().has_batch(5, 1));
     }
@@ -103,8 +113,14 @@ mod tests {
     fn starts_at_the_limit_and_one_past_it() {
         let mut starts = starts((0..STARTS_MAX as u32).map(|process| (process, process.into())));
         assert!(!starts.has_batch(99, 1));
-        starts.push(Start { process: 50, loaded: 50 });
+        starts.push(Start {
+            process: 50,
+            loaded: 50,
+        });
         assert_eq!(starts.iter().len(), STARTS_MAX);
-        assert_eq!([1, 2].map(|number| starts.has_batch(99, number)), [true, false]);
+        assert_eq!(
+            [1, 2].map(|number| starts.has_batch(99, number)),
+            [true, false]
+        );
     }
 }

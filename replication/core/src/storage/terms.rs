@@ -16,7 +16,11 @@ pub struct Terms {
 impl Terms {
     /// Creates the terms of an empty log that starts after the entry with this index and term.
     pub fn after(base: (LogIndex, Term)) -> Self {
-        Self { base, runs: Vec::new(), last: base.0 }
+        Self {
+            base,
+            runs: Vec::new(),
+            last: base.0,
+        }
     }
 
     /// Index and term of the last compacted entry; (0, 0) if nothing was removed.
@@ -51,8 +55,13 @@ impl Terms {
     /// Term of the entry at `index`, which may also be the last compacted entry. `None` outside the
     /// log.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
-        let run = self.runs.partition_point(|(first, _)| *first <= index).checked_sub(1);
-        (self.base.0..=self.last).contains(&index).then(|| run.map_or(self.base.1, |at| self.runs[at].1))
+        let run = self
+            .runs
+            .partition_point(|(first, _)| *first <= index)
+            .checked_sub(1);
+        (self.base.0..=self.last)
+            .contains(&index)
+            .then(|| run.map_or(self.base.1, |at| self.runs[at].1))
     }
 
     /// Writes entries with these terms from the index `first` on, and removes all entries that were
@@ -61,21 +70,29 @@ impl Terms {
     pub fn put(&mut self, first: LogIndex, terms: impl IntoIterator<Item = Term>) {
         for (index, term) in (first..).zip(terms) {
             if index <= self.last {
-                self.runs.truncate(self.runs.partition_point(|(run, _)| *run < index));
+                self.runs
+                    .truncate(self.runs.partition_point(|(run, _)| *run < index));
             }
             if self.runs.last().is_none_or(|(_, last)| *last != term) {
                 self.runs.push((index, term));
             }
             self.last = index;
-            verify!(self.last_term() == term && self.is_ordered(), "entry {index} replaces all entries from there on");
+            verify!(
+                self.last_term() == term && self.is_ordered(),
+                "entry {index} replaces all entries from there on"
+            );
         }
     }
 
     /// Removes the entries from `first` on. Compacted entries are not affected.
     pub fn truncate(&mut self, first: LogIndex) {
         self.last = first.saturating_sub(1).clamp(self.base.0, self.last);
-        self.runs.truncate(self.runs.partition_point(|(run, _)| *run <= self.last));
-        verify!(self.last < first.max(self.base.0 + 1) && self.is_ordered(), "no entry from {first} on is left");
+        self.runs
+            .truncate(self.runs.partition_point(|(run, _)| *run <= self.last));
+        verify!(
+            self.last < first.max(self.base.0 + 1) && self.is_ordered(),
+            "no entry from {first} on is left"
+        );
     }
 
     /// Returns whether a compaction up to this entry makes the whole log obsolete, because the log
@@ -103,8 +120,15 @@ impl Terms {
             self.runs[0].0 = index + 1;
         }
         if let Some(before) = before {
-            let last = if before.term_at(index) == Some(term) { before.last } else { index };
-            verify!((self.base, self.last) == ((index, term), last), "a log stays only if it has the compacted entry");
+            let last = if before.term_at(index) == Some(term) {
+                before.last
+            } else {
+                index
+            };
+            verify!(
+                (self.base, self.last) == ((index, term), last),
+                "a log stays only if it has the compacted entry"
+            );
             let is_same = |at| self.term_at(at) == before.term_at(at);
             verify!(
                 self.is_ordered() && (last == index || is_same(index + 1) && is_same(last)),
@@ -116,7 +140,9 @@ impl Terms {
     /// Whether the runs of equal terms are in order, and cover exactly the entries after `base`.
     fn is_ordered(&self) -> bool {
         let starts = || self.runs.iter().map(|(first, _)| *first);
-        starts().next().map_or(self.last == self.base.0, |first| first - 1 == self.base.0)
+        starts()
+            .next()
+            .map_or(self.last == self.base.0, |first| first - 1 == self.base.0)
             && starts().is_sorted_by(|a, b| a < b)
             && starts().all(|first| first <= self.last)
     }
@@ -142,7 +168,10 @@ mod tests {
             steps in prop::collection::vec((any::<bool>(), 0..20u64, prop::collection::vec(0..2u64, 1..5)), 0..30),
         ) {
             // The list begins with the term of the base.
-            let (mut terms, mut base, mut list, mut term) = (Terms::default(), 0, vec![0], 1);
+            let mut terms = Terms::default();
+            let mut base = 0;
+            let mut list = vec![0];
+            let mut term = 1;
             for (compacts, at, rises) in steps {
                 if compacts {
                     let known = list.get(at as usize).copied();

@@ -66,7 +66,11 @@ impl Import {
                 self.flush()?;
             }
         }
-        if self.has_all_tables() { self.push_rest() } else { Ok(()) }
+        if self.has_all_tables() {
+            self.push_rest()
+        } else {
+            Ok(())
+        }
     }
 
     fn has_all_tables(&self) -> bool {
@@ -83,7 +87,9 @@ impl Import {
             return Ok(());
         }
         let pieces = self.rest.take_new();
-        self.file.engine().commit(&mut |batch| write_pieces(batch, pieces.clone()))
+        self.file
+            .engine()
+            .commit(&mut |batch| write_pieces(batch, pieces.clone()))
     }
 
     /// Parses the next item in the buffer: the header, a table's length or a pair. Returns false if
@@ -92,23 +98,38 @@ impl Import {
         let mut rest = &self.buffer[..];
         match (&mut self.tables_left, self.tables.last_mut()) {
             (None, _) => {
-                let (Ok(_), Ok(count)) = (rest.try_get_u16(), rest.try_get_u32()) else { return Ok(false) };
+                let (Ok(_), Ok(count)) = (rest.try_get_u16(), rest.try_get_u32()) else {
+                    return Ok(false);
+                };
                 self.tables_left = Some(count);
             }
             (_, Some((id, totals))) if self.pairs_left.0 > 0 => {
-                let Some((key, value)) = stream::take_pair(&mut rest) else { return Ok(false) };
-                let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
-                if self.pairs_left.1.replace(key.clone()).is_some_and(|last| last >= key) {
-                    return Err(StorageError::Damaged("the keys of a table are not in order".to_owned()));
+                let Some((key, value)) = stream::take_pair(&mut rest) else {
+                    return Ok(false);
+                };
+                let key = Bytes::copy_from_slice(key);
+                let value = Bytes::copy_from_slice(value);
+                if self
+                    .pairs_left
+                    .1
+                    .replace(key.clone())
+                    .is_some_and(|last| last >= key)
+                {
+                    return Err(StorageError::Damaged(
+                        "the keys of a table are not in order".to_owned(),
+                    ));
                 }
                 totals.add(&key, &value);
                 self.pairs_left.0 -= 1;
-                self.batch_bytes += key.len() + value.len() + 2 * size_of::<(TableId, Bytes, Bytes)>();
+                self.batch_bytes +=
+                    key.len() + value.len() + 2 * size_of::<(TableId, Bytes, Bytes)>();
                 self.batch.push((*id, key, value));
             }
             (Some(0), _) => return Ok(false),
             (Some(left), _) => {
-                let Ok(len) = rest.try_get_u64() else { return Ok(false) };
+                let Ok(len) = rest.try_get_u64() else {
+                    return Ok(false);
+                };
                 (*left, self.pairs_left) = (*left - 1, (len, None));
                 self.tables.push((self.file.new_id(), Totals::default()));
             }
@@ -121,9 +142,16 @@ impl Import {
         let pairs = std::mem::take(&mut self.batch);
         self.batch_bytes = 0;
         self.file.engine().commit(&mut |batch| {
-            pairs.chunk_by(|one, two| one.0 == two.0).try_for_each(|pairs| {
-                batch.write(pairs[0].0, &mut pairs.iter().map(|(_, key, value)| (key.to_vec(), Some(value.clone()))))
-            })
+            pairs
+                .chunk_by(|one, two| one.0 == two.0)
+                .try_for_each(|pairs| {
+                    batch.write(
+                        pairs[0].0,
+                        &mut pairs
+                            .iter()
+                            .map(|(_, key, value)| (key.to_vec(), Some(value.clone()))),
+                    )
+                })
         })
     }
 
@@ -133,14 +161,22 @@ impl Import {
     ///
     /// # Errors
     /// As for [`push`](Self::push).
-    pub(super) fn finish(self, owner: u64, wanted: &SnapshotWanted) -> Result<Arc<Saved>, StorageError> {
+    pub(super) fn finish(
+        self,
+        owner: u64,
+        wanted: &SnapshotWanted,
+    ) -> Result<Arc<Saved>, StorageError> {
         if !self.has_all_tables() {
-            return Err(StorageError::Damaged("the snapshot ends within its tables".to_owned()));
+            return Err(StorageError::Damaged(
+                "the snapshot ends within its tables".to_owned(),
+            ));
         }
 
         let pieces = self.rest.finish();
         let record = Record::new((owner, wanted), (self.tables, self.file.last_id()), &pieces);
-        self.file.engine().commit(&mut |batch| record.write(batch, &pieces))?;
+        self.file
+            .engine()
+            .commit(&mut |batch| record.write(batch, &pieces))?;
         Ok(Saved::new(self.file, record))
     }
 }

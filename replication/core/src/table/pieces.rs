@@ -50,7 +50,10 @@ pub(super) struct Pieces {
 impl PieceWriter {
     /// Creates a writer for a file that has the pieces `stored`.
     pub(super) fn new(stored: &[PieceHash]) -> Self {
-        Self { unused: stored.iter().copied().collect(), ..Self::default() }
+        Self {
+            unused: stored.iter().copied().collect(),
+            ..Self::default()
+        }
     }
 
     pub(super) fn push(&mut self, mut bytes: &[u8]) {
@@ -72,7 +75,10 @@ impl PieceWriter {
     /// Returns the new pieces so far as changes of their table. The caller must store them.
     pub(super) fn take_new(&mut self) -> BTreeMap<Vec<u8>, Option<Bytes>> {
         self.new_bytes = 0;
-        std::mem::take(&mut self.new).into_iter().map(|(hash, piece)| (hash.to_vec(), Some(piece))).collect()
+        std::mem::take(&mut self.new)
+            .into_iter()
+            .map(|(hash, piece)| (hash.to_vec(), Some(piece)))
+            .collect()
     }
 
     pub(super) fn finish(mut self) -> Pieces {
@@ -125,7 +131,8 @@ fn first_piece_len(bytes: &[u8]) -> usize {
     let mut hash = 0_u64;
     let end = (PIECE_LEN.start - 64..bytes.len()).find(|at| {
         let spread = (u64::from(bytes[*at]) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        hash = (hash << 1).wrapping_add((spread ^ spread >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9));
+        hash =
+            (hash << 1).wrapping_add((spread ^ spread >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9));
         *at >= PIECE_LEN.start && hash.leading_zeros() >= BOUNDARY_BITS
     });
     end.unwrap_or(bytes.len())
@@ -146,7 +153,9 @@ mod tests {
 
         // The insertion moves all later bytes, and they arrive in other portions.
         let mut writer = PieceWriter::new(&before.hashes);
-        encode(&[&field[..1000], &[7], &field[1000..]].concat()).chunks(1000).for_each(|bytes| writer.push(bytes));
+        encode(&[&field[..1000], &[7], &field[1000..]].concat())
+            .chunks(1000)
+            .for_each(|bytes| writer.push(bytes));
         assert!(writer.new_bytes() <= 2 * PIECE_LEN.end);
         let changes = writer.finish().changes;
         let deleted = changes.values().filter(|piece| piece.is_none()).count();

@@ -73,8 +73,14 @@ impl Record {
     /// Writes this record and the changes of its `pieces` as the first changes of `batch`.
     pub(super) fn write(&self, batch: &mut dyn Batch, pieces: &Pieces) -> Result<(), StorageError> {
         let encoded = encode(self);
-        let bytes = pieces.distinct_bytes + pieces.distinct * size_of::<PieceHash>() as u64 + encoded.len() as u64;
-        let own = TableSize { id: TABLE, len: pieces.distinct + 1, bytes };
+        let bytes = pieces.distinct_bytes
+            + pieces.distinct * size_of::<PieceHash>() as u64
+            + encoded.len() as u64;
+        let own = TableSize {
+            id: TABLE,
+            len: pieces.distinct + 1,
+            bytes,
+        };
         let size = |&(id, Totals { len, bytes, .. }): &(_, _)| TableSize { id, len, bytes };
         batch.retain(&Vec::from_iter(self.tables.iter().map(size).chain([own])));
 
@@ -86,15 +92,22 @@ impl Record {
     /// Reads the metadata that the last checkpoint (a save of the tables) has stored in the table
     /// file. `None` if the file has no checkpoint.
     pub(super) fn read(version: &dyn Version, owner: u64) -> Result<Option<Self>, StorageError> {
-        let Some(bytes) = version.get(TABLE, KEY)? else { return Ok(None) };
+        let Some(bytes) = version.get(TABLE, KEY)? else {
+            return Ok(None);
+        };
         if let Ok((found, _)) = postcard::take_from_bytes::<u16>(&bytes)
             && found != FORMAT
         {
-            return Err(StorageError::Version { found, known: FORMAT });
+            return Err(StorageError::Version {
+                found,
+                known: FORMAT,
+            });
         }
         let record: Self = decode(&bytes).map_err(|error| StorageError::Damaged(error.into()))?;
         if record.owner != owner {
-            return Err(StorageError::Damaged("it belongs to the journal of another node".to_owned()));
+            return Err(StorageError::Damaged(
+                "it belongs to the journal of another node".to_owned(),
+            ));
         }
         Ok(Some(record))
     }
@@ -127,11 +140,20 @@ impl Record {
     /// its log index and term. Its `len` is the size of the tables' keys and values in bytes.
     pub(super) fn info(&self) -> SnapshotInfo {
         let len = self.tables.iter().map(|(_, totals)| totals.bytes).sum();
-        SnapshotInfo { id: 0, index: self.index, term: self.term, len }
+        SnapshotInfo {
+            id: 0,
+            index: self.index,
+            term: self.term,
+            len,
+        }
     }
 
     pub(super) fn wanted(&self) -> SnapshotWanted {
-        SnapshotWanted { index: self.index, term: self.term, meta: self.meta.clone().into() }
+        SnapshotWanted {
+            index: self.index,
+            term: self.term,
+            meta: self.meta.clone().into(),
+        }
     }
 
     pub(super) fn tables(&self) -> &[(TableId, Totals)] {

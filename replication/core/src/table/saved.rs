@@ -38,7 +38,9 @@ impl Saved {
     /// Returns the tables of this checkpoint. They always read the file's newest contents, so this
     /// checkpoint must be the latest in the file.
     pub(super) fn tables(&self) -> Vec<ByteTable> {
-        let table = |&(id, totals): &(_, _)| ByteTable::of(Layers::stored(Base::new(&self.file, id), totals));
+        let table = |&(id, totals): &(_, _)| {
+            ByteTable::of(Layers::stored(Base::new(&self.file, id), totals))
+        };
         self.record.tables().iter().map(table).collect()
     }
 }
@@ -56,7 +58,12 @@ pub(crate) struct PieceReader {
 impl PieceReader {
     /// Starts to read `saved`, which must be the latest checkpoint in its file.
     pub(super) fn new(saved: Arc<Saved>) -> Self {
-        Self { version: saved.file().engine().version(), saved, next: 0, piece: Bytes::new() }
+        Self {
+            version: saved.file().engine().version(),
+            saved,
+            next: 0,
+            piece: Bytes::new(),
+        }
     }
 }
 

@@ -14,7 +14,9 @@ use crate::id::{LogIndex, Term};
 use crate::service::SnapshotView;
 use crate::snapshot::reception::Reception;
 use crate::snapshot::stream::{Joined, META_MAX, SnapshotHasher};
-use crate::snapshot::{Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore, SnapshotWanted};
+use crate::snapshot::{
+    Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore, SnapshotWanted,
+};
 use crate::storage::{StorageError, wrapped_open_files};
 
 /// Size in chunks of the reorder buffer of a received snapshot. A chunk is accepted only if it is
@@ -57,7 +59,11 @@ impl DurableSnapshotStore {
     /// Creates a snapshot store that keeps snapshots without tables in `files`, and serves those
     /// with tables from the node's table storage `store`.
     pub fn new(files: impl SnapshotStore + 'static, store: &Arc<Store>) -> Self {
-        Self { files: Box::new(files), store: Arc::clone(store), incoming: None }
+        Self {
+            files: Box::new(files),
+            store: Arc::clone(store),
+            incoming: None,
+        }
     }
 
     /// Parses the buffered chunks in order, up to the first missing one.
@@ -73,7 +79,8 @@ impl DurableSnapshotStore {
                     let is_whole = incoming.next == incoming.reception.info().chunks();
                     match split_meta(start).filter(|(_, state)| state.len() >= size_of::<u16>()) {
                         Some((meta, state)) if stream::has_tables(state) => {
-                            let (meta, mut import) = (Bytes::copy_from_slice(meta), self.store.begin_import()?);
+                            let meta = Bytes::copy_from_slice(meta);
+                            let mut import = self.store.begin_import()?;
                             let pushed = import.push(state);
                             incoming.target = Target::Tables(meta, Box::new(import));
                             pushed
@@ -81,7 +88,10 @@ impl DurableSnapshotStore {
                         None if !is_whole && start.len() < 2 * META_MAX => continue,
                         _ => {
                             self.files.begin(incoming.reception.info())?;
-                            return incoming.waiting.values().try_for_each(|chunk| self.files.receive(chunk).map(drop));
+                            return incoming
+                                .waiting
+                                .values()
+                                .try_for_each(|chunk| self.files.receive(chunk).map(drop));
                         }
                     }
                 }
@@ -124,8 +134,14 @@ impl SnapshotStore for DurableSnapshotStore {
     }
 
     fn read(&mut self, id: u64, number: u64) -> Result<Option<Chunk>, StorageError> {
-        let read = |view: &mut View| (number < view.info().chunks()).then(|| view.chunk(number)).transpose();
-        self.store.with_view(id, read).unwrap_or_else(|| self.files.read(id, number))
+        let read = |view: &mut View| {
+            (number < view.info().chunks())
+                .then(|| view.chunk(number))
+                .transpose()
+        };
+        self.store
+            .with_view(id, read)
+            .unwrap_or_else(|| self.files.read(id, number))
     }
 
     /// Checks the snapshot `id` for damage, if it is stored in its own file. Other snapshots are
@@ -139,27 +155,48 @@ impl SnapshotStore for DurableSnapshotStore {
             return self.files.open(id);
         };
         let info = view.info();
-        let mut state = Joined::new(info, move |number| view.chunk(number).map_err(io::Error::other));
+        let mut state = Joined::new(info, move |number| {
+            view.chunk(number).map_err(io::Error::other)
+        });
         let meta = state.meta().map_err(|error| {
-            wrapped_open_files(&error).cloned().unwrap_or_else(|| StorageError::Damaged(error.to_string()))
+            wrapped_open_files(&error)
+                .cloned()
+                .unwrap_or_else(|| StorageError::Damaged(error.to_string()))
         })?;
-        Ok(Some(Opened { info, meta, state: Box::new(state) }))
+        Ok(Some(Opened {
+            info,
+            meta,
+            state: Box::new(state),
+        }))
     }
 
     fn begin(&mut self, info: SnapshotInfo) -> Result<(), StorageError> {
         if self.receiving() != Some(info) {
             self.abandon()?;
-            let (reception, hasher) = (Reception::new(info), SnapshotHasher::new(info.index, info.term));
+            let reception = Reception::new(info);
+            let hasher = SnapshotHasher::new(info.index, info.term);
             let target = Target::Unknown(Vec::new());
-            self.incoming = Some(Incoming { reception, waiting: BTreeMap::new(), next: 0, hasher, target });
+            self.incoming = Some(Incoming {
+                reception,
+                waiting: BTreeMap::new(),
+                next: 0,
+                hasher,
+                target,
+            });
         }
         Ok(())
     }
 
     fn receive(&mut self, chunk: &Chunk) -> Result<Received, StorageError> {
-        let Some(mut incoming) = self.incoming.take() else { return self.files.receive(chunk) };
+        let Some(mut incoming) = self.incoming.take() else {
+            return self.files.receive(chunk);
+        };
         let is_near = chunk.number < incoming.next + EARLY_CHUNKS_MAX;
-        let received = if is_near { incoming.reception.judge(chunk) } else { Received::Refused(Refusal::Mismatch) };
+        let received = if is_near {
+            incoming.reception.judge(chunk)
+        } else {
+            Received::Refused(Refusal::Mismatch)
+        };
         if received == Received::New {
             incoming.reception.insert(chunk.number);
             incoming.waiting.insert(chunk.number, chunk.clone());
@@ -168,22 +205,49 @@ impl SnapshotStore for DurableSnapshotStore {
     }
 
     fn receiving(&self) -> Option<SnapshotInfo> {
-        self.incoming.as_ref().map(|incoming| incoming.reception.info()).or_else(|| self.files.receiving())
+        self.incoming
+            .as_ref()
+            .map(|incoming| incoming.reception.info())
+            .or_else(|| self.files.receiving())
     }
 
     fn missing(&self, from: u64) -> Option<u64> {
-        self.incoming.as_ref().map_or_else(|| self.files.missing(from), |incoming| incoming.reception.missing(from))
+        self.incoming.as_ref().map_or_else(
+            || self.files.missing(from),
+            |incoming| incoming.reception.missing(from),
+        )
     }
 
     fn seal(&mut self) -> Result<Sealed, StorageError> {
         if let Some(first) = self.missing(0) {
             return Ok(Sealed::Missing(first));
         }
-        let Some(Incoming { reception, hasher, target, .. }) = self.incoming.take() else { return self.files.seal() };
+        let Some(Incoming {
+            reception,
+            hasher,
+            target,
+            ..
+        }) = self.incoming.take()
+        else {
+            return self.files.seal();
+        };
         let info = reception.info();
-        let is_announced = !guard!("tables-not-as-announced", hasher.finish(info.len) != info.id);
-        let (Target::Tables(meta, import), true) = (target, is_announced) else { return Ok(Sealed::Another) };
-        match self.store.finish_import(*import, &SnapshotWanted { index: info.index, term: info.term, meta }, info.id) {
+        let is_announced = !guard!(
+            "tables-not-as-announced",
+            hasher.finish(info.len) != info.id
+        );
+        let (Target::Tables(meta, import), true) = (target, is_announced) else {
+            return Ok(Sealed::Another);
+        };
+        match self.store.finish_import(
+            *import,
+            &SnapshotWanted {
+                index: info.index,
+                term: info.term,
+                meta,
+            },
+            info.id,
+        ) {
             Err(StorageError::Damaged(_)) => Ok(Sealed::Another),
             finished => finished.map(|()| Sealed::Whole(info)),
         }
@@ -207,6 +271,8 @@ impl SnapshotStore for DurableSnapshotStore {
 
 impl std::fmt::Debug for DurableSnapshotStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DurableSnapshotStore").field("snapshots", &self.list()).finish_non_exhaustive()
+        f.debug_struct("DurableSnapshotStore")
+            .field("snapshots", &self.list())
+            .finish_non_exhaustive()
     }
 }

@@ -79,29 +79,51 @@ impl Store {
     pub fn open(files: Box<dyn EngineFiles>, owner: u64) -> Result<Arc<Self>, StorageError> {
         let mut numbers = files.list()?;
         numbers.sort_unstable();
-        let directory = Arc::new(Directory { files, failure: OnceLock::new(), setting_aside: Mutex::default() });
-        let mut state = State { last_number: numbers.last().copied().unwrap_or(0), ..State::default() };
+        let directory = Arc::new(Directory {
+            files,
+            failure: OnceLock::new(),
+            setting_aside: Mutex::default(),
+        });
+        let mut state = State {
+            last_number: numbers.last().copied().unwrap_or(0),
+            ..State::default()
+        };
         for &number in &numbers {
             let load = || {
                 let file = TableFile::open(&directory, number)?;
                 // No import outlasts its process, and the next one needs the space.
                 file.set_obsolete(file.engine().is_unfinished_import());
                 let version = file.engine().version();
-                let Some(record) = Record::read(&*version, owner)? else { return Ok(None) };
+                let Some(record) = Record::read(&*version, owner)? else {
+                    return Ok(None);
+                };
                 file.reserve(record.last_id());
-                record.check_pieces(&*version).map(|()| Some(Saved::new(file, record)))
+                record
+                    .check_pieces(&*version)
+                    .map(|()| Some(Saved::new(file, record)))
             };
-            let index = |saved: &Option<Arc<Saved>>| saved.as_ref().map(|saved| saved.record().info().index);
+            let index = |saved: &Option<Arc<Saved>>| {
+                saved.as_ref().map(|saved| saved.record().info().index)
+            };
             match load() {
                 Ok(found) if index(&found) >= index(&state.saved) => state.saved = found,
                 Ok(_) => {}
                 Err(error @ StorageError::Damaged(_)) => {
-                    tracing::warn!(number, reason = error.detail(), "a file of the tables cannot be read");
+                    tracing::warn!(
+                        number,
+                        reason = error.detail(),
+                        "a file of the tables cannot be read"
+                    );
                 }
                 Err(error) => return Err(error),
             }
         }
-        numbers.retain(|number| state.saved.as_ref().is_none_or(|saved| saved.file().number() != *number));
+        numbers.retain(|number| {
+            state
+                .saved
+                .as_ref()
+                .is_none_or(|saved| saved.file().number() != *number)
+        });
         state.leftovers = numbers;
         Ok(Arc::new(Self {
             directory,
@@ -115,7 +137,10 @@ impl Store {
     /// The newest checkpoint (the replicated state as last saved with the tables on disk), with the
     /// metadata that the node stored in it.
     pub fn checkpoint(&self) -> Option<(SnapshotInfo, Bytes)> {
-        self.state().saved.as_ref().map(|saved| (saved.record().info(), saved.record().wanted().meta))
+        self.state()
+            .saved
+            .as_ref()
+            .map(|saved| (saved.record().info(), saved.record().wanted().meta))
     }
 
     /// Checks that no read of the service's on-disk tables has failed. Call it before sending the
@@ -127,7 +152,10 @@ impl Store {
     /// fetches the state from another member.
     #[inline]
     pub fn check(&self) -> Result<(), StorageError> {
-        self.directory.failure.get().map_or(Ok(()), |error| Err(error.clone()))
+        self.directory
+            .failure
+            .get()
+            .map_or(Ok(()), |error| Err(error.clone()))
     }
 
     /// Frees disk space at a start: removes the files that the newest checkpoint has superseded,
@@ -136,7 +164,9 @@ impl Store {
     /// # Errors
     /// A file cannot be removed.
     pub fn reclaim(&self) -> Result<(), StorageError> {
-        let Some(saved) = self.state().saved.clone() else { return Ok(()) };
+        let Some(saved) = self.state().saved.clone() else {
+            return Ok(());
+        };
         self.remove_leftovers()?;
         saved.file().engine().reclaim();
         Ok(())
@@ -144,7 +174,10 @@ impl Store {
 
     /// Whether recent reads have waited for the disk.
     pub fn is_cold(&self) -> bool {
-        self.state().live.as_ref().is_some_and(|file| file.engine().is_cold())
+        self.state()
+            .live
+            .as_ref()
+            .is_some_and(|file| file.engine().is_cold())
     }
 }
 
@@ -167,10 +200,18 @@ impl Store {
             return Ok(None);
         }
         let live = self.state().live.clone();
-        let is_in_live = |saved: &Arc<Saved>| live.as_ref().is_some_and(|live| Arc::ptr_eq(saved.file(), live));
+        let is_in_live = |saved: &Arc<Saved>| {
+            live.as_ref()
+                .is_some_and(|live| Arc::ptr_eq(saved.file(), live))
+        };
         let previous = self.state().saved.clone().filter(is_in_live);
-        let mut rest = PieceWriter::new(previous.as_ref().map_or(&[], |saved| saved.record().pieces()));
-        let images = write_rest(&mut rest).map_err(|error| StorageError::State(error.to_string()))?;
+        let mut rest = PieceWriter::new(
+            previous
+                .as_ref()
+                .map_or(&[], |saved| saved.record().pieces()),
+        );
+        let images =
+            write_rest(&mut rest).map_err(|error| StorageError::State(error.to_string()))?;
         let pieces = rest.finish();
 
         let file = live.map_or_else(|| self.create_file(), Ok)?;
@@ -179,10 +220,22 @@ impl Store {
 
         // A table that the file does not have yet is written completely.
         let mut unused = BTreeSet::from_iter(state.tables.keys().copied());
-        let mut stored_id = |image: &Image| image.origin.read().base()?.id_in(&file).filter(|id| unused.remove(id));
-        let places: Vec<_> = images.iter().map(|image| (image, stored_id(image))).collect();
-        let mut places: Vec<_> =
-            places.into_iter().map(|(image, id)| (image, id.unwrap_or_else(|| file.new_id()), id.is_none())).collect();
+        let mut stored_id = |image: &Image| {
+            image
+                .origin
+                .read()
+                .base()?
+                .id_in(&file)
+                .filter(|id| unused.remove(id))
+        };
+        let places: Vec<_> = images
+            .iter()
+            .map(|image| (image, stored_id(image)))
+            .collect();
+        let mut places: Vec<_> = places
+            .into_iter()
+            .map(|(image, id)| (image, id.unwrap_or_else(|| file.new_id()), id.is_none()))
+            .collect();
         // The service may keep a table outside of its state.
         let kept = unused.iter().filter_map(|id| state.tables[id].upgrade());
         kept.for_each(|table| table.write().pin());
@@ -193,23 +246,44 @@ impl Store {
             image.copy.write().drop_base();
         }
 
-        let totals = places.iter().map(|(image, id, _)| (*id, image.copy.read().totals())).collect();
+        let totals = places
+            .iter()
+            .map(|(image, id, _)| (*id, image.copy.read().totals()))
+            .collect();
         let record = Record::new((self.owner, wanted), (totals, file.last_id()), &pieces);
         places.sort_by_key(|(_, id, _)| *id);
         let committed = file.engine().commit(&mut |batch| {
             record.write(batch, &pieces)?;
-            places.iter().try_for_each(|(image, id, is_new)| self.write_table(batch, &image.copy, *id, *is_new))
+            places.iter().try_for_each(|(image, id, is_new)| {
+                self.write_table(batch, &image.copy, *id, *is_new)
+            })
         });
         // Another thread may have found damage and renamed the file. The node must then stop with
         // that error, after which it repairs itself, and not with the error of a missing path.
-        committed.map_err(|error| if matches!(error, StorageError::Full(_)) { error } else { file.fail(&error) })?;
+        committed.map_err(|error| {
+            if matches!(error, StorageError::Full(_)) {
+                error
+            } else {
+                file.fail(&error)
+            }
+        })?;
 
         for (image, id, _) in &places {
-            image.origin.write().settle(&image.copy.read(), Base::new(&file, *id));
+            image
+                .origin
+                .write()
+                .settle(&image.copy.read(), Base::new(&file, *id));
         }
         let saved = Saved::new(file, record);
-        self.adopt(&saved, places.iter().map(|(image, id, _)| (*id, image.origin.downgrade())).collect());
-        self.remove_leftovers().map(|()| Some(saved.record().info()))
+        self.adopt(
+            &saved,
+            places
+                .iter()
+                .map(|(image, id, _)| (*id, image.origin.downgrade()))
+                .collect(),
+        );
+        self.remove_leftovers()
+            .map(|()| Some(saved.record().info()))
     }
 
     fn write_table(
@@ -239,7 +313,10 @@ impl Store {
     /// the service's tables that are stored in its file.
     fn adopt(&self, saved: &Arc<Saved>, tables: BTreeMap<TableId, WeakTable>) {
         let mut state = self.state();
-        let before = (state.saved.replace(Arc::clone(saved)), state.live.replace(Arc::clone(saved.file())));
+        let before = (
+            state.saved.replace(Arc::clone(saved)),
+            state.live.replace(Arc::clone(saved.file())),
+        );
         state.tables = tables;
         drop(state);
         before
@@ -256,7 +333,14 @@ impl Store {
     ///
     /// As for [`check`](Self::check).
     pub fn scrub(&self) -> Result<bool, StorageError> {
-        let Some(file) = self.state().saved.as_ref().map(|saved| Arc::clone(saved.file())) else { return Ok(true) };
+        let Some(file) = self
+            .state()
+            .saved
+            .as_ref()
+            .map(|saved| Arc::clone(saved.file()))
+        else {
+            return Ok(true);
+        };
         file.engine().scrub().map_err(|error| file.fail(&error))
     }
 
@@ -280,10 +364,15 @@ impl Store {
     pub(crate) fn resume(&self, id: u64) -> Result<(Vec<ByteTable>, PieceReader), StorageError> {
         let _committing = lock(&self.committing);
         let newest = self.state().saved.clone();
-        let saved = self.with_view(id, |view| Arc::clone(view.saved())).or(newest.clone());
-        let saved = self.check().map(|()| saved.expect("the node core knows of a checkpoint"))?;
+        let saved = self
+            .with_view(id, |view| Arc::clone(view.saved()))
+            .or(newest.clone());
+        let saved = self
+            .check()
+            .map(|()| saved.expect("the node core knows of a checkpoint"))?;
         let is_overwritten = |newest: &Arc<Saved>| {
-            Arc::ptr_eq(newest.file(), saved.file()) && newest.record().info().index > saved.record().info().index
+            Arc::ptr_eq(newest.file(), saved.file())
+                && newest.record().info().index > saved.record().info().index
         };
         assert!(
             !newest.as_ref().is_some_and(is_overwritten),
@@ -292,7 +381,10 @@ impl Store {
         let tables = saved.tables();
         let ids = saved.record().tables().iter().map(|(id, _)| *id);
         self.state().generation += 1;
-        self.adopt(&saved, ids.zip(tables.iter().map(ByteTable::downgrade)).collect());
+        self.adopt(
+            &saved,
+            ids.zip(tables.iter().map(ByteTable::downgrade)).collect(),
+        );
         Ok((tables, PieceReader::new(saved)))
     }
 
@@ -313,7 +405,8 @@ impl Store {
         state.last_number += 1;
         let number = state.last_number;
         drop(state);
-        let file = TableFile::open(&self.directory, number).inspect_err(|_| _ = self.directory.files.remove(number))?;
+        let file = TableFile::open(&self.directory, number)
+            .inspect_err(|_| _ = self.directory.files.remove(number))?;
         file.set_obsolete(true);
         Ok(file)
     }
@@ -321,8 +414,11 @@ impl Store {
     /// Removes the table files that earlier runs of this node have left behind, or have renamed to
     /// take them out of use.
     fn remove_leftovers(&self) -> Result<(), StorageError> {
-        let (files, leftovers) = (&self.directory.files, std::mem::take(&mut self.state().leftovers));
-        leftovers.into_iter().try_for_each(|number| files.remove(number))?;
+        let files = &self.directory.files;
+        let leftovers = std::mem::take(&mut self.state().leftovers);
+        leftovers
+            .into_iter()
+            .try_for_each(|number| files.remove(number))?;
         // Tables that this process has set aside are the reason why it stops.
         let _setting_aside = lock(&self.directory.setting_aside);
         self.check().and_then(|()| files.remove_set_aside())
@@ -344,11 +440,16 @@ impl Store {
     pub(crate) fn export(&self) -> Result<SnapshotStoreEvent, StorageError> {
         let newest = || {
             let _committing = lock(&self.committing);
-            let saved = self.state().saved.clone().expect("the node core knows of a checkpoint");
+            let saved = self
+                .state()
+                .saved
+                .clone()
+                .expect("the node core knows of a checkpoint");
             self.check().map(|()| Export::new(saved))
         };
         let begun = lock(&self.views).1.take();
-        let (step, mut views) = (begun.map_or_else(newest, Ok)?.step()?, lock(&self.views));
+        let step = begun.map_or_else(newest, Ok)?.step()?;
+        let mut views = lock(&self.views);
         Ok(match step {
             Step::Partial(export, read) => {
                 views.1 = Some(export);
@@ -377,18 +478,29 @@ impl Store {
     }
 
     pub(super) fn with_view<T>(&self, id: u64, using: impl FnOnce(&mut View) -> T) -> Option<T> {
-        lock(&self.views).0.iter_mut().find(|view| view.info().id == id).map(using)
+        lock(&self.views)
+            .0
+            .iter_mut()
+            .find(|view| view.info().id == id)
+            .map(using)
     }
 
     /// Removes the views (checkpoints presented as snapshots to other nodes and backups) that
     /// `is_removed` selects. Their table files are removed too, except the file of this node's
     /// current checkpoint.
     pub(super) fn remove_views(&self, is_removed: impl Fn(&SnapshotInfo) -> bool) {
-        let removed: Vec<_> = lock(&self.views).0.extract_if(.., |view| is_removed(&view.info())).collect();
+        let removed: Vec<_> = lock(&self.views)
+            .0
+            .extract_if(.., |view| is_removed(&view.info()))
+            .collect();
         let saved = self.state().saved.clone();
         let files = removed.iter().map(|view| view.saved().file());
         files
-            .filter(|file| saved.as_ref().is_none_or(|saved| !Arc::ptr_eq(saved.file(), file)))
+            .filter(|file| {
+                saved
+                    .as_ref()
+                    .is_none_or(|saved| !Arc::ptr_eq(saved.file(), file))
+            })
             .for_each(|file| file.set_obsolete(true));
     }
 
@@ -404,7 +516,12 @@ impl Store {
 
     /// Completes the import of a snapshot's tables into a new file, and offers these tables to
     /// readers as the snapshot `id`. A restart continues from them if they are the newest.
-    pub(super) fn finish_import(&self, import: Import, wanted: &SnapshotWanted, id: u64) -> Result<(), StorageError> {
+    pub(super) fn finish_import(
+        &self,
+        import: Import,
+        wanted: &SnapshotWanted,
+        id: u64,
+    ) -> Result<(), StorageError> {
         if self.with_view(id, |_| ()).is_some() {
             return Ok(());
         }
@@ -420,9 +537,15 @@ impl Store {
     ///
     /// # Errors
     /// The backup is damaged, or the disk fails. No partly restored data is left.
-    pub fn restore(&self, wanted: &SnapshotWanted, state: &mut dyn Read) -> Result<SnapshotInfo, StorageError> {
-        let (mut import, mut buffer) = (self.begin_import()?, vec![0; 64 << 10]);
-        let unreadable = |error| StorageError::Damaged(format!("the backup cannot be read: {error}"));
+    pub fn restore(
+        &self,
+        wanted: &SnapshotWanted,
+        state: &mut dyn Read,
+    ) -> Result<SnapshotInfo, StorageError> {
+        let mut import = self.begin_import()?;
+        let mut buffer = vec![0; 64 << 10];
+        let unreadable =
+            |error| StorageError::Damaged(format!("the backup cannot be read: {error}"));
         while let len @ 1.. = state.read(&mut buffer).map_err(unreadable)? {
             import.push(&buffer[..len])?;
         }
@@ -433,6 +556,8 @@ impl Store {
 
 impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Store").field("directory", &self.directory).finish_non_exhaustive()
+        f.debug_struct("Store")
+            .field("directory", &self.directory)
+            .finish_non_exhaustive()
     }
 }

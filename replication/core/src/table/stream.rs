@@ -35,7 +35,11 @@ pub(super) fn has_tables(state: &[u8]) -> bool {
 /// [`StorageError::Damaged`] if it cannot be read.
 pub fn peek_tables(backup: &mut Opened) -> Result<bool, StorageError> {
     let mut start = Vec::new();
-    let read = backup.state.by_ref().take(size_of_val(&VERSION) as u64).read_to_end(&mut start);
+    let read = backup
+        .state
+        .by_ref()
+        .take(size_of_val(&VERSION) as u64)
+        .read_to_end(&mut start);
     read.map_err(|error| StorageError::Damaged(format!("the backup cannot be read: {error}")))?;
 
     let found = has_tables(&start);
@@ -63,7 +67,11 @@ pub(super) fn len_of(totals: Totals) -> u64 {
 
 /// Takes a length-prefixed key and value from the start of `from`; `None` if they are incomplete.
 pub(super) fn take_pair<'a>(from: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let mut part = || from.try_get_u32().ok().and_then(|len| from.split_off(..len as usize));
+    let mut part = || {
+        from.try_get_u32()
+            .ok()
+            .and_then(|len| from.split_off(..len as usize))
+    };
     part().zip(part())
 }
 
@@ -112,13 +120,20 @@ pub(crate) fn write(tables: &[Image], to: &mut dyn Write) -> io::Result<()> {
 
 /// Reads the tables that [`write()`] has written. The format version must already be consumed. The
 /// input need not be trusted.
-pub(crate) fn read(from: &mut dyn Read, destination: &Destination) -> Result<Vec<ByteTable>, RestoreError> {
+pub(crate) fn read(
+    from: &mut dyn Read,
+    destination: &Destination,
+) -> Result<Vec<ByteTable>, RestoreError> {
     let mut tables = Vec::new();
     for _ in 0..u32::from_be_bytes(array(from)?) {
-        let (mut table, mut totals, mut last) = (ByteTable::new(), Totals::default(), None);
+        let mut table = ByteTable::new();
+        let mut totals = Totals::default();
+        let mut last = None;
         for _ in 0..u64::from_be_bytes(array(from)?) {
-            let mut part = || array(from).and_then(|len| read_exactly(from, u32::from_be_bytes(len).into()));
-            let (key, value) = (part()?, part()?);
+            let mut part =
+                || array(from).and_then(|len| read_exactly(from, u32::from_be_bytes(len).into()));
+            let key = part()?;
+            let value = part()?;
             match destination {
                 Destination::Nowhere => {
                     totals.add(&key, &value);
@@ -144,12 +159,16 @@ pub(crate) fn read(from: &mut dyn Read, destination: &Destination) -> Result<Vec
 /// that they really hold. The function does nothing unless `destination` is `Destination::Nowhere`,
 /// a trial load that discards most pairs.
 pub(crate) fn recounter(tables: &[ByteTable], destination: &Destination) -> impl FnOnce() + use<> {
-    let counted = tables.iter().filter(|_| matches!(destination, Destination::Nowhere));
+    let counted = tables
+        .iter()
+        .filter(|_| matches!(destination, Destination::Nowhere));
     let counted = Vec::from_iter(counted.map(ByteTable::downgrade));
     move || {
         for table in counted.iter().filter_map(|table| table.upgrade()) {
             let mut totals = Totals::default();
-            table.iter().for_each(|(key, value)| _ = totals.add(&key, &value));
+            table
+                .iter()
+                .for_each(|(key, value)| _ = totals.add(&key, &value));
             table.write().set_totals(totals);
         }
     }

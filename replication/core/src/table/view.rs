@@ -77,17 +77,38 @@ impl View {
     /// may be under way.
     pub(super) fn new(saved: Arc<Saved>, id: u64) -> Self {
         let record = saved.record();
-        let tables: u64 = record.tables().iter().map(|(_, totals)| stream::len_of(*totals)).sum();
-        let info = SnapshotInfo { id, len: head(&saved).len() as u64 + tables + record.state_len(), ..record.info() };
+        let tables: u64 = record
+            .tables()
+            .iter()
+            .map(|(_, totals)| stream::len_of(*totals))
+            .sum();
+        let info = SnapshotInfo {
+            id,
+            len: head(&saved).len() as u64 + tables + record.state_len(),
+            ..record.info()
+        };
         let version = saved.file().engine().version();
-        Self { info, version, saved, places: vec![Place::default()], blocks: VecDeque::new() }
+        Self {
+            info,
+            version,
+            saved,
+            places: vec![Place::default()],
+            blocks: VecDeque::new(),
+        }
     }
 
     /// Returns a second, independent reader that streams the same saved state as a snapshot. The
     /// new reader starts at the beginning.
     pub(super) fn reopen(&self) -> Self {
-        let (version, saved) = (Arc::clone(&self.version), Arc::clone(&self.saved));
-        Self { info: self.info, version, saved, places: vec![Place::default()], blocks: VecDeque::new() }
+        let version = Arc::clone(&self.version);
+        let saved = Arc::clone(&self.saved);
+        Self {
+            info: self.info,
+            version,
+            saved,
+            places: vec![Place::default()],
+            blocks: VecDeque::new(),
+        }
     }
 
     pub(super) fn info(&self) -> SnapshotInfo {
@@ -104,11 +125,20 @@ impl View {
     /// # Errors
     /// The tables cannot be read, and the node must stop.
     pub(super) fn chunk(&mut self, number: u64) -> Result<Chunk, StorageError> {
-        let (block, at) = (number / self.block_chunks(), (number % self.block_chunks()) as usize * CHUNK_LEN);
-        let kept = self.blocks.iter().find(|kept| kept.number == block).map(|kept| kept.bytes.clone());
+        let block = number / self.block_chunks();
+        let at = (number % self.block_chunks()) as usize * CHUNK_LEN;
+        let kept = self
+            .blocks
+            .iter()
+            .find(|kept| kept.number == block)
+            .map(|kept| kept.bytes.clone());
         let bytes = kept.map_or_else(|| self.make_block(block, |_, _, _| ()), Ok)?;
         let bytes = bytes.slice(at..at + self.info.chunk_len(number));
-        Ok(Chunk { number, checksum: chunk_checksum(number, &bytes), bytes })
+        Ok(Chunk {
+            number,
+            checksum: chunk_checksum(number, &bytes),
+            bytes,
+        })
     }
 
     fn block_chunks(&self) -> u64 {
@@ -118,43 +148,85 @@ impl View {
     /// Generates the block `number` of the snapshot's byte stream from the on-disk tables, and
     /// caches it. Calls `see` for each key-value pair that begins in the block, with the index of
     /// the pair's table, the key and the value.
-    fn make_block(&mut self, number: u64, mut see: impl FnMut(usize, &[u8], &[u8])) -> Result<Bytes, StorageError> {
+    fn make_block(
+        &mut self,
+        number: u64,
+        mut see: impl FnMut(usize, &[u8], &[u8]),
+    ) -> Result<Bytes, StorageError> {
         let block_len = self.block_chunks() * CHUNK_LEN as u64;
         let wanted = number * block_len..self.info.len.min((number + 1) * block_len);
-        let known = &self.places[self.places.partition_point(|place| place.offset <= wanted.start) - 1];
-        let recent = self.blocks.iter().map(|block| &block.next).filter(|place| place.offset <= wanted.start);
-        let from = recent.fold(known, |best, place| if place.offset > best.offset { place } else { best }).clone();
+        let known = &self.places[self
+            .places
+            .partition_point(|place| place.offset <= wanted.start)
+            - 1];
+        let recent = self
+            .blocks
+            .iter()
+            .map(|block| &block.next)
+            .filter(|place| place.offset <= wanted.start);
+        let from = recent
+            .fold(known, |best, place| {
+                if place.offset > best.offset {
+                    place
+                } else {
+                    best
+                }
+            })
+            .clone();
 
-        let (distance, places) = (block_len.max(self.info.len / PLACES_MAX), &mut self.places);
-        let (mut bytes, mut offset) = (Vec::with_capacity((wanted.end - wanted.start) as usize), from.offset);
+        let distance = block_len.max(self.info.len / PLACES_MAX);
+        let places = &mut self.places;
+        let mut bytes = Vec::with_capacity((wanted.end - wanted.start) as usize);
+        let mut offset = from.offset;
         let mut next = None;
-        let walked = walk((&self.saved, &*self.version), &from, &mut |section, pair, parts| {
-            let place = |offset| Place { offset, section, key: pair.map(|(key, _)| key.to_vec()) };
-            if places.last().is_some_and(|last| offset >= last.offset + distance) {
-                places.push(place(offset));
-            }
-            let begin = offset;
-            pair.filter(|_| wanted.contains(&begin)).into_iter().for_each(|(key, value)| see(section - 1, key, value));
-            for part in parts {
-                let cut = |at: u64| at.saturating_sub(offset).min(part.len() as u64) as usize;
-                bytes.extend_from_slice(&part[cut(wanted.start)..cut(wanted.end)]);
-                offset += part.len() as u64;
-            }
-            next = (offset > wanted.end).then(|| place(begin));
-            next.is_none()
-        });
+        let walked = walk(
+            (&self.saved, &*self.version),
+            &from,
+            &mut |section, pair, parts| {
+                let place = |offset| Place {
+                    offset,
+                    section,
+                    key: pair.map(|(key, _)| key.to_vec()),
+                };
+                if places
+                    .last()
+                    .is_some_and(|last| offset >= last.offset + distance)
+                {
+                    places.push(place(offset));
+                }
+                let begin = offset;
+                pair.filter(|_| wanted.contains(&begin))
+                    .into_iter()
+                    .for_each(|(key, value)| see(section - 1, key, value));
+                for part in parts {
+                    let cut = |at: u64| at.saturating_sub(offset).min(part.len() as u64) as usize;
+                    bytes.extend_from_slice(&part[cut(wanted.start)..cut(wanted.end)]);
+                    offset += part.len() as u64;
+                }
+                next = (offset > wanted.end).then(|| place(begin));
+                next.is_none()
+            },
+        );
         walked.map_err(|error| self.saved.file().fail(&error))?;
-        if bytes.len() as u64 != wanted.end - wanted.start || next.is_some() == (wanted.end == self.info.len) {
+        if bytes.len() as u64 != wanted.end - wanted.start
+            || next.is_some() == (wanted.end == self.info.len)
+        {
             return Err(self.contradiction());
         }
         let bytes = Bytes::from(bytes);
         self.blocks.truncate(BLOCKS_KEPT - 1);
-        self.blocks.push_front(Block { number, bytes: bytes.clone(), next: next.unwrap_or_default() });
+        self.blocks.push_front(Block {
+            number,
+            bytes: bytes.clone(),
+            next: next.unwrap_or_default(),
+        });
         Ok(bytes)
     }
 
     fn contradiction(&self) -> StorageError {
-        self.saved.file().fail(&StorageError::Damaged("its pairs do not match their hash and their number".to_owned()))
+        self.saved.file().fail(&StorageError::Damaged(
+            "its pairs do not match their hash and their number".to_owned(),
+        ))
     }
 }
 
@@ -162,8 +234,14 @@ impl View {
 /// tables. These bytes are the snapshot's metadata, followed by the header that precedes the first
 /// table.
 fn head(saved: &Saved) -> Vec<u8> {
-    let (meta, tables) = (saved.record().wanted().meta, saved.record().tables().len());
-    [&(meta.len() as u32).to_be_bytes()[..], &meta, &stream::head(tables)].concat()
+    let meta = saved.record().wanted().meta;
+    let tables = saved.record().tables().len();
+    [
+        &(meta.len() as u32).to_be_bytes()[..],
+        &meta,
+        &stream::head(tables),
+    ]
+    .concat()
 }
 
 /// Callback for each item of a checkpoint that is serialized as a snapshot. It gets the number of
@@ -179,8 +257,12 @@ fn walk(
     from: &Place,
     each: &mut ItemCallback<'_>,
 ) -> Result<(), StorageError> {
-    let (record, mut goes_on) = (saved.record(), from.section > 0 || each(0, None, &[&head(saved)]));
-    for (section, (id, totals)) in (1..).zip(record.tables()).skip(from.section.saturating_sub(1)) {
+    let record = saved.record();
+    let mut goes_on = from.section > 0 || each(0, None, &[&head(saved)]);
+    for (section, (id, totals)) in (1..)
+        .zip(record.tables())
+        .skip(from.section.saturating_sub(1))
+    {
         let first = from.key.as_deref().filter(|_| section == from.section);
         goes_on = goes_on && (first.is_some() || each(section, None, &[&totals.len.to_be_bytes()]));
         if !goes_on {
@@ -189,7 +271,11 @@ fn walk(
         version.scan(*id, Scan::from(first), &mut |key, value| {
             let Some(value) = value else { return true };
             let [key_len, value_len] = [key, value].map(stream::len_prefix);
-            goes_on = each(section, Some((key, value)), &[&key_len, key, &value_len, value]);
+            goes_on = each(
+                section,
+                Some((key, value)),
+                &[&key_len, key, &value_len, value],
+            );
             goes_on
         })?;
     }
@@ -227,7 +313,12 @@ impl Export {
     pub(super) fn new(saved: Arc<Saved>) -> Box<Self> {
         let totals = vec![Totals::default(); saved.record().tables().len()];
         let view = View::new(saved, 0);
-        Box::new(Self { hasher: SnapshotHasher::new(view.info.index, view.info.term), view, totals, next_chunk: 0 })
+        Box::new(Self {
+            hasher: SnapshotHasher::new(view.info.index, view.info.term),
+            view,
+            totals,
+            next_chunk: 0,
+        })
     }
 
     /// Reads and hashes the next few blocks of the saved state that is being turned into a
@@ -236,10 +327,18 @@ impl Export {
     /// # Errors
     /// As for [`View::chunk`].
     pub(super) fn step(mut self: Box<Self>) -> Result<Step, StorageError> {
-        let Self { view, hasher, totals, next_chunk } = &mut *self;
+        let Self {
+            view,
+            hasher,
+            totals,
+            next_chunk,
+        } = &mut *self;
         for _ in 0..STEP_BLOCKS {
             let see = |table: usize, key: &[u8], value: &[u8]| _ = totals[table].add(key, value);
-            for chunk in view.make_block(*next_chunk / view.block_chunks(), see)?.chunks(CHUNK_LEN) {
+            for chunk in view
+                .make_block(*next_chunk / view.block_chunks(), see)?
+                .chunks(CHUNK_LEN)
+            {
                 hasher.add(chunk_checksum(*next_chunk, chunk));
                 *next_chunk += 1;
             }
@@ -252,8 +351,20 @@ impl Export {
     }
 
     fn finish(self) -> Result<View, StorageError> {
-        let Self { mut view, hasher, totals, .. } = self;
-        if !view.saved.record().tables().iter().map(|(_, stated)| stated).eq(&totals) {
+        let Self {
+            mut view,
+            hasher,
+            totals,
+            ..
+        } = self;
+        if !view
+            .saved
+            .record()
+            .tables()
+            .iter()
+            .map(|(_, stated)| stated)
+            .eq(&totals)
+        {
             return Err(view.contradiction());
         }
         view.info.id = hasher.finish(view.info.len);

@@ -2,7 +2,9 @@
 //! tables.
 
 use super::Store;
-use crate::snapshot::{Reader, SCRUB_STEP_CHUNKS, Sealed, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork};
+use crate::snapshot::{
+    Reader, SCRUB_STEP_CHUNKS, Sealed, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
+};
 use crate::storage::{Journal, StorageError, Stored};
 
 /// Performs one storage operation that the node has requested, and returns the event to report
@@ -28,33 +30,48 @@ pub fn carry_out(
             Ok(None)
         }
         SnapshotStoreWork::ScrubTables => {
-            return store().scrub().map(|ends_pass| Some(SnapshotStoreEvent::TablesScrubbed(ends_pass)));
+            return store()
+                .scrub()
+                .map(|ends_pass| Some(SnapshotStoreEvent::TablesScrubbed(ends_pass)));
         }
-        SnapshotStoreWork::Read { to, id, number } => Ok(Some(read(snapshot_store, to, id, number))),
+        SnapshotStoreWork::Read { to, id, number } => {
+            Ok(Some(read(snapshot_store, to, id, number)))
+        }
         SnapshotStoreWork::Begin(info) => match snapshot_store.begin(info) {
             Err(StorageError::Full(_)) => Ok(Some(SnapshotStoreEvent::NotReceived(info))),
             begun => begun.map(|()| None),
         },
-        SnapshotStoreWork::Receive(chunk) => snapshot_store
-            .receive(&chunk)
-            .map(|received| Some(SnapshotStoreEvent::Received { number: chunk.number, received })),
+        SnapshotStoreWork::Receive(chunk) => snapshot_store.receive(&chunk).map(|received| {
+            Some(SnapshotStoreEvent::Received {
+                number: chunk.number,
+                received,
+            })
+        }),
         SnapshotStoreWork::Seal => seal(snapshot_store).map(Some),
         SnapshotStoreWork::Abandon => snapshot_store.abandon().map(|()| None),
-        SnapshotStoreWork::RemoveBefore(index) => snapshot_store.remove_before(index).map(|()| None),
+        SnapshotStoreWork::RemoveBefore(index) => {
+            snapshot_store.remove_before(index).map(|()| None)
+        }
         SnapshotStoreWork::Remove(id) => snapshot_store.remove(id).map(|()| None),
-        SnapshotStoreWork::Scrub { id, first } => {
-            Ok(Some(SnapshotStoreEvent::Scrubbed(id, snapshot_store.scrub(id, first, SCRUB_STEP_CHUNKS))))
+        SnapshotStoreWork::Scrub { id, first } => Ok(Some(SnapshotStoreEvent::Scrubbed(
+            id,
+            snapshot_store.scrub(id, first, SCRUB_STEP_CHUNKS),
+        ))),
+        SnapshotStoreWork::ReadJournal { first, bytes_max } => Ok(Some(
+            SnapshotStoreEvent::JournalRead(first, journal.read(first, bytes_max)),
+        )),
+        SnapshotStoreWork::ScrubJournal => {
+            Ok(Some(SnapshotStoreEvent::JournalScrubbed(journal.scrub())))
         }
-        SnapshotStoreWork::ReadJournal { first, bytes_max } => {
-            Ok(Some(SnapshotStoreEvent::JournalRead(first, journal.read(first, bytes_max))))
-        }
-        SnapshotStoreWork::ScrubJournal => Ok(Some(SnapshotStoreEvent::JournalScrubbed(journal.scrub()))),
     };
     match (event, receiving) {
         (Err(StorageError::Full(_)), Some(info)) => Ok(Some(SnapshotStoreEvent::NotReceived(info))),
         (
             Ok(Some(
-                SnapshotStoreEvent::Unreadable { error: error @ StorageError::OpenFiles(_), .. }
+                SnapshotStoreEvent::Unreadable {
+                    error: error @ StorageError::OpenFiles(_),
+                    ..
+                }
                 | SnapshotStoreEvent::Scrubbed(_, Err(error @ StorageError::OpenFiles(_)))
                 | SnapshotStoreEvent::JournalRead(_, Err(error @ StorageError::OpenFiles(_)))
                 | SnapshotStoreEvent::JournalScrubbed(Err(error @ StorageError::OpenFiles(_))),
@@ -79,12 +96,22 @@ pub fn load_newest(
 ) -> Result<(), StorageError> {
     stored.snapshot = store.checkpoint();
     let saved = stored.snapshot.as_ref().map(|(info, _)| info.index);
-    for info in snapshot_store.list().into_iter().rev().take_while(|info| Some(info.index) > saved) {
+    for info in snapshot_store
+        .list()
+        .into_iter()
+        .rev()
+        .take_while(|info| Some(info.index) > saved)
+    {
         // A scrub would bypass the cache and the read-ahead, and the service reads the file next.
-        let checked = (0..info.chunks()).try_for_each(|number| snapshot_store.read(info.id, number).map(drop));
+        let checked = (0..info.chunks())
+            .try_for_each(|number| snapshot_store.read(info.id, number).map(drop));
         match checked.and_then(|()| snapshot_store.open(info.id)) {
             Err(error @ (StorageError::Damaged(_) | StorageError::Io(_))) => {
-                tracing::warn!(index = info.index, reason = error.detail(), "a snapshot on the disk cannot be read");
+                tracing::warn!(
+                    index = info.index,
+                    reason = error.detail(),
+                    "a snapshot on the disk cannot be read"
+                );
                 stored.damaged_snapshots.push(info);
             }
             opened => {
@@ -96,7 +123,12 @@ pub fn load_newest(
     Ok(())
 }
 
-fn read(snapshot_store: &mut dyn SnapshotStore, to: Reader, id: u64, number: u64) -> SnapshotStoreEvent {
+fn read(
+    snapshot_store: &mut dyn SnapshotStore,
+    to: Reader,
+    id: u64,
+    number: u64,
+) -> SnapshotStoreEvent {
     let info = snapshot_store.list().into_iter().find(|info| info.id == id);
     match info.map(|info| (info, snapshot_store.read(id, number))) {
         Some((info, Ok(Some(chunk)))) => SnapshotStoreEvent::Read { to, info, chunk },
@@ -140,16 +172,30 @@ mod tests {
     #[test]
     fn a_failed_read_is_reported_as_damage_unless_the_process_is_out_of_descriptors() {
         let fails_with = |error: &StorageError, work| {
-            carry_out(&mut MemorySnapshotStore::new(), (&mut FailingJournal(error.clone()), None), work).err()
+            carry_out(
+                &mut MemorySnapshotStore::new(),
+                (&mut FailingJournal(error.clone()), None),
+                work,
+            )
+            .err()
         };
-        let read = || SnapshotStoreWork::ReadJournal { first: 1, bytes_max: 1 };
+        let read = || SnapshotStoreWork::ReadJournal {
+            first: 1,
+            bytes_max: 1,
+        };
 
         let open_files = StorageError::OpenFiles("a segment".into());
         assert_eq!(fails_with(&open_files, read()), Some(open_files.clone()));
-        assert_eq!(fails_with(&open_files, SnapshotStoreWork::ScrubJournal), Some(open_files.clone()));
+        assert_eq!(
+            fails_with(&open_files, SnapshotStoreWork::ScrubJournal),
+            Some(open_files.clone())
+        );
 
         let bad_sector = StorageError::Io("a segment".into());
         assert_eq!(fails_with(&bad_sector, read()), None);
-        assert_eq!(fails_with(&bad_sector, SnapshotStoreWork::ScrubJournal), None);
+        assert_eq!(
+            fails_with(&bad_sector, SnapshotStoreWork::ScrubJournal),
+            None
+        );
     }
 }

@@ -16,7 +16,10 @@ fn an_inflated_acknowledgement_counts_towards_the_quorum() {
     assert_eq!(leader.raft.raft_log.committed, 1);
 
     leader.step(proposal(&[b"x"])).unwrap();
-    let poison = emitted(&mut leader).into_iter().find(|m| m.to == 2).unwrap();
+    let poison = emitted(&mut leader)
+        .into_iter()
+        .find(|m| m.to == 2)
+        .unwrap();
     assert_eq!((poison.index, poison.log_term), (1000, 0));
     let mut follower = follower_in(2, 1);
     assert!(panic_of(|| follower.step(poison).unwrap()).contains("out of range"));
@@ -45,14 +48,18 @@ fn skip_bcast_commit_holds_except_while_a_change_is_pending() {
     assert!(emitted(&mut leader).is_empty());
     acknowledge_all(&mut leader);
 
-    leader.propose_conf_change(Vec::new(), conf_change(ConfChangeType::AddLearnerNode, 4)).unwrap();
+    leader
+        .propose_conf_change(Vec::new(), conf_change(ConfChangeType::AddLearnerNode, 4))
+        .unwrap();
     settle(&mut leader);
     leader.step(ack(2, 1, 2)).unwrap();
     assert_eq!(leader.raft.raft_log.committed, 2);
     assert_eq!(emitted(&mut leader).len(), 2);
 
     let mut silent = leader_in_step();
-    silent.propose_conf_change(Vec::new(), conf_change(ConfChangeType::AddLearnerNode, 4)).unwrap();
+    silent
+        .propose_conf_change(Vec::new(), conf_change(ConfChangeType::AddLearnerNode, 4))
+        .unwrap();
     settle(&mut silent);
     silent.step(ack(2, 1, 2)).unwrap();
     assert!(emitted(&mut silent).is_empty());
@@ -83,7 +90,14 @@ fn a_repeated_acknowledgement_keeps_the_leader_in_office() {
 #[test]
 fn a_lower_term_append_is_answered_with_an_empty_acknowledgement_of_the_higher_term() {
     for (check_quorum, pre_vote) in [(true, true), (true, false), (false, true), (false, false)] {
-        let mut node = node_from(Config { check_quorum, pre_vote, ..config(3) }, store(&[1, 2, 3], &[], &[]));
+        let mut node = node_from(
+            Config {
+                check_quorum,
+                pre_vote,
+                ..config(3)
+            },
+            store(&[1, 2, 3], &[], &[]),
+        );
         node.step(message(MessageType::MsgHeartbeat, 2, 7)).unwrap();
         emitted(&mut node);
         node.step(append(1, 1, (0, 0), &[1], 0)).unwrap();
@@ -117,7 +131,10 @@ fn stale_and_reordered_rejections() {
 
     leader.step(reject(2, 2, 8, 6, 2)).unwrap();
     let peer = progress(&leader, 2);
-    assert_eq!((peer.state, peer.matched, peer.next_idx), (ProgressState::Probe, 6, 7));
+    assert_eq!(
+        (peer.state, peer.matched, peer.next_idx),
+        (ProgressState::Probe, 6, 7)
+    );
     assert_eq!(spans(&emitted(&mut leader)), [(2, 6, 2)]);
     leader.step(reject(2, 2, 8, 6, 2)).unwrap();
     assert!(emitted(&mut leader).is_empty());

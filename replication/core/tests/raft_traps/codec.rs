@@ -19,9 +19,23 @@ fn entries_need_no_data() {
     let mut follower = follower_in(2, 1);
     follower.step(append(1, 1, (0, 0), &[1], 1)).unwrap();
     settle(&mut follower);
-    follower.step(messages.into_iter().find(|message| message.to == 2).unwrap()).unwrap();
+    follower
+        .step(
+            messages
+                .into_iter()
+                .find(|message| message.to == 2)
+                .unwrap(),
+        )
+        .unwrap();
     let log = &follower.raft.raft_log;
-    assert_eq!((log.last_index(), log.last_term(), log.unstable_entries().len()), (3, 1, 2));
+    assert_eq!(
+        (
+            log.last_index(),
+            log.last_term(),
+            log.unstable_entries().len()
+        ),
+        (3, 1, 2)
+    );
 }
 
 /// Entry data is never copied between proposal, log, Ready and messages. Cloning an entry costs a
@@ -32,7 +46,13 @@ fn entry_data_is_shared_not_copied() {
     acknowledge_all(&mut leader);
     let data = Bytes::from(vec![7u8; 1 << 16]);
     let mut propose = message(MessageType::MsgPropose, 1, 0);
-    propose.set_entries(vec![Entry { data: data.clone(), ..Entry::default() }].into());
+    propose.set_entries(
+        vec![Entry {
+            data: data.clone(),
+            ..Entry::default()
+        }]
+        .into(),
+    );
     leader.step(propose).unwrap();
 
     let mut ready = leader.ready();
@@ -89,7 +109,9 @@ fn vote_messages_carry_context_and_commit() {
     }
 
     let mut transferee = node_with_log(1, &[1, 2, 3], &[1]);
-    transferee.step(message(MessageType::MsgTimeoutNow, 2, 1)).unwrap();
+    transferee
+        .step(message(MessageType::MsgTimeoutNow, 2, 1))
+        .unwrap();
     for request in emitted(&mut transferee) {
         assert_eq!(request.get_msg_type(), MessageType::MsgRequestVote);
         assert_eq!(&request.context[..], b"CampaignTransfer");

@@ -13,9 +13,18 @@ fn commit_by_notice_needs_a_guard_against_the_end_of_the_log() {
     let mut follower = follower_in(2, 1);
     follower.step(append(1, 1, (0, 0), &[1, 1, 1], 0)).unwrap();
     let log = &mut follower.raft.raft_log;
-    for (k, moved, committed) in [(2, true, 2), (1, false, 2), (2, false, 2), (0, false, 2), (3, true, 3)] {
+    for (k, moved, committed) in [
+        (2, true, 2),
+        (1, false, 2),
+        (2, false, 2),
+        (0, false, 2),
+        (3, true, 3),
+    ] {
         let term = log.term(k).unwrap();
-        assert_eq!((log.maybe_commit(k, term), log.committed), (moved, committed));
+        assert_eq!(
+            (log.maybe_commit(k, term), log.committed),
+            (moved, committed)
+        );
     }
     // A term other than the entry's own is refused, within the log and beyond.
     assert!(!log.maybe_commit(4, 1));
@@ -41,5 +50,11 @@ fn a_shared_commit_in_a_heartbeat_commits_a_divergent_tail() {
     let mut heartbeat = message(MessageType::MsgHeartbeat, 3, 2);
     heartbeat.commit = 3;
     follower.step(heartbeat).unwrap();
-    assert_eq!((follower.raft.raft_log.committed, follower.raft.raft_log.term(3)), (3, Ok(1)));
+    assert_eq!(
+        (
+            follower.raft.raft_log.committed,
+            follower.raft.raft_log.term(3)
+        ),
+        (3, Ok(1))
+    );
 }

@@ -21,7 +21,10 @@ fn a_late_pre_vote_counts_in_the_next_round() {
     assert_eq!((node.raft.state, node.raft.term), (StateRole::Candidate, 1));
     node.campaign().unwrap();
     settle(&mut node);
-    assert_eq!((node.raft.state, node.raft.term), (StateRole::PreCandidate, 1));
+    assert_eq!(
+        (node.raft.state, node.raft.term),
+        (StateRole::PreCandidate, 1)
+    );
     node.step(pre_vote(4)).unwrap();
     node.step(pre_vote(5)).unwrap();
     assert_eq!((node.raft.state, node.raft.term), (StateRole::Candidate, 2));
@@ -46,7 +49,9 @@ fn a_follower_with_a_leader_ignores_vote_requests() {
         assert!(!emitted(&mut suspicious)[0].reject);
 
         let mut long_timeout = follower_in(2, 1);
-        long_timeout.raft.set_randomized_election_timeout(2 * long_timeout.raft.election_timeout() - 1);
+        long_timeout
+            .raft
+            .set_randomized_election_timeout(2 * long_timeout.raft.election_timeout() - 1);
         for _ in 0..long_timeout.raft.election_timeout() {
             long_timeout.tick();
         }
@@ -67,7 +72,10 @@ fn a_follower_with_a_leader_ignores_vote_requests() {
             leader.step(ack(2, 1, 1)).unwrap();
             leader.tick();
         }
-        assert_eq!((leader.raft.state, leader.raft.term), (StateRole::Leader, 1));
+        assert_eq!(
+            (leader.raft.state, leader.raft.term),
+            (StateRole::Leader, 1)
+        );
     }
 }
 
@@ -76,11 +84,17 @@ fn a_follower_with_a_leader_ignores_vote_requests() {
 /// nodes may have elected a new leader and accepted writes. So lease reads must never be used.
 #[test]
 fn lease_based_reads_check_only_the_role() {
-    let lease = Config { read_only_option: ReadOnlyOption::LeaseBased, ..config(1) };
+    let lease = Config {
+        read_only_option: ReadOnlyOption::LeaseBased,
+        ..config(1)
+    };
     let mut leader = leader_with(lease, &[1, 2, 3]);
     settle(&mut leader);
     leader.read_index(b"early".to_vec());
-    assert!(leader.raft.read_states.is_empty(), "nothing is committed in this term, so the read is dropped silently");
+    assert!(
+        leader.raft.read_states.is_empty(),
+        "nothing is committed in this term, so the read is dropped silently"
+    );
 
     acknowledge_all(&mut leader);
     for _ in 0..2 * leader.raft.election_timeout() - 1 {
@@ -104,11 +118,18 @@ fn lease_based_reads_check_only_the_role() {
 /// tick, otherwise a seed does not reproduce a run. A pre-vote alone does not draw a new one.
 #[test]
 fn a_reset_replaces_the_election_timeout_that_was_set() {
-    let wide = Config { min_election_tick: 10, max_election_tick: usize::MAX, ..config(1) };
+    let wide = Config {
+        min_election_tick: 10,
+        max_election_tick: usize::MAX,
+        ..config(1)
+    };
     let mut node = node_from(wide, store(&[1, 2, 3], &[], &[]));
     node.raft.set_randomized_election_timeout(10);
     node.campaign().unwrap();
-    assert_eq!((node.raft.state, node.raft.randomized_election_timeout()), (StateRole::PreCandidate, 10));
+    assert_eq!(
+        (node.raft.state, node.raft.randomized_election_timeout()),
+        (StateRole::PreCandidate, 10)
+    );
     node.raft.become_follower(1, INVALID_ID);
     assert_ne!(node.raft.randomized_election_timeout(), 10);
 
@@ -117,7 +138,10 @@ fn a_reset_replaces_the_election_timeout_that_was_set() {
     node.raft.set_randomized_election_timeout(min);
     node.raft.set_randomized_election_timeout(2 * min - 1);
     for outside in [min - 1, 2 * min] {
-        assert!(panic_of(|| node.raft.set_randomized_election_timeout(outside)).contains("assertion failed"));
+        assert!(
+            panic_of(|| node.raft.set_randomized_election_timeout(outside))
+                .contains("assertion failed")
+        );
     }
 }
 
@@ -131,7 +155,11 @@ fn a_fresh_draw_per_tick_bunches_nodes_at_the_minimum() {
     let mut draw = || MIN + random(MAX - MIN);
     let mut early = |per_tick: bool| {
         let early = |_: &u32| {
-            let spread = Config { election_tick: MIN, max_election_tick: MAX, ..config(1) };
+            let spread = Config {
+                election_tick: MIN,
+                max_election_tick: MAX,
+                ..config(1)
+            };
             let mut node = node_from(spread, store(&[1, 2, 3], &[], &[]));
             node.raft.set_randomized_election_timeout(draw());
             let mut ticks = 0;
@@ -146,9 +174,16 @@ fn a_fresh_draw_per_tick_bunches_nodes_at_the_minimum() {
         };
         (0..100).filter(early).count()
     };
-    let (bunched, spread) = (early(true), early(false));
-    assert!(bunched > 90, "{bunched} % within the first tenth of the range");
-    assert!(spread < 30, "{spread} % within the first tenth of the range");
+    let bunched = early(true);
+    let spread = early(false);
+    assert!(
+        bunched > 90,
+        "{bunched} % within the first tenth of the range"
+    );
+    assert!(
+        spread < 30,
+        "{spread} % within the first tenth of the range"
+    );
 }
 
 /// Apart from the election timeout the crate is deterministic, including the order of messages to

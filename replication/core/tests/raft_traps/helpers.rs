@@ -34,7 +34,12 @@ pub(crate) fn store(voters: &[u64], learners: &[u64], log_terms: &[u64]) -> MemS
 }
 
 pub(crate) fn node_from(config: Config, store: MemStorage) -> Node {
-    RawNode::new(&config, store, &slog::Logger::root(slog::Discard, slog::o!())).unwrap()
+    RawNode::new(
+        &config,
+        store,
+        &slog::Logger::root(slog::Discard, slog::o!()),
+    )
+    .unwrap()
 }
 
 pub(crate) fn node_of(id: u64, voters: &[u64]) -> Node {
@@ -50,7 +55,8 @@ pub(crate) fn node_with_log(id: u64, voters: &[u64], log_terms: &[u64]) -> Node 
 pub(crate) fn follower_in(id: u64, term: u64) -> Node {
     let mut node = node_of(id, &[1, 2, 3]);
     let leader = if id == 1 { 3 } else { 1 };
-    node.step(message(MessageType::MsgHeartbeat, leader, term)).unwrap();
+    node.step(message(MessageType::MsgHeartbeat, leader, term))
+        .unwrap();
     settle(&mut node);
     node
 }
@@ -113,7 +119,8 @@ pub(crate) fn silence(node: &mut Node) {
 /// the messages sent meanwhile.
 pub(crate) fn acknowledge_all(leader: &mut Node) {
     settle(leader);
-    let (term, last) = (leader.raft.term, leader.raft.raft_log.last_index());
+    let term = leader.raft.term;
+    let last = leader.raft.raft_log.last_index();
     for id in peers(leader) {
         leader.step(ack(id, term, last)).unwrap();
     }
@@ -122,7 +129,13 @@ pub(crate) fn acknowledge_all(leader: &mut Node) {
 }
 
 pub(crate) fn peers(node: &Node) -> Vec<u64> {
-    let mut ids: Vec<u64> = node.raft.prs().iter().map(|(&id, _)| id).filter(|&id| id != node.raft.id).collect();
+    let mut ids: Vec<u64> = node
+        .raft
+        .prs()
+        .iter()
+        .map(|(&id, _)| id)
+        .filter(|&id| id != node.raft.id)
+        .collect();
     ids.sort_unstable();
     ids
 }
@@ -135,7 +148,10 @@ pub(crate) fn settle(node: &mut Node) -> Vec<Message> {
         sent.extend(ready.take_messages());
         sent.extend(ready.take_persisted_messages());
         if !ready.snapshot().is_empty() {
-            node.store().wl().apply_snapshot(ready.snapshot().clone()).unwrap();
+            node.store()
+                .wl()
+                .apply_snapshot(ready.snapshot().clone())
+                .unwrap();
         }
         node.store().wl().append(&ready.take_entries()).unwrap();
         if let Some(state) = ready.hs() {
@@ -172,9 +188,19 @@ pub(crate) struct Member {
 
 impl Member {
     pub(crate) fn new(id: u64) -> Self {
-        let restless = Config { check_quorum: false, pre_vote: false, skip_bcast_commit: false, ..config(id) };
+        let restless = Config {
+            check_quorum: false,
+            pre_vote: false,
+            skip_bcast_commit: false,
+            ..config(id)
+        };
         let node = node_from(restless, store(&[1, 2, 3], &[], &[]));
-        Self { node, promised: (0, INVALID_ID), disk: VecDeque::new(), applied: Vec::new() }
+        Self {
+            node,
+            promised: (0, INVALID_ID),
+            disk: VecDeque::new(),
+            applied: Vec::new(),
+        }
     }
 
     pub(crate) fn handle_readys(&mut self, wire: &mut VecDeque<Message>) {
@@ -190,7 +216,11 @@ impl Member {
                     held.append(&mut at_once);
                 }
             }
-            self.node.store().wl().append(&ready.take_entries()).unwrap();
+            self.node
+                .store()
+                .wl()
+                .append(&ready.take_entries())
+                .unwrap();
             let committed = ready.take_committed_entries();
             self.node.advance_append_async(ready);
 
@@ -199,7 +229,12 @@ impl Member {
             if let Some(last) = committed.last() {
                 self.node.advance_apply_to(last.index);
             }
-            self.applied.extend(committed.into_iter().map(|entry| entry.data).filter(|data| !data.is_empty()));
+            self.applied.extend(
+                committed
+                    .into_iter()
+                    .map(|entry| entry.data)
+                    .filter(|data| !data.is_empty()),
+            );
         }
     }
 
@@ -221,7 +256,9 @@ pub(crate) fn deliver(members: &mut [Member], wire: &mut VecDeque<Message>) {
 pub(crate) fn random(seed: u64) -> impl FnMut(usize) -> usize {
     let mut state = seed;
     move |below| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) as usize % below
     }
 }
@@ -233,8 +270,16 @@ pub(crate) fn emitted(node: &mut Node) -> Vec<Message> {
 
 /// Receiver, previous index and number of entries of each Append.
 pub(crate) fn spans(messages: &[Message]) -> Vec<(u64, u64, usize)> {
-    assert!(messages.iter().all(|m| m.get_msg_type() == MessageType::MsgAppend), "{messages:?}");
-    messages.iter().map(|m| (m.to, m.index, m.entries.len())).collect()
+    assert!(
+        messages
+            .iter()
+            .all(|m| m.get_msg_type() == MessageType::MsgAppend),
+        "{messages:?}"
+    );
+    messages
+        .iter()
+        .map(|m| (m.to, m.index, m.entries.len()))
+        .collect()
 }
 
 pub(crate) fn progress(node: &Node, id: u64) -> &Progress {
@@ -251,12 +296,22 @@ pub(crate) fn panic_of(f: impl FnOnce()) -> String {
 }
 
 pub(crate) fn message(kind: MessageType, from: u64, term: u64) -> Message {
-    let mut message = Message { from, term, ..Message::default() };
+    let mut message = Message {
+        from,
+        term,
+        ..Message::default()
+    };
     message.set_msg_type(kind);
     message
 }
 
-pub(crate) fn append(from: u64, term: u64, (index, log_term): (u64, u64), entry_terms: &[u64], commit: u64) -> Message {
+pub(crate) fn append(
+    from: u64,
+    term: u64,
+    (index, log_term): (u64, u64),
+    entry_terms: &[u64],
+    commit: u64,
+) -> Message {
     let mut append = message(MessageType::MsgAppend, from, term);
     (append.index, append.log_term, append.commit) = (index, log_term, commit);
     append.set_entries(entries(index + 1, entry_terms).into());
@@ -264,23 +319,46 @@ pub(crate) fn append(from: u64, term: u64, (index, log_term): (u64, u64), entry_
 }
 
 pub(crate) fn entries(first: u64, terms: &[u64]) -> Vec<Entry> {
-    (first..).zip(terms).map(|(index, &term)| Entry { index, term, ..Entry::default() }).collect()
+    (first..)
+        .zip(terms)
+        .map(|(index, &term)| Entry {
+            index,
+            term,
+            ..Entry::default()
+        })
+        .collect()
 }
 
 pub(crate) fn ack(from: u64, term: u64, index: u64) -> Message {
-    Message { index, ..message(MessageType::MsgAppendResponse, from, term) }
+    Message {
+        index,
+        ..message(MessageType::MsgAppendResponse, from, term)
+    }
 }
 
 pub(crate) fn reject(from: u64, term: u64, index: u64, reject_hint: u64, log_term: u64) -> Message {
-    Message { reject: true, index, reject_hint, log_term, ..message(MessageType::MsgAppendResponse, from, term) }
+    Message {
+        reject: true,
+        index,
+        reject_hint,
+        log_term,
+        ..message(MessageType::MsgAppendResponse, from, term)
+    }
 }
 
 pub(crate) fn heartbeat_response(from: u64, term: u64, context: &[u8]) -> Message {
-    Message { context: Bytes::copy_from_slice(context), ..message(MessageType::MsgHeartbeatResponse, from, term) }
+    Message {
+        context: Bytes::copy_from_slice(context),
+        ..message(MessageType::MsgHeartbeatResponse, from, term)
+    }
 }
 
 pub(crate) fn vote_request(from: u64, term: u64, (index, log_term): (u64, u64)) -> Message {
-    Message { index, log_term, ..message(MessageType::MsgRequestVote, from, term) }
+    Message {
+        index,
+        log_term,
+        ..message(MessageType::MsgRequestVote, from, term)
+    }
 }
 
 pub(crate) fn granted(kind: MessageType, from: u64, term: u64) -> Message {
@@ -288,13 +366,21 @@ pub(crate) fn granted(kind: MessageType, from: u64, term: u64) -> Message {
 }
 
 pub(crate) fn proposal(bodies: &[&[u8]]) -> Message {
-    let entry = |body: &&[u8]| Entry { data: Bytes::copy_from_slice(body), ..Entry::default() };
+    let entry = |body: &&[u8]| Entry {
+        data: Bytes::copy_from_slice(body),
+        ..Entry::default()
+    };
     let mut propose = message(MessageType::MsgPropose, 1, 0);
     propose.set_entries(bodies.iter().map(entry).collect::<Vec<_>>().into());
     propose
 }
 
-pub(crate) fn snapshot(from: u64, term: u64, (index, log_term): (u64, u64), voters: &[u64]) -> Message {
+pub(crate) fn snapshot(
+    from: u64,
+    term: u64,
+    (index, log_term): (u64, u64),
+    voters: &[u64],
+) -> Message {
     let mut snapshot = message(MessageType::MsgSnapshot, from, term);
     let metadata = snapshot.mut_snapshot().mut_metadata();
     (metadata.index, metadata.term) = (index, log_term);
@@ -303,7 +389,10 @@ pub(crate) fn snapshot(from: u64, term: u64, (index, log_term): (u64, u64), vote
 }
 
 pub(crate) fn conf_change(kind: ConfChangeType, node_id: u64) -> ConfChange {
-    let mut change = ConfChange { node_id, ..ConfChange::default() };
+    let mut change = ConfChange {
+        node_id,
+        ..ConfChange::default()
+    };
     change.set_change_type(kind);
     change
 }

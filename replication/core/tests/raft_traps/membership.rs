@@ -15,7 +15,9 @@ fn a_leader_that_has_removed_itself_must_step_down_at_once() {
         acknowledge_all(&mut leader);
         leader.step(proposal(&[b"2"])).unwrap();
         let number = store_ready(&mut leader).0;
-        leader.apply_conf_change(&conf_change(ConfChangeType::RemoveNode, 1)).unwrap();
+        leader
+            .apply_conf_change(&conf_change(ConfChangeType::RemoveNode, 1))
+            .unwrap();
         assert_eq!(leader.raft.state, StateRole::Leader);
         (leader, number)
     };
@@ -46,12 +48,20 @@ fn a_leader_that_has_removed_itself_must_step_down_at_once() {
 fn applying_a_joint_change_appends_the_entry_that_leaves_it() {
     let mut leader = leader_in_step();
     let mut change = ConfChangeV2::default();
-    for (kind, node_id) in [(ConfChangeType::AddNode, 4), (ConfChangeType::RemoveNode, 3)] {
-        let mut single = ConfChangeSingle { node_id, ..ConfChangeSingle::default() };
+    for (kind, node_id) in [
+        (ConfChangeType::AddNode, 4),
+        (ConfChangeType::RemoveNode, 3),
+    ] {
+        let mut single = ConfChangeSingle {
+            node_id,
+            ..ConfChangeSingle::default()
+        };
         single.set_change_type(kind);
         change.mut_changes().push(single);
     }
-    leader.propose_conf_change(Vec::new(), change.clone()).unwrap();
+    leader
+        .propose_conf_change(Vec::new(), change.clone())
+        .unwrap();
     let (number, _) = store_ready(&mut leader);
     leader.on_persist_ready(number);
     leader.step(ack(2, 1, 2)).unwrap();
@@ -62,6 +72,9 @@ fn applying_a_joint_change_appends_the_entry_that_leaves_it() {
 
     leader.advance_apply();
     assert_eq!(leader.raft.raft_log.last_index(), 3);
-    assert_eq!(leader.raft.raft_log.unstable_entries()[0].get_entry_type(), EntryType::EntryConfChangeV2);
+    assert_eq!(
+        leader.raft.raft_log.unstable_entries()[0].get_entry_type(),
+        EntryType::EntryConfChangeV2
+    );
     assert!(emitted(&mut leader).is_empty());
 }

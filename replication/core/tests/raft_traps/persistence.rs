@@ -24,7 +24,13 @@ fn the_leader_counts_itself_only_once_persisted() {
     let number = store_ready(&mut leader).0;
     leader.step(ack(2, 1, 2)).unwrap();
     leader.step(ack(3, 1, 2)).unwrap();
-    assert_eq!((leader.raft.raft_log.committed, leader.raft.raft_log.persisted), (2, 1));
+    assert_eq!(
+        (
+            leader.raft.raft_log.committed,
+            leader.raft.raft_log.persisted
+        ),
+        (2, 1)
+    );
     assert!(leader.ready().committed_entries().is_empty());
     leader.on_persist_ready(number);
     assert!(leader.raft.raft_log.has_next_entries());
@@ -40,14 +46,23 @@ fn advance_append_declares_everything_persisted() {
     at_once.store().wl().append(&ready.take_entries()).unwrap();
     let mut light = at_once.advance_append(ready);
     assert_eq!(at_once.raft.raft_log.persisted, 1);
-    assert_eq!((light.commit_index(), light.take_committed_entries().len()), (Some(1), 1));
+    assert_eq!(
+        (light.commit_index(), light.take_committed_entries().len()),
+        (Some(1), 1)
+    );
 
     let mut later = leader_of(&[1]);
     let number = store_ready(&mut later).0;
-    assert_eq!((later.raft.raft_log.persisted, later.raft.raft_log.committed), (0, 0));
+    assert_eq!(
+        (later.raft.raft_log.persisted, later.raft.raft_log.committed),
+        (0, 0)
+    );
     assert!(!later.has_ready());
     later.on_persist_ready(number);
-    assert_eq!((later.raft.raft_log.persisted, later.raft.raft_log.committed), (1, 1));
+    assert_eq!(
+        (later.raft.raft_log.persisted, later.raft.raft_log.committed),
+        (1, 1)
+    );
     assert!(later.has_ready());
     assert_eq!(later.ready().committed_entries().len(), 1);
 }
@@ -60,14 +75,20 @@ fn a_ready_without_entries_can_acknowledge_unpersisted_ones() {
     let mut follower = follower_in(2, 1);
     follower.step(append(1, 1, (0, 0), &[1], 0)).unwrap();
     let (first, messages) = store_ready(&mut follower);
-    assert!(messages.is_empty(), "a follower has no messages to send before persisting");
+    assert!(
+        messages.is_empty(),
+        "a follower has no messages to send before persisting"
+    );
 
     follower.step(append(1, 1, (0, 0), &[1], 0)).unwrap();
     let mut ready = follower.ready();
     assert!(ready.entries().is_empty() && !ready.must_sync());
     assert_eq!(follower.raft.raft_log.persisted, 0);
     let held = ready.take_persisted_messages();
-    assert_eq!((held[0].get_msg_type(), held[0].index, held[0].reject), (MessageType::MsgAppendResponse, 1, false));
+    assert_eq!(
+        (held[0].get_msg_type(), held[0].index, held[0].reject),
+        (MessageType::MsgAppendResponse, 1, false)
+    );
 
     follower.advance_append_async(ready);
     follower.on_persist_ready(first);
@@ -89,7 +110,9 @@ fn becoming_leader_with_an_unpersisted_log_panics() {
     store_ready(&mut hasty);
     hasty.campaign().unwrap();
     store_ready(&mut hasty);
-    hasty.step(granted(MessageType::MsgRequestPreVoteResponse, 2, 2)).unwrap();
+    hasty
+        .step(granted(MessageType::MsgRequestPreVoteResponse, 2, 2))
+        .unwrap();
     store_ready(&mut hasty);
     let vote = granted(MessageType::MsgRequestVoteResponse, 2, 2);
     assert!(panic_of(|| hasty.step(vote).unwrap()).contains("assertion `left == right` failed"));
@@ -118,10 +141,15 @@ fn the_role_at_ready_decides_which_messages_are_held() {
     acknowledge_all(&mut leader);
     settle(&mut leader);
     leader.step(proposal(&[b"x"])).unwrap();
-    leader.step(message(MessageType::MsgHeartbeat, 2, 2)).unwrap();
+    leader
+        .step(message(MessageType::MsgHeartbeat, 2, 2))
+        .unwrap();
     let ready = leader.ready();
     assert!(ready.messages().is_empty());
-    assert_eq!(ready.persisted_messages()[0].get_msg_type(), MessageType::MsgAppend);
+    assert_eq!(
+        ready.persisted_messages()[0].get_msg_type(),
+        MessageType::MsgAppend
+    );
 }
 
 /// If another leader has replaced entries before the disk reports them, the crate recognises the
@@ -207,19 +235,39 @@ fn the_asynchronous_ready_loop() {
                 _ => deliver(&mut members, &mut wire),
             }
             members.iter_mut().for_each(|m| m.handle_readys(&mut wire));
-            let longest = members.iter().map(|m| &m.applied).max_by_key(|applied| applied.len()).unwrap();
+            let longest = members
+                .iter()
+                .map(|m| &m.applied)
+                .max_by_key(|applied| applied.len())
+                .unwrap();
             assert!(members.iter().all(|m| longest.starts_with(&m.applied)));
         }
 
         let quiet = |members: &[Member], wire: &VecDeque<Message>| {
-            wire.is_empty() && members.iter().all(|m| m.disk.is_empty() && !m.node.has_ready())
+            wire.is_empty()
+                && members
+                    .iter()
+                    .all(|m| m.disk.is_empty() && !m.node.has_ready())
         };
         let mut campaigned = false;
         while !(campaigned && quiet(&members, &wire)) {
             if quiet(&members, &wire) {
-                members.iter_mut().for_each(|m| m.node.raft.become_follower(m.node.raft.term, INVALID_ID));
-                let log = |m: &&mut Member| (m.node.raft.raft_log.last_term(), m.node.raft.raft_log.last_index());
-                members.iter_mut().max_by_key(log).unwrap().node.campaign().unwrap();
+                members
+                    .iter_mut()
+                    .for_each(|m| m.node.raft.become_follower(m.node.raft.term, INVALID_ID));
+                let log = |m: &&mut Member| {
+                    (
+                        m.node.raft.raft_log.last_term(),
+                        m.node.raft.raft_log.last_index(),
+                    )
+                };
+                members
+                    .iter_mut()
+                    .max_by_key(log)
+                    .unwrap()
+                    .node
+                    .campaign()
+                    .unwrap();
                 campaigned = true;
             }
             deliver(&mut members, &mut wire);
@@ -228,7 +276,14 @@ fn the_asynchronous_ready_loop() {
                 m.handle_readys(&mut wire);
             });
         }
-        assert!(members[0].applied.len() > 50, "seed {seed}: {}", members[0].applied.len());
-        assert!(members.iter().all(|m| m.applied == members[0].applied), "seed {seed}");
+        assert!(
+            members[0].applied.len() > 50,
+            "seed {seed}: {}",
+            members[0].applied.len()
+        );
+        assert!(
+            members.iter().all(|m| m.applied == members[0].applied),
+            "seed {seed}"
+        );
     }
 }

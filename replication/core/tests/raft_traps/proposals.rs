@@ -10,11 +10,20 @@ use crate::helpers::*;
 /// size of a datagram.
 #[test]
 fn max_size_zero_means_one_entry_per_message() {
-    let mut leader = leader_with(Config { max_size_per_msg: 0, ..config(1) }, &[1, 2, 3]);
+    let mut leader = leader_with(
+        Config {
+            max_size_per_msg: 0,
+            ..config(1)
+        },
+        &[1, 2, 3],
+    );
     acknowledge_all(&mut leader);
     leader.step(proposal(&[b"2", b"3", b"4"])).unwrap();
     let sent = settle(&mut leader);
-    assert_eq!(sent.iter().map(|m| m.entries.len()).collect::<Vec<_>>(), [1, 1]);
+    assert_eq!(
+        sent.iter().map(|m| m.entries.len()).collect::<Vec<_>>(),
+        [1, 1]
+    );
     leader.step(ack(2, 1, 2)).unwrap();
     assert_eq!(spans(&emitted(&mut leader)), [(2, 2, 1), (2, 3, 1)]);
 }
@@ -25,11 +34,18 @@ fn max_size_zero_means_one_entry_per_message() {
 /// a leader transfer and without a leader every proposal is dropped.
 #[test]
 fn proposals_are_dropped_whole() {
-    let limited = Config { max_size_per_msg: 0, max_uncommitted_size: 10, ..config(1) };
+    let limited = Config {
+        max_size_per_msg: 0,
+        max_uncommitted_size: 10,
+        ..config(1)
+    };
     let mut leader = leader_with(limited, &[1, 2, 3]);
     acknowledge_all(&mut leader);
     leader.step(proposal(&[&[0; 100]])).unwrap();
-    assert_eq!(leader.step(proposal(&[b"a", b"b"])), Err(Error::ProposalDropped));
+    assert_eq!(
+        leader.step(proposal(&[b"a", b"b"])),
+        Err(Error::ProposalDropped)
+    );
     assert_eq!(leader.raft.raft_log.last_index(), 2);
     leader.step(proposal(&[b""])).unwrap();
     acknowledge_all(&mut leader);
@@ -40,12 +56,21 @@ fn proposals_are_dropped_whole() {
     let mut transferring = leader_of(&[1, 2, 3]);
     acknowledge_all(&mut transferring);
     transferring.transfer_leader(2);
-    assert_eq!(transferring.step(proposal(&[b"x"])), Err(Error::ProposalDropped));
+    assert_eq!(
+        transferring.step(proposal(&[b"x"])),
+        Err(Error::ProposalDropped)
+    );
 
     let mut leaderless = node_of(1, &[1, 2, 3]);
-    assert_eq!(leaderless.step(proposal(&[b"x"])), Err(Error::ProposalDropped));
+    assert_eq!(
+        leaderless.step(proposal(&[b"x"])),
+        Err(Error::ProposalDropped)
+    );
     leaderless.campaign().unwrap();
-    assert_eq!(leaderless.step(proposal(&[b"x"])), Err(Error::ProposalDropped));
+    assert_eq!(
+        leaderless.step(proposal(&[b"x"])),
+        Err(Error::ProposalDropped)
+    );
 }
 
 /// A follower does not refuse a proposal. It forwards it, with the whole body, to the node that it
@@ -55,7 +80,10 @@ fn a_follower_forwards_proposals() {
     let mut follower = follower_in(2, 1);
     follower.step(proposal(&[b"x"])).unwrap();
     let sent = emitted(&mut follower);
-    assert_eq!((sent[0].get_msg_type(), sent[0].to, sent[0].term), (MessageType::MsgPropose, 1, 0));
+    assert_eq!(
+        (sent[0].get_msg_type(), sent[0].to, sent[0].term),
+        (MessageType::MsgPropose, 1, 0)
+    );
     assert_eq!(follower.raft.raft_log.last_index(), 0);
 }
 
@@ -66,12 +94,24 @@ fn one_proposal_with_k_entries_is_one_append() {
     let mut batched = leader_of(&[1, 2, 3]);
     acknowledge_all(&mut batched);
     batched.step(proposal(&[b"2", b"3", b"4"])).unwrap();
-    assert_eq!(settle(&mut batched).iter().map(|m| m.entries.len()).collect::<Vec<_>>(), [3, 3]);
+    assert_eq!(
+        settle(&mut batched)
+            .iter()
+            .map(|m| m.entries.len())
+            .collect::<Vec<_>>(),
+        [3, 3]
+    );
 
     let mut single = leader_of(&[1, 2, 3]);
     acknowledge_all(&mut single);
     for data in [b"2", b"3", b"4"] {
         single.step(proposal(&[data])).unwrap();
     }
-    assert_eq!(settle(&mut single).iter().map(|m| m.entries.len()).collect::<Vec<_>>(), [1; 6]);
+    assert_eq!(
+        settle(&mut single)
+            .iter()
+            .map(|m| m.entries.len())
+            .collect::<Vec<_>>(),
+        [1; 6]
+    );
 }

@@ -14,16 +14,32 @@ use crate::helpers::*;
 fn a_new_leader_emits_one_probe_per_peer() {
     let mut leader = node_from(config(1), store(&[1, 2, 3], &[4], &[1, 1]));
     win_election(&mut leader);
-    assert_eq!((leader.raft.term, leader.raft.raft_log.last_index()), (2, 3));
+    assert_eq!(
+        (leader.raft.term, leader.raft.raft_log.last_index()),
+        (2, 3)
+    );
     let mut probes = emitted(&mut leader);
     probes.sort_by_key(|m| m.to);
     assert_eq!(probes.iter().map(|m| m.to).collect::<Vec<_>>(), [2, 3, 4]);
     for probe in &mut probes {
         assert_eq!(probe.get_msg_type(), MessageType::MsgAppend);
-        assert_eq!((probe.term, probe.index, probe.log_term, probe.commit), (2, 2, 1, 0));
-        assert_eq!((probe.entries.len(), probe.entries[0].index, probe.entries[0].data.len()), (1, 3, 0));
+        assert_eq!(
+            (probe.term, probe.index, probe.log_term, probe.commit),
+            (2, 2, 1, 0)
+        );
+        assert_eq!(
+            (
+                probe.entries.len(),
+                probe.entries[0].index,
+                probe.entries[0].data.len()
+            ),
+            (1, 3, 0)
+        );
         let peer = progress(&leader, mem::take(&mut probe.to));
-        assert_eq!((peer.state, peer.paused, peer.matched, peer.next_idx), (ProgressState::Probe, true, 0, 3));
+        assert_eq!(
+            (peer.state, peer.paused, peer.matched, peer.next_idx),
+            (ProgressState::Probe, true, 0, 3)
+        );
     }
     assert!(probes.windows(2).all(|pair| pair[0] == pair[1]));
 
@@ -45,7 +61,10 @@ fn cap_zero_pauses_a_replicating_peer() {
         leader.step(ack(2, 1, index)).unwrap();
         assert_eq!(leader.raft.raft_log.committed, index);
         let peer = progress(&leader, 2);
-        assert_eq!((peer.state, peer.matched, peer.next_idx), (ProgressState::Replicate, index, index + 1));
+        assert_eq!(
+            (peer.state, peer.matched, peer.next_idx),
+            (ProgressState::Replicate, index, index + 1)
+        );
         assert!(peer.is_paused());
     }
     // Peer 3 has acknowledged nothing and received nothing. Retransmitted acknowledgements do not
@@ -76,7 +95,10 @@ fn lowering_the_cap_with_messages_in_flight() {
     leader.step(ack(2, 1, 4)).unwrap();
     assert_eq!(progress(&leader, 2).ins.count(), 0);
     leader.step(proposal(&[b"y"])).unwrap();
-    let to_2 = settle(&mut leader).into_iter().filter(|m| m.to == 2).count();
+    let to_2 = settle(&mut leader)
+        .into_iter()
+        .filter(|m| m.to == 2)
+        .count();
     assert_eq!((to_2, progress(&leader, 2).next_idx), (0, 5));
 }
 
@@ -91,7 +113,10 @@ fn a_rejection_at_cap_zero_still_probes() {
 
     leader.step(reject(2, 1, 3, 1, 1)).unwrap();
     let sent = emitted(&mut leader);
-    assert_eq!((sent.len(), sent[0].to, sent[0].index, sent[0].entries.len()), (1, 2, 1, 3));
+    assert_eq!(
+        (sent.len(), sent[0].to, sent[0].index, sent[0].entries.len()),
+        (1, 2, 1, 3)
+    );
     assert_eq!(progress(&leader, 2).state, ProgressState::Probe);
 
     leader.step(ack(2, 1, 1)).unwrap(); // Nothing new: the peer is still a paused probe.
@@ -112,7 +137,13 @@ fn a_rejection_at_cap_zero_still_probes() {
 /// that is not a member.
 #[test]
 fn raising_the_cap_resumes_unicast() {
-    let mut leader = leader_with(Config { max_size_per_msg: 0, ..config(1) }, &[1, 2, 3]);
+    let mut leader = leader_with(
+        Config {
+            max_size_per_msg: 0,
+            ..config(1)
+        },
+        &[1, 2, 3],
+    );
     acknowledge_all(&mut leader);
     silence(&mut leader);
     leader.step(proposal(&[b"2", b"3", b"4", b"5"])).unwrap();
@@ -123,7 +154,10 @@ fn raising_the_cap_resumes_unicast() {
     leader.raft.send_append(2);
     assert_eq!(spans(&emitted(&mut leader)), [(2, 1, 1)]);
     leader.step(ack(2, 1, 2)).unwrap();
-    assert_eq!(spans(&emitted(&mut leader)), [(2, 2, 1), (2, 3, 1), (2, 4, 1)]);
+    assert_eq!(
+        spans(&emitted(&mut leader)),
+        [(2, 2, 1), (2, 3, 1), (2, 4, 1)]
+    );
 
     leader.raft.adjust_max_inflight_msgs(2, 0);
     leader.step(ack(2, 1, 5)).unwrap();
@@ -163,7 +197,9 @@ fn a_peer_that_may_have_lost_messages_is_probed() {
 #[test]
 fn peers_start_a_term_in_probe_and_caps_survive_it() {
     let mut leader = leader_in_step();
-    leader.step(message(MessageType::MsgHeartbeat, 2, 2)).unwrap();
+    leader
+        .step(message(MessageType::MsgHeartbeat, 2, 2))
+        .unwrap();
     assert_eq!(leader.raft.state, StateRole::Follower);
     settle(&mut leader);
 
@@ -184,7 +220,9 @@ fn peers_start_a_term_in_probe_and_caps_survive_it() {
 #[test]
 fn caps_are_the_configured_value_for_new_peers() {
     let mut leader = leader_in_step();
-    leader.apply_conf_change(&conf_change(ConfChangeType::AddLearnerNode, 4)).unwrap();
+    leader
+        .apply_conf_change(&conf_change(ConfChangeType::AddLearnerNode, 4))
+        .unwrap();
     assert_eq!(spans(&emitted(&mut leader)), [(4, 0, 1)]);
     leader.step(ack(4, 1, 1)).unwrap();
     assert_eq!(spans(&emitted(&mut leader)), [(4, 1, 0)]); // The end of a pause sends an empty Append.
@@ -193,7 +231,9 @@ fn caps_are_the_configured_value_for_new_peers() {
 
     leader.raft.adjust_max_inflight_msgs(4, 0);
     leader.step(ack(4, 1, 2)).unwrap();
-    leader.apply_conf_change(&conf_change(ConfChangeType::AddNode, 4)).unwrap();
+    leader
+        .apply_conf_change(&conf_change(ConfChangeType::AddNode, 4))
+        .unwrap();
     assert_eq!(progress(&leader, 4).matched, 2);
     leader.step(proposal(&[b"3"])).unwrap();
     assert!(settle(&mut leader).is_empty());
@@ -227,7 +267,10 @@ fn transfer_to_a_lagging_peer_at_cap_zero_waits_for_our_retransmission() {
     assert!(emitted(&mut leader).is_empty());
     leader.step(ack(2, 1, 2)).unwrap();
     let sent = emitted(&mut leader);
-    assert_eq!((sent.len(), sent[0].get_msg_type()), (1, MessageType::MsgTimeoutNow));
+    assert_eq!(
+        (sent.len(), sent[0].get_msg_type()),
+        (1, MessageType::MsgTimeoutNow)
+    );
 }
 
 /// `report_unreachable` changes a replicating peer into a probe, which ignores the cap. So it must
@@ -250,7 +293,10 @@ fn a_peer_being_sent_a_snapshot_is_paused_until_reported() {
     leader.mut_store().wl().compact(6).unwrap();
     leader.step(reject(2, 2, 5, 0, 0)).unwrap();
     let sent = emitted(&mut leader);
-    assert_eq!((sent.len(), sent[0].get_msg_type()), (1, MessageType::MsgSnapshot));
+    assert_eq!(
+        (sent.len(), sent[0].get_msg_type()),
+        (1, MessageType::MsgSnapshot)
+    );
 
     for _ in 0..10 {
         leader.step(heartbeat_response(2, 2, b"")).unwrap();
@@ -262,5 +308,8 @@ fn a_peer_being_sent_a_snapshot_is_paused_until_reported() {
     leader.report_snapshot(2, SnapshotStatus::Failure);
     assert_eq!(progress(&leader, 2).state, ProgressState::Probe);
     leader.step(heartbeat_response(2, 2, b"")).unwrap();
-    assert_eq!(emitted(&mut leader)[0].get_msg_type(), MessageType::MsgSnapshot);
+    assert_eq!(
+        emitted(&mut leader)[0].get_msg_type(),
+        MessageType::MsgSnapshot
+    );
 }

@@ -21,7 +21,9 @@ fn term_zero_skips_every_term_check() {
 
     // A vote request of term 0 cannot even be granted.
     let mut voter = node_of(1, &[1, 2, 3]);
-    assert!(panic_of(|| voter.step(vote_request(2, 0, (0, 0))).unwrap()).contains("term should be set"));
+    assert!(
+        panic_of(|| voter.step(vote_request(2, 0, (0, 0))).unwrap()).contains("term should be set")
+    );
 }
 
 /// Only responses are checked against the list of members, and only by `RawNode`. A follower
@@ -31,7 +33,10 @@ fn term_zero_skips_every_term_check() {
 fn the_sender_need_not_be_a_member() {
     let mut follower = follower_in(2, 1);
     follower.step(append(99, 1, (0, 0), &[1], 0)).unwrap();
-    assert_eq!((follower.raft.leader_id, follower.raft.raft_log.last_index()), (99, 1));
+    assert_eq!(
+        (follower.raft.leader_id, follower.raft.raft_log.last_index()),
+        (99, 1)
+    );
 
     let mut voter = node_of(1, &[1, 2, 3]);
     voter.step(vote_request(99, 1, (0, 0))).unwrap();
@@ -51,7 +56,9 @@ fn huge_terms_and_indices_overflow() {
     assert!(panic_of(|| leader.step(ack(2, 1, u64::MAX)).unwrap()).contains("overflow"));
 
     let mut follower = follower_in(2, 1);
-    follower.step(message(MessageType::MsgHeartbeat, 1, u64::MAX)).unwrap();
+    follower
+        .step(message(MessageType::MsgHeartbeat, 1, u64::MAX))
+        .unwrap();
     assert!(panic_of(|| follower.campaign().unwrap()).contains("overflow"));
 }
 
@@ -64,7 +71,9 @@ fn an_inflated_reject_hint_is_only_bounded_by_the_rejected_index() {
     assert_eq!(progress(&leader, 2).next_idx, 3);
 
     if cfg!(debug_assertions) {
-        assert!(panic_of(|| leader.step(reject(2, 2, 2, u64::MAX, 0)).unwrap()).contains("overflow"));
+        assert!(
+            panic_of(|| leader.step(reject(2, 2, 2, u64::MAX, 0)).unwrap()).contains("overflow")
+        );
     }
 }
 
@@ -78,8 +87,13 @@ fn heartbeat_commit_beyond_the_log_panics() {
     assert!(panic_of(|| follower.step(heartbeat).unwrap()).contains("to_commit 1 is out of range"));
 
     let mut follower = follower_in(2, 1);
-    follower.step(message(MessageType::MsgHeartbeat, 1, 1)).unwrap();
-    assert_eq!(emitted(&mut follower)[0].get_msg_type(), MessageType::MsgHeartbeatResponse);
+    follower
+        .step(message(MessageType::MsgHeartbeat, 1, 1))
+        .unwrap();
+    assert_eq!(
+        emitted(&mut follower)[0].get_msg_type(),
+        MessageType::MsgHeartbeatResponse
+    );
 }
 
 /// An Append that contradicts a committed entry panics. Contiguous entries cannot do that: if the
@@ -98,7 +112,10 @@ fn conflict_at_or_below_committed_panics() {
 
     let mut contradicting = append(3, 2, (2, 1), &[2], 0);
     contradicting.mut_entries()[0].index = 2;
-    assert!(panic_of(|| follower.step(contradicting).unwrap()).contains("entry 2 conflict with committed entry 2"));
+    assert!(
+        panic_of(|| follower.step(contradicting).unwrap())
+            .contains("entry 2 conflict with committed entry 2")
+    );
 }
 
 /// Entries must be contiguous and start right after the previous index. A gap either panics or is
@@ -132,15 +149,27 @@ fn non_contiguous_entries_panic_or_corrupt_the_log() {
 #[test]
 fn append_with_log_term_zero_beyond_the_log_matches() {
     let mut follower = follower_in(2, 1);
-    assert!(panic_of(|| follower.step(append(1, 1, (5, 0), &[1], 0)).unwrap()).contains("out of bound"));
+    assert!(
+        panic_of(|| follower.step(append(1, 1, (5, 0), &[1], 0)).unwrap()).contains("out of bound")
+    );
 
     let mut follower = follower_in(2, 1);
-    assert!(panic_of(|| follower.step(append(1, 1, (5, 0), &[], 5)).unwrap()).contains("to_commit 5 is out of range"));
+    assert!(
+        panic_of(|| follower.step(append(1, 1, (5, 0), &[], 5)).unwrap())
+            .contains("to_commit 5 is out of range")
+    );
 
     let mut follower = follower_in(2, 1);
     follower.step(append(1, 1, (5, 0), &[], 0)).unwrap();
     let reply = emitted(&mut follower).pop().unwrap();
-    assert_eq!((reply.reject, reply.index, follower.raft.raft_log.last_index()), (false, 5, 0));
+    assert_eq!(
+        (
+            reply.reject,
+            reply.index,
+            follower.raft.raft_log.last_index()
+        ),
+        (false, 5, 0)
+    );
 }
 
 /// A proposal without entries panics on the leader. So an empty batch must never be proposed.
@@ -148,7 +177,8 @@ fn append_with_log_term_zero_beyond_the_log_matches() {
 fn an_empty_proposal_panics() {
     let mut leader = leader_of(&[1, 2, 3]);
     assert!(
-        panic_of(|| leader.step(message(MessageType::MsgPropose, 1, 0)).unwrap()).contains("stepped empty MsgProp")
+        panic_of(|| leader.step(message(MessageType::MsgPropose, 1, 0)).unwrap())
+            .contains("stepped empty MsgProp")
     );
 }
 
@@ -161,15 +191,25 @@ fn read_index_needs_an_entry_with_a_context() {
     acknowledge_all(&mut leader);
     leader.read_index(Vec::new());
     for heartbeat in emitted(&mut leader) {
-        leader.step(heartbeat_response(heartbeat.to, 1, &heartbeat.context)).unwrap();
+        leader
+            .step(heartbeat_response(heartbeat.to, 1, &heartbeat.context))
+            .unwrap();
     }
     assert!(leader.raft.read_states.is_empty());
 
     leader.read_index(b"ctx".to_vec());
     for heartbeat in emitted(&mut leader) {
-        leader.step(heartbeat_response(heartbeat.to, 1, &heartbeat.context)).unwrap();
+        leader
+            .step(heartbeat_response(heartbeat.to, 1, &heartbeat.context))
+            .unwrap();
     }
-    assert!(leader.raft.read_states.iter().any(|state| state.request_ctx == b"ctx"));
+    assert!(
+        leader
+            .raft
+            .read_states
+            .iter()
+            .any(|state| state.request_ctx == b"ctx")
+    );
 
     let bare = message(MessageType::MsgReadIndex, 2, 0);
     assert!(panic_of(|| leader.step(bare).unwrap()).contains("index out of bounds"));
@@ -188,9 +228,14 @@ fn proposals_and_transfers_are_accepted_from_any_sender() {
     acknowledge_all(&mut leader);
     emitted(&mut leader);
 
-    leader.step(message(MessageType::MsgTransferLeader, 3, 1)).unwrap();
+    leader
+        .step(message(MessageType::MsgTransferLeader, 3, 1))
+        .unwrap();
     let sent = emitted(&mut leader);
-    assert_eq!((sent[0].get_msg_type(), sent[0].to), (MessageType::MsgTimeoutNow, 3));
+    assert_eq!(
+        (sent[0].get_msg_type(), sent[0].to),
+        (MessageType::MsgTimeoutNow, 3)
+    );
 }
 
 /// A follower forwards proposals, transfers and read requests to the leader. It panics if they
@@ -198,7 +243,11 @@ fn proposals_and_transfers_are_accepted_from_any_sender() {
 /// accept them from the network.
 #[test]
 fn a_forwarded_message_with_a_term_panics() {
-    for kind in [MessageType::MsgPropose, MessageType::MsgTransferLeader, MessageType::MsgReadIndex] {
+    for kind in [
+        MessageType::MsgPropose,
+        MessageType::MsgTransferLeader,
+        MessageType::MsgReadIndex,
+    ] {
         let mut follower = follower_in(2, 1);
         let text = panic_of(|| follower.step(message(kind, 3, 1)).unwrap());
         assert!(text.contains("term should not be set"), "{kind:?}: {text}");
@@ -211,10 +260,18 @@ fn a_forwarded_message_with_a_term_panics() {
 #[test]
 fn timeout_now_skips_pre_vote_and_lease() {
     let mut follower = follower_in(2, 1);
-    follower.step(message(MessageType::MsgTimeoutNow, 3, 1)).unwrap();
-    assert_eq!((follower.raft.state, follower.raft.term), (StateRole::Candidate, 2));
+    follower
+        .step(message(MessageType::MsgTimeoutNow, 3, 1))
+        .unwrap();
+    assert_eq!(
+        (follower.raft.state, follower.raft.term),
+        (StateRole::Candidate, 2)
+    );
 
-    let request = emitted(&mut follower).into_iter().find(|m| m.to == 3).unwrap();
+    let request = emitted(&mut follower)
+        .into_iter()
+        .find(|m| m.to == 3)
+        .unwrap();
     let mut in_lease = follower_in(3, 1);
     in_lease.step(request).unwrap();
     assert_eq!((in_lease.raft.term, in_lease.raft.vote), (2, 2));

@@ -52,7 +52,10 @@ const UNCHECKED_MAX: u32 = 255;
 /// run.
 fn amplification(runs: &Runs) -> u64 {
     let all = runs.weight().saturating_sub(GARBAGE_IGNORED);
-    runs.live.as_ref().filter(|_| runs.runs.len() > 1).map_or(0, |live| all * 100 / live.weight.max(1))
+    runs.live
+        .as_ref()
+        .filter(|_| runs.runs.len() > 1)
+        .map_or(0, |live| all * 100 / live.weight.max(1))
 }
 
 /// Returns how much garbage the disk tolerates: a third of the free space above the reserve. The
@@ -60,7 +63,10 @@ fn amplification(runs: &Runs) -> u64 {
 fn garbage_max(space: DiskSpace) -> u64 {
     let above_reserve = space.available.saturating_sub(space.reserve());
     // Without a little of this, every checkpoint below the reserve would rewrite all data.
-    let within_reserve = space.available.min(space.reserve()).saturating_sub(space.floor());
+    let within_reserve = space
+        .available
+        .min(space.reserve())
+        .saturating_sub(space.floor());
     above_reserve / 3 + within_reserve / 8
 }
 
@@ -88,7 +94,10 @@ pub(super) fn debt(runs: &Runs, space: DiskSpace, commit_bytes: u64) -> u64 {
         let pace = runs.files().count() as f64 * commit_bytes as f64 / tolerated;
         by_space = (pace * garbage(runs) as f64 / tolerated) as u64;
     }
-    let by_garbage = amplification(runs).saturating_sub(DELAYED_AT).div_ceil(4).min(8);
+    let by_garbage = amplification(runs)
+        .saturating_sub(DELAYED_AT)
+        .div_ceil(4)
+        .min(8);
     let by_runs = runs.runs.len().saturating_sub(RUNS_MAX) as u64;
     by_space.max(by_garbage).max(by_runs)
 }
@@ -106,10 +115,28 @@ pub(super) fn choose(runs: &Runs, busy: &[u64], space: DiskSpace) -> Option<Rang
     let sum = |window: &Range<usize>| weights[window.clone()].iter().sum::<u64>();
     let windows = (0..count)
         .flat_map(|start| (start + SIMILAR_RUNS_MIN..=count).map(move |end| start..end))
-        .filter(|window| runs.runs[window.clone()].iter().all(|run| !busy.contains(&run.id)));
-    let is_similar = |window: &Range<usize>| weights[window.clone()].iter().all(|one| one * GROWTH_MIN <= sum(window));
-    let cheapest = || windows.clone().min_by_key(sum).filter(|_| count >= RUNS_MAX);
-    windows.clone().filter(is_similar).max_by_key(Range::len).or_else(cheapest).or_else(|| slowing_scans(runs, busy))
+        .filter(|window| {
+            runs.runs[window.clone()]
+                .iter()
+                .all(|run| !busy.contains(&run.id))
+        });
+    let is_similar = |window: &Range<usize>| {
+        weights[window.clone()]
+            .iter()
+            .all(|one| one * GROWTH_MIN <= sum(window))
+    };
+    let cheapest = || {
+        windows
+            .clone()
+            .min_by_key(sum)
+            .filter(|_| count >= RUNS_MAX)
+    };
+    windows
+        .clone()
+        .filter(is_similar)
+        .max_by_key(Range::len)
+        .or_else(cheapest)
+        .or_else(|| slowing_scans(runs, busy))
 }
 
 /// Returns the newest runs, if scans have wasted more on their tombstones than merging them costs.
@@ -117,7 +144,12 @@ fn slowing_scans(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
     let mut cost = GARBAGE_IGNORED;
     let mut wasted = 0;
     let mut window = None;
-    for (at, run) in runs.runs.iter().enumerate().take_while(|(_, run)| !busy.contains(&run.id)) {
+    for (at, run) in runs
+        .runs
+        .iter()
+        .enumerate()
+        .take_while(|(_, run)| !busy.contains(&run.id))
+    {
         cost += run.weight();
         wasted += run.wasted();
         if run.wasted() > 0 && wasted > cost {
@@ -130,19 +162,29 @@ fn slowing_scans(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
 /// Returns the working space that all merges together may need: what is free above the reserve, but
 /// at least their half of the floor.
 pub(super) fn merge_budget(space: DiskSpace) -> u64 {
-    space.available.saturating_sub(space.reserve()).max(space.floor() / 2)
+    space
+        .available
+        .saturating_sub(space.reserve())
+        .max(space.floor() / 2)
 }
 
 /// Returns the maximum extra disk space, in bytes, that a merge of the runs at `window` needs. That
 /// is the file of one step, and one of each run, because a file is deleted only after its last key.
 pub(super) fn working_space(runs: &Runs, window: Range<usize>, file_bytes: u64) -> u64 {
-    let largest = runs.runs[window].iter().filter_map(|run| run.files.iter().map(|file| file.info().len).max());
+    let largest = runs.runs[window]
+        .iter()
+        .filter_map(|run| run.files.iter().map(|file| file.info().len).max());
     (file_bytes + largest.sum::<u64>()).min(runs.live_weight())
 }
 
 /// Shrinks `window` from its heavier end until its merge fits into `budget`, or has only two runs.
 /// Each such merge leaves fewer runs, so the whole window fits eventually.
-pub(super) fn narrow(runs: &Runs, mut window: Range<usize>, file_bytes: u64, budget: u64) -> Range<usize> {
+pub(super) fn narrow(
+    runs: &Runs,
+    mut window: Range<usize>,
+    file_bytes: u64,
+    budget: u64,
+) -> Range<usize> {
     while window.len() > 2 && working_space(runs, window.clone(), file_bytes) > budget {
         if runs.runs[window.start].weight() > runs.runs[window.end - 1].weight() {
             window.start += 1;
@@ -175,9 +217,20 @@ impl Merge {
         working_space: u64,
     ) -> Result<Self, StorageError> {
         let inputs = &runs.runs[window];
-        let all = |run: &Run| run.entries((Bound::Unbounded, Bound::Unbounded), false, SortedFile::all_entries);
+        let all = |run: &Run| {
+            run.entries(
+                (Bound::Unbounded, Bound::Unbounded),
+                false,
+                SortedFile::all_entries,
+            )
+        };
         let entries = Merged::new(inputs.iter().map(all).collect(), false)?;
-        Ok(Self { inputs: inputs.iter().map(|run| run.id).collect(), output, entries, working_space })
+        Ok(Self {
+            inputs: inputs.iter().map(|run| run.id).collect(),
+            output,
+            entries,
+            working_space,
+        })
     }
 
     pub(super) fn working_space(&self) -> u64 {
@@ -201,17 +254,25 @@ impl Merge {
     /// Merges the next range of keys into at most one new file. Returns whether the merge is
     /// complete. After an error, the caller must drop the merge.
     pub(super) fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
-        let (live, file_bytes) = (tree.newest().live.clone(), tree.file_bytes());
-        let written_max =
-            file_bytes.min(tree.directory().usable(Purpose::Working) / 2).max(STEP_BYTES_MIN.min(file_bytes));
+        let live = tree.newest().live.clone();
+        let file_bytes = tree.file_bytes();
+        let written_max = file_bytes
+            .min(tree.directory().usable(Purpose::Working) / 2)
+            .max(STEP_BYTES_MIN.min(file_bytes));
         let is_live = |key: &[u8]| {
             let table = u64::from_be_bytes(*key.first_chunk().expect("each key names its table"));
-            live.as_ref().is_none_or(|live| live.tables.binary_search(&table).is_ok())
+            live.as_ref()
+                .is_none_or(|live| live.tables.binary_search(&table).is_ok())
         };
-        let mut tombstones = Tombstones::above(tree.newest().older_than(&Vec::from_iter(self.runs())));
-        let (mut writer, mut read, mut last) = (None::<FileWriter>, 0, None);
+        let mut tombstones =
+            Tombstones::above(tree.newest().older_than(&Vec::from_iter(self.runs())));
+        let mut writer = None::<FileWriter>;
+        let mut read = 0;
+        let mut last = None;
         let is_complete = loop {
-            let Some(entry) = self.entries.next()? else { break true };
+            let Some(entry) = self.entries.next()? else {
+                break true;
+            };
             (read, last) = (read + weight(&entry), Some(entry.0.clone()));
             if is_live(&entry.0) && (entry.1.is_some() || tombstones.must_keep(&entry.0)?) {
                 let writer = match &mut writer {
@@ -223,7 +284,11 @@ impl Merge {
             if tree.is_closing() {
                 return Ok(true);
             }
-            if writer.as_ref().is_some_and(|writer| writer.weight() >= written_max) || read >= 4 * file_bytes {
+            if writer
+                .as_ref()
+                .is_some_and(|writer| writer.weight() >= written_max)
+                || read >= 4 * file_bytes
+            {
                 break false;
             }
         };
@@ -243,7 +308,8 @@ impl Merge {
                     if let Some(last) = last.as_ref().filter(|last| last[..] > run.moved[..]) {
                         run.moved = last.to_vec();
                     }
-                    run.files.retain(|file| !is_complete && file.info().keys.1 > run.moved);
+                    run.files
+                        .retain(|file| !is_complete && file.info().keys.1 > run.moved);
                 }
             }
             runs.retain(|run| !run.files.is_empty());
@@ -264,7 +330,11 @@ struct Tombstones {
 
 impl Tombstones {
     fn above(older: Runs) -> Self {
-        Self { older, unchecked_left: 0, backoff: 0 }
+        Self {
+            older,
+            unchecked_left: 0,
+            backoff: 0,
+        }
     }
 
     fn must_keep(&mut self, key: &[u8]) -> Result<bool, StorageError> {

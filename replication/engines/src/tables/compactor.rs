@@ -61,20 +61,33 @@ impl Compactor {
             self.merges.clear();
         }
 
-        let busy = Vec::from_iter(self.merges.iter().flat_map(Merge::runs).chain(pinned.iter().copied()));
+        let busy = Vec::from_iter(
+            self.merges
+                .iter()
+                .flat_map(Merge::runs)
+                .chain(pinned.iter().copied()),
+        );
         if let Some(wanted) = compaction::choose(&runs, &busy, space) {
             let file_bytes = tree.file_bytes();
             let left = budget.saturating_sub(self.working_space());
             let window = compaction::narrow(&runs, wanted, file_bytes, left);
             let needed = compaction::working_space(&runs, window.clone(), file_bytes);
             if needed <= left || self.merges.is_empty() {
-                self.merges.push_front(Merge::new(&runs, window, tree.directory().new_number(), needed)?);
+                self.merges.push_front(Merge::new(
+                    &runs,
+                    window,
+                    tree.directory().new_number(),
+                    needed,
+                )?);
             }
         }
         // This version would pin the files that the step replaces.
         drop(runs);
 
-        let next = self.merges.iter().position(|merge| !merge.reads_any(&pinned));
+        let next = self
+            .merges
+            .iter()
+            .position(|merge| !merge.reads_any(&pinned));
         let Some(mut merge) = next.and_then(|at| self.merges.remove(at)) else {
             return Ok(false);
         };
@@ -112,11 +125,23 @@ impl Compactor {
         for view in self.views.iter().filter_map(Weak::upgrade) {
             numbers.extend(view.files().map(|file| file.info().number));
         }
-        let is_pinned = |run: &&Run| run.files.iter().any(|file| numbers.contains(&file.info().number));
+        let is_pinned = |run: &&Run| {
+            run.files
+                .iter()
+                .any(|file| numbers.contains(&file.info().number))
+        };
         let pinned = runs.runs.iter().filter(is_pinned);
 
-        let copy = pinned.clone().map(Run::weight).sum::<u64>().min(runs.live_weight());
-        if fits_copy(space, copy) { Vec::new() } else { pinned.map(|run| run.id).collect() }
+        let copy = pinned
+            .clone()
+            .map(Run::weight)
+            .sum::<u64>()
+            .min(runs.live_weight());
+        if fits_copy(space, copy) {
+            Vec::new()
+        } else {
+            pinned.map(|run| run.id).collect()
+        }
     }
 }
 

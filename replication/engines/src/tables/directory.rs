@@ -60,9 +60,16 @@ impl Directory {
     /// Opens and locks a directory, and creates it unless `is_read_only`. A trial run of a program
     /// opens it read-only, and still takes a lock, because it must not read the files of a running
     /// node.
-    pub(super) fn open(path: &Path, activity: &Arc<Activity>, is_read_only: bool) -> Result<Self, StorageError> {
+    pub(super) fn open(
+        path: &Path,
+        activity: &Arc<Activity>,
+        is_read_only: bool,
+    ) -> Result<Self, StorageError> {
         if path.is_file() {
-            return Err(StorageError::Damaged(format!("{} is no directory", path.display())));
+            return Err(StorageError::Damaged(format!(
+                "{} is no directory",
+                path.display()
+            )));
         }
         if !is_read_only {
             files().create_directory(path)?;
@@ -77,12 +84,19 @@ impl Directory {
             working_space: Mutex::new(0),
         };
         directory.lock(is_read_only)?;
-        directory.last_number.store(directory.numbers()?.into_iter().max().unwrap_or(0), Ordering::Relaxed);
+        directory.last_number.store(
+            directory.numbers()?.into_iter().max().unwrap_or(0),
+            Ordering::Relaxed,
+        );
         Ok(directory)
     }
 
     fn lock(&self, is_shared: bool) -> Result<(), StorageError> {
-        let (mode, attempts) = if is_shared { (libc::LOCK_SH, 1) } else { (libc::LOCK_EX, LOCK_ATTEMPTS_MAX) };
+        let (mode, attempts) = if is_shared {
+            (libc::LOCK_SH, 1)
+        } else {
+            (libc::LOCK_EX, LOCK_ATTEMPTS_MAX)
+        };
         for _ in 0..attempts {
             // SAFETY: the call accesses no memory, and the descriptor is open.
             if unsafe { libc::flock(self.handle.as_raw_fd(), mode | libc::LOCK_NB) } == 0 {
@@ -116,7 +130,9 @@ impl Directory {
 
     /// Returns the numbers of all sorted files. Files with other names are left alone.
     pub(super) fn numbers(&self) -> Result<Vec<u64>, StorageError> {
-        let names = files().list(&self.path).map_err(|error| io_error_at(&self.path, error))?;
+        let names = files()
+            .list(&self.path)
+            .map_err(|error| io_error_at(&self.path, error))?;
         let own_number = |name: &String| {
             let number: u64 = name.strip_suffix(SUFFIX)?.parse().ok()?;
             // No tree writes that many files, and the next number must not overflow.
@@ -135,7 +151,10 @@ impl Directory {
         if let Some(space) = super::tests::space::measure(&self.path) {
             return space;
         }
-        files().space(&self.path).unwrap_or(DiskSpace { available: u64::MAX, size: u64::MAX })
+        files().space(&self.path).unwrap_or(DiskSpace {
+            available: u64::MAX,
+            size: u64::MAX,
+        })
     }
 
     /// Returns how many more bytes may be written for `purpose`.
@@ -153,7 +172,11 @@ impl Directory {
         if self.usable(purpose) < bytes {
             self.activity.count_full_disk();
             return Err(StorageError::Full(
-                format!("there is no space for the tables in {}", self.path.display()).into(),
+                format!(
+                    "there is no space for the tables in {}",
+                    self.path.display()
+                )
+                .into(),
             ));
         }
         Ok(())
@@ -175,14 +198,20 @@ impl Directory {
     }
 
     fn change_working_space(&self, change: impl FnOnce(u64) -> u64) {
-        let mut used = self.working_space.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self
+            .working_space
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let before = *used;
         *used = change(before);
         self.activity.replace_working_space(before, *used);
     }
 
     /// Runs `write`, which writes a file, and converts its `lsm-tree` error into a `StorageError`.
-    pub(super) fn writing<T>(&self, write: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
+    pub(super) fn writing<T>(
+        &self,
+        write: impl FnOnce() -> lsm_tree::Result<T>,
+    ) -> Result<T, StorageError> {
         #[cfg(test)]
         super::tests::fault(&self.path).map_err(io_error)?;
         write().map_err(|error| match error {
@@ -212,12 +241,14 @@ impl Directory {
         self.writing(|| Ok(file.sync_all()?))?;
         self.writing(|| Ok(fs::rename(&next, self.manifest_path())?))?;
         self.activity.count_written(bytes.len() as u64);
-        self.sync().map_err(|error| StorageError::Io(error.detail().into()))
+        self.sync()
+            .map_err(|error| StorageError::Io(error.detail().into()))
     }
 
     /// Syncs the directory, so that its file names survive a crash.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
-        self.writing(|| Ok(())).and_then(|()| files().sync_directory(&self.path))
+        self.writing(|| Ok(()))
+            .and_then(|()| files().sync_directory(&self.path))
     }
 }
 
@@ -225,15 +256,22 @@ impl Directory {
 /// `StorageError`. The library panics on some contents that it cannot parse.
 pub(super) fn guarded<T>(read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
     let damaged = |what: &str| StorageError::Damaged(what.to_owned());
-    catch_unwind(AssertUnwindSafe(read)).map_err(|_| damaged("it cannot be parsed"))?.map_err(|error| match error {
-        // These say nothing about the file, so it must not be set aside.
-        lsm_tree::Error::Io(error)
-            if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EACCES)) =>
-        {
-            io_error(error)
-        }
-        lsm_tree::Error::Io(error) => damaged(&error.to_string()),
-        lsm_tree::Error::ChecksumMismatch { .. } => damaged("a block does not match its checksum"),
-        other => damaged(&format!("it has an invalid format ({other:?})")),
-    })
+    catch_unwind(AssertUnwindSafe(read))
+        .map_err(|_| damaged("it cannot be parsed"))?
+        .map_err(|error| match error {
+            // These say nothing about the file, so it must not be set aside.
+            lsm_tree::Error::Io(error)
+                if matches!(
+                    error.raw_os_error(),
+                    Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EACCES)
+                ) =>
+            {
+                io_error(error)
+            }
+            lsm_tree::Error::Io(error) => damaged(&error.to_string()),
+            lsm_tree::Error::ChecksumMismatch { .. } => {
+                damaged("a block does not match its checksum")
+            }
+            other => damaged(&format!("it has an invalid format ({other:?})")),
+        })
 }

@@ -93,8 +93,16 @@ pub(super) struct SortedFile {
 impl SortedFile {
     /// Creates the handle of the file that `info` describes, without opening the file.
     pub(super) fn new(directory: &Arc<Directory>, info: FileInfo) -> Self {
-        let (directory, table, metrics) = (Arc::clone(directory), OnceLock::new(), Arc::default());
-        Self { info, directory, table, metrics, is_obsolete: AtomicBool::new(false) }
+        let directory = Arc::clone(directory);
+        let table = OnceLock::new();
+        let metrics = Arc::default();
+        Self {
+            info,
+            directory,
+            table,
+            metrics,
+            is_obsolete: AtomicBool::new(false),
+        }
     }
 
     pub(super) fn info(&self) -> &FileInfo {
@@ -111,7 +119,11 @@ impl SortedFile {
 
     /// Returns the entry of `key`, which must lie within the file's range of keys. `hash` is the
     /// result of [`hash_of`] for `key`.
-    pub(super) fn get(self: &Arc<Self>, key: &[u8], hash: u64) -> Result<Option<Entry>, StorageError> {
+    pub(super) fn get(
+        self: &Arc<Self>,
+        key: &[u8],
+        hash: u64,
+    ) -> Result<Option<Entry>, StorageError> {
         if key.len() < LONG_KEY {
             let blocks = self.metrics.data_block_load_count();
             match self.call(|| self.table()?.get(key, SeqNo::MAX, hash))? {
@@ -139,18 +151,40 @@ impl SortedFile {
         let table = self.call(|| self.table())?;
         // Stored keys below `cut` come before a forward scan, or are all that a reversed one needs.
         let cut: Slice = match (&start, is_reversed) {
-            (Bound::Unbounded, false) => return Ok(self.checked(Box::new(table.iter()), first, false)),
-            (Bound::Unbounded, true) => return Ok(self.checked(Box::new(table.iter().rev()), end - 1, true)),
-            (Bound::Included(key) | Bound::Excluded(key), false) => key[..key.len().min(LONG_KEY)].into(),
-            (Bound::Included(key) | Bound::Excluded(key), true) if key.len() < LONG_KEY => joined(key, &[0]),
-            (Bound::Included(key) | Bound::Excluded(key), true) => joined(&key[..LONG_KEY], &[0xff; 8]),
+            (Bound::Unbounded, false) => {
+                return Ok(self.checked(Box::new(table.iter()), first, false));
+            }
+            (Bound::Unbounded, true) => {
+                return Ok(self.checked(Box::new(table.iter().rev()), end - 1, true));
+            }
+            (Bound::Included(key) | Bound::Excluded(key), false) => {
+                key[..key.len().min(LONG_KEY)].into()
+            }
+            (Bound::Included(key) | Bound::Excluded(key), true) if key.len() < LONG_KEY => {
+                joined(key, &[0])
+            }
+            (Bound::Included(key) | Bound::Excluded(key), true) => {
+                joined(&key[..LONG_KEY], &[0xff; 8])
+            }
         };
-        let (mut below, mut above) = (table.range(..cut.clone()).rev(), table.range(cut..));
+        let mut below = table.range(..cut.clone()).rev();
+        let mut above = table.range(cut..);
         // A foreign block at the cut would otherwise hide the entries that belong there.
-        let neighbour = self.call(|| if is_reversed { above.next() } else { below.next() }.transpose())?;
+        let neighbour = self.call(|| {
+            if is_reversed {
+                above.next()
+            } else {
+                below.next()
+            }
+            .transpose()
+        })?;
         let neighbour = neighbour.map(|item| self.seqno_of(&item)).transpose()?;
         Ok(match is_reversed {
-            false => self.checked(Box::new(above), neighbour.map_or(first, |seqno| seqno + 1), false),
+            false => self.checked(
+                Box::new(above),
+                neighbour.map_or(first, |seqno| seqno + 1),
+                false,
+            ),
             true => self.checked(Box::new(below), neighbour.unwrap_or(end) - 1, true),
         })
     }
@@ -172,24 +206,31 @@ impl SortedFile {
     ) -> Entries {
         let file = Arc::clone(self);
         let entries = std::iter::from_fn(move || {
-            (file.info.seqnos.0..file.info.seqnos.1).contains(&next).then(|| {
-                let item = file.call(|| items.next().transpose())?.filter(|item| item.key.seqno == next);
-                next = if is_reversed { next - 1 } else { next + 1 };
-                file.decode(item.ok_or_else(|| file.foreign())?)
-            })
+            (file.info.seqnos.0..file.info.seqnos.1)
+                .contains(&next)
+                .then(|| {
+                    let item = file
+                        .call(|| items.next().transpose())?
+                        .filter(|item| item.key.seqno == next);
+                    next = if is_reversed { next - 1 } else { next + 1 };
+                    file.decode(item.ok_or_else(|| file.foreign())?)
+                })
         });
         Box::new(entries.filter(|entry| !matches!(entry, Ok((key, _)) if **key == *PADDING_KEY)))
     }
 
     fn seqno_of(&self, item: &InternalValue) -> Result<SeqNo, StorageError> {
         let is_own = (self.info.seqnos.0..self.info.seqnos.1).contains(&item.key.seqno);
-        is_own.then_some(item.key.seqno).ok_or_else(|| self.foreign())
+        is_own
+            .then_some(item.key.seqno)
+            .ok_or_else(|| self.foreign())
     }
 
     /// Converts a stored item back into an entry: the inverse of [`encode`].
     fn decode(&self, item: InternalValue) -> Result<Entry, StorageError> {
         self.seqno_of(&item)?;
-        let (key, value) = (&item.key.user_key, &item.value);
+        let key = &item.key.user_key;
+        let value = &item.value;
         if key.len() < LONG_KEY {
             let value = (!item.is_tombstone()).then_some(item.value);
             return Ok((item.key.user_key, value));
@@ -197,7 +238,10 @@ impl SortedFile {
         let split = || {
             let (len, rest) = value.split_first_chunk()?;
             let (end, rest) = rest.split_at_checked(u32::from_be_bytes(*len) as usize)?;
-            Some((joined(&key[..LONG_KEY], end), rest.split_first().map(|(_, value)| value.into())))
+            Some((
+                joined(&key[..LONG_KEY], end),
+                rest.split_first().map(|(_, value)| value.into()),
+            ))
         };
         split().ok_or_else(|| self.foreign())
     }
@@ -207,14 +251,29 @@ impl SortedFile {
             return Ok(table);
         }
         if self.footer_checksum()? != self.info.footer {
-            return Err(lsm_tree::Error::InvalidHeader("its footer does not match its checksum"));
+            return Err(lsm_tree::Error::InvalidHeader(
+                "its footer does not match its checksum",
+            ));
         }
-        let (checksum, metrics) = (Checksum::from_raw(self.info.checksum), Arc::clone(&self.metrics));
+        let checksum = Checksum::from_raw(self.info.checksum);
+        let metrics = Arc::clone(&self.metrics);
         let (cache, descriptors) = self.directory.caches();
-        let table = Table::recover(self.path(), checksum, 0, 0, cache, Some(descriptors), false, false, metrics)?;
+        let table = Table::recover(
+            self.path(),
+            checksum,
+            0,
+            0,
+            cache,
+            Some(descriptors),
+            false,
+            false,
+            metrics,
+        )?;
         // The caches know a file by the number in it.
         if table.id() != self.info.number || table.get_highest_seqno() + 1 != self.info.seqnos.1 {
-            return Err(lsm_tree::Error::InvalidHeader("it is another file than its name says"));
+            return Err(lsm_tree::Error::InvalidHeader(
+                "it is another file than its name says",
+            ));
         }
         Ok(self.table.get_or_init(|| table))
     }
@@ -230,20 +289,28 @@ impl SortedFile {
     /// except a lack of resources or of permission.
     fn call<T>(&self, read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
         guarded(read).map_err(|error| match error {
-            StorageError::Damaged(what) => StorageError::Damaged(format!("{}: {what}", self.path().display())),
+            StorageError::Damaged(what) => {
+                StorageError::Damaged(format!("{}: {what}", self.path().display()))
+            }
             other => other,
         })
     }
 
     fn foreign(&self) -> StorageError {
-        StorageError::Damaged(format!("{} has a block that does not belong at its place", self.path().display()))
+        StorageError::Damaged(format!(
+            "{} has a block that does not belong at its place",
+            self.path().display()
+        ))
     }
 }
 
 impl Drop for SortedFile {
     fn drop(&mut self) {
         // An open descriptor would keep the space of a deleted file.
-        self.directory.caches().1.remove_for_table(&(0, self.info.number).into());
+        self.directory
+            .caches()
+            .1
+            .remove_for_table(&(0, self.info.number).into());
         if *self.is_obsolete.get_mut() {
             // After a failure, the next process deletes it.
             _ = fs::remove_file(self.path());
@@ -264,12 +331,28 @@ pub(super) fn hash_of(key: &[u8]) -> u64 {
 /// marker byte and the real value follow.
 fn encode((key, value): Entry, seqno: SeqNo) -> InternalValue {
     let Some((start, end)) = key.split_at_checked(LONG_KEY) else {
-        let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
-        return InternalValue::from_components(key, value.unwrap_or_else(Slice::empty), seqno, kind);
+        let kind = if value.is_some() {
+            ValueType::Value
+        } else {
+            ValueType::Tombstone
+        };
+        return InternalValue::from_components(
+            key,
+            value.unwrap_or_else(Slice::empty),
+            seqno,
+            kind,
+        );
     };
     let mut stored = [&(end.len() as u32).to_be_bytes(), end].concat();
-    value.iter().for_each(|value| stored.extend([&[1], &value[..]].concat()));
-    InternalValue::from_components(joined(start, &seqno.to_be_bytes()), stored, seqno, ValueType::Value)
+    value
+        .iter()
+        .for_each(|value| stored.extend([&[1], &value[..]].concat()));
+    InternalValue::from_components(
+        joined(start, &seqno.to_be_bytes()),
+        stored,
+        seqno,
+        ValueType::Value,
+    )
 }
 
 /// Writes a new file of sorted entries for the LSM tree. The file counts as
@@ -287,19 +370,35 @@ pub(super) struct FileWriter {
 }
 
 impl FileWriter {
-    pub(super) fn create(directory: &Arc<Directory>, purpose: Purpose) -> Result<Self, StorageError> {
+    pub(super) fn create(
+        directory: &Arc<Directory>,
+        purpose: Purpose,
+    ) -> Result<Self, StorageError> {
         // With at most 42 bits a number takes six bytes, and two files hardly ever share one.
         let first = (entropy::draw() >> 23) + 1;
-        let info = FileInfo { number: directory.new_number(), seqnos: (first, first + 1), ..FileInfo::default() };
+        let info = FileInfo {
+            number: directory.new_number(),
+            seqnos: (first, first + 1),
+            ..FileInfo::default()
+        };
         let file = SortedFile::new(directory, info);
         file.set_obsolete(true);
         let writer = directory.writing(|| Writer::new(file.path(), file.info.number, 0))?;
         // Only the cache then holds index and filter, so the memory does not grow with the data.
         let mut writer = writer.use_partitioned_index().use_partitioned_filter();
-        let padding = (PADDING_KEY.into(), Some(vec![0; (first % PADDING_MAX) as usize].into()));
+        let padding = (
+            PADDING_KEY.into(),
+            Some(vec![0; (first % PADDING_MAX) as usize].into()),
+        );
         directory.writing(|| writer.write(encode(padding, first)))?;
         let handle = directory.writing(|| Ok(fs::File::open(file.path())?))?;
-        Ok(Self { writer, handle, file, purpose, check_at: 0 })
+        Ok(Self {
+            writer,
+            handle,
+            file,
+            purpose,
+            check_at: 0,
+        })
     }
 
     /// Approximate stored size in bytes of the key-value entries written to this file so far.
@@ -309,9 +408,14 @@ impl FileWriter {
 
     /// Adds an entry, whose key must be higher than all before.
     pub(super) fn push(&mut self, entry: Entry) -> Result<(), StorageError> {
-        let SortedFile { info, directory, .. } = &mut self.file;
+        let SortedFile {
+            info, directory, ..
+        } = &mut self.file;
         let is_first = info.weight == 0;
-        assert!(is_first || info.keys.1[..] < entry.0[..], "the keys of a file ascend");
+        assert!(
+            is_first || info.keys.1[..] < entry.0[..],
+            "the keys of a file ascend"
+        );
         if is_first {
             info.keys.0 = entry.0.to_vec();
         }
@@ -339,11 +443,17 @@ impl FileWriter {
     /// Finishes writing the file, and syncs both the file and its directory entry to disk. The file
     /// must contain at least one entry.
     pub(super) fn finish(self) -> Result<Arc<SortedFile>, StorageError> {
-        let Self { writer, mut file, .. } = self;
+        let Self {
+            writer, mut file, ..
+        } = self;
         let path = file.path();
-        let (written, len) = file.directory.writing(|| Ok((writer.finish()?, fs::metadata(path)?.len())))?;
-        file.directory.release(file.info.len.saturating_sub(len.next_multiple_of(PAGE)));
-        (file.info.checksum, file.info.len) = (written.expect("the file has an entry").1.into_u128(), len);
+        let (written, len) = file
+            .directory
+            .writing(|| Ok((writer.finish()?, fs::metadata(path)?.len())))?;
+        file.directory
+            .release(file.info.len.saturating_sub(len.next_multiple_of(PAGE)));
+        (file.info.checksum, file.info.len) =
+            (written.expect("the file has an entry").1.into_u128(), len);
         file.info.footer = file.directory.writing(|| file.footer_checksum())?;
         file.directory.activity().count_written(len);
         Ok(Arc::new(file))

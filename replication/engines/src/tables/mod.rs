@@ -83,7 +83,11 @@ impl Lsm {
             // A killed process may have replaced the manifest without syncing its name.
             directory.sync()?;
             let named = BTreeSet::from_iter(runs.files().map(|file| file.info().number));
-            for number in directory.numbers()?.into_iter().filter(|number| !named.contains(number)) {
+            for number in directory
+                .numbers()?
+                .into_iter()
+                .filter(|number| !named.contains(number))
+            {
                 let path = directory.file_path(number);
                 fs::remove_file(&path).map_err(|error| io_error_at(&path, error))?;
             }
@@ -91,9 +95,18 @@ impl Lsm {
         let runs = loaded.unwrap_or_else(|| Runs::empty(&directory));
         let tree = Arc::new(Tree::new(directory, runs, file_bytes, is_read_only));
         let own = Arc::clone(&tree);
-        let spawn = || thread::Builder::new().name("compaction".to_owned()).spawn(move || compactor::run(&own));
+        let spawn = || {
+            thread::Builder::new()
+                .name("compaction".to_owned())
+                .spawn(move || compactor::run(&own))
+        };
         let compactor = (!is_read_only).then(spawn).transpose().map_err(io_error)?;
-        Ok(Self { tree, compactor, scrub: Mutex::default(), readers: OnceLock::new() })
+        Ok(Self {
+            tree,
+            compactor,
+            scrub: Mutex::default(),
+            readers: OnceLock::new(),
+        })
     }
 }
 
@@ -102,7 +115,10 @@ impl Engine for Lsm {
         self.tree.newest()
     }
 
-    fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<(), StorageError> {
+    fn commit(
+        &self,
+        write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
         let tree = &*self.tree;
         let commit_bytes = tree.commit_bytes();
         tree.await_compaction(|steps| {
@@ -126,7 +142,10 @@ impl Engine for Lsm {
 
     fn scrub(&self) -> Result<bool, StorageError> {
         self.tree.check()?;
-        self.scrub.lock().unwrap_or_else(PoisonError::into_inner).step(&self.tree)
+        self.scrub
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .step(&self.tree)
     }
 
     fn is_cold(&self) -> bool {
@@ -139,13 +158,20 @@ impl Engine for Lsm {
             for keys in std::iter::repeat_n(keys, READERS) {
                 // The read that needs the key reports an error, and does the work of a missing
                 // thread.
-                let read = move || keys.iter().for_each(|(runs, lookup)| _ = runs.look_up(&lookup));
-                _ = thread::Builder::new().name("prefetch".to_owned()).spawn(read);
+                let read = move || {
+                    keys.iter()
+                        .for_each(|(runs, lookup)| _ = runs.look_up(&lookup))
+                };
+                _ = thread::Builder::new()
+                    .name("prefetch".to_owned())
+                    .spawn(read);
             }
             readers
         });
         let runs = self.tree.newest();
-        let Some(lookup) = runs.announce(table, key) else { return };
+        let Some(lookup) = runs.announce(table, key) else {
+            return;
+        };
         let is_queued = readers.try_send((runs, lookup)).is_ok();
         self.tree.directory().activity().count_prefetch(is_queued);
     }

@@ -34,14 +34,22 @@ pub(super) struct Lookup {
 impl Prefetched {
     /// Registers and returns a lookup of `key`, which any thread may then [run](Lookup::run).
     pub(super) fn insert(&self, key: Slice, hash: u64) -> Arc<Lookup> {
-        let slots = self.0.get_or_init(|| (0..SLOTS).map(|_| Slot::default()).collect());
-        let lookup = Arc::new(Lookup { key, hash, result: OnceLock::new() });
+        let slots = self
+            .0
+            .get_or_init(|| (0..SLOTS).map(|_| Slot::default()).collect());
+        let lookup = Arc::new(Lookup {
+            key,
+            hash,
+            result: OnceLock::new(),
+        });
         *slot(slots, hash) = Some(Arc::clone(&lookup));
         lookup
     }
 
     pub(super) fn get(&self, key: &[u8], hash: u64) -> Option<Arc<Lookup>> {
-        slot(self.0.get()?, hash).clone().filter(|lookup| lookup.key == key)
+        slot(self.0.get()?, hash)
+            .clone()
+            .filter(|lookup| lookup.key == key)
     }
 }
 
@@ -54,14 +62,25 @@ impl Clone for Prefetched {
 }
 
 fn slot(slots: &[Slot], hash: u64) -> MutexGuard<'_, Option<Arc<Lookup>>> {
-    slots[hash as usize % SLOTS].lock().unwrap_or_else(PoisonError::into_inner)
+    slots[hash as usize % SLOTS]
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Lookup {
     /// Calls `find` unless another thread has done so, and returns the value of the key. The outer
     /// `None` means that the read has failed, or that the value is too long to keep.
-    pub(super) fn run<E>(&self, find: impl FnOnce(&[u8], u64) -> Result<Option<Bytes>, E>) -> Option<Option<Bytes>> {
-        let is_short = |value: &Option<Bytes>| value.as_ref().is_none_or(|value| value.len() <= VALUE_LEN_MAX);
-        self.result.get_or_init(|| find(&self.key, self.hash).ok().filter(is_short)).clone()
+    pub(super) fn run<E>(
+        &self,
+        find: impl FnOnce(&[u8], u64) -> Result<Option<Bytes>, E>,
+    ) -> Option<Option<Bytes>> {
+        let is_short = |value: &Option<Bytes>| {
+            value
+                .as_ref()
+                .is_none_or(|value| value.len() <= VALUE_LEN_MAX)
+        };
+        self.result
+            .get_or_init(|| find(&self.key, self.hash).ok().filter(is_short))
+            .clone()
     }
 }

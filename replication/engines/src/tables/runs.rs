@@ -41,7 +41,12 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn new(id: u64, files: Vec<Arc<SortedFile>>) -> Self {
-        Self { id, moved: Vec::new(), files, wasted: Arc::default() }
+        Self {
+            id,
+            moved: Vec::new(),
+            files,
+            wasted: Arc::default(),
+        }
     }
 
     /// The work of scans that merging this run with all newer ones would have saved, as a weight.
@@ -63,22 +68,38 @@ impl Run {
     ) -> Entries {
         let (lower, upper) = keys;
         let is_moved = !matches!(&lower, Bound::Included(key) | Bound::Excluded(key) if key[..] > self.moved[..]);
-        let lower = if is_moved { Bound::Excluded(self.moved[..].into()) } else { lower };
-        let (from_lower, to_upper) = ((lower, Bound::Unbounded), (Bound::Unbounded, upper));
+        let lower = if is_moved {
+            Bound::Excluded(self.moved[..].into())
+        } else {
+            lower
+        };
+        let from_lower = (lower, Bound::Unbounded);
+        let to_upper = (Bound::Unbounded, upper);
         let has = |keys: &(Bound<Slice>, Bound<Slice>), key: &[u8]| {
-            let keys = (keys.0.as_ref().map(|key| &key[..]), keys.1.as_ref().map(|key| &key[..]));
+            let keys = (
+                keys.0.as_ref().map(|key| &key[..]),
+                keys.1.as_ref().map(|key| &key[..]),
+            );
             RangeBounds::<[u8]>::contains(&keys, key)
         };
-        let start = self.files.partition_point(|file| !has(&from_lower, &file.info().keys.1));
-        let end = self.files.partition_point(|file| has(&to_upper, &file.info().keys.0));
+        let start = self
+            .files
+            .partition_point(|file| !has(&from_lower, &file.info().keys.1));
+        let end = self
+            .files
+            .partition_point(|file| has(&to_upper, &file.info().keys.0));
         let mut files = self.files[start..end.max(start)].to_vec();
-        let (near, far) = if is_reversed { (to_upper, from_lower) } else { (from_lower, to_upper) };
+        let (near, far) = if is_reversed {
+            (to_upper, from_lower)
+        } else {
+            (from_lower, to_upper)
+        };
         if is_reversed {
             files.reverse();
         }
-        let all = files
-            .into_iter()
-            .flat_map(move |file| open(&file).unwrap_or_else(|error| Box::new([Err(error)].into_iter())));
+        let all = files.into_iter().flat_map(move |file| {
+            open(&file).unwrap_or_else(|error| Box::new([Err(error)].into_iter()))
+        });
         let begun = all.skip_while(move |entry| matches!(entry, Ok((key, _)) if !has(&near, key)));
         Box::new(begun.take_while(move |entry| !matches!(entry, Ok((key, _)) if !has(&far, key))))
     }
@@ -119,36 +140,75 @@ impl Runs {
         let damaged = |what: &str| StorageError::Damaged(format!("{} {what}", path.display()));
         let bytes = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) if error.raw_os_error() == Some(libc::EIO) => return Err(damaged("cannot be read")),
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => {
+                return Err(damaged("cannot be read"));
+            }
             read => read.map_err(io_error)?,
         };
-        let intact = bytes.split_last_chunk().filter(|(bytes, sum)| crc32fast::hash(bytes).to_be_bytes() == **sum);
+        let intact = bytes
+            .split_last_chunk()
+            .filter(|(bytes, sum)| crc32fast::hash(bytes).to_be_bytes() == **sum);
         let (bytes, _) = intact.ok_or_else(|| damaged("does not match its checksum"))?;
-        if let Some((found, _)) = postcard::take_from_bytes::<u16>(bytes).ok().filter(|(found, _)| *found != FORMAT) {
-            return Err(StorageError::Version { found, known: FORMAT });
+        if let Some((found, _)) = postcard::take_from_bytes::<u16>(bytes)
+            .ok()
+            .filter(|(found, _)| *found != FORMAT)
+        {
+            return Err(StorageError::Version {
+                found,
+                known: FORMAT,
+            });
         }
-        let Manifest { live, runs, .. } = postcard::from_bytes(bytes).map_err(|_| damaged("cannot be parsed"))?;
+        let Manifest { live, runs, .. } =
+            postcard::from_bytes(bytes).map_err(|_| damaged("cannot be parsed"))?;
         let run = |(moved, files): (_, Vec<_>)| {
-            let files = files.into_iter().map(|info| Arc::new(SortedFile::new(directory, info)));
-            Run { moved, ..Run::new(directory.new_number(), files.collect()) }
+            let files = files
+                .into_iter()
+                .map(|info| Arc::new(SortedFile::new(directory, info)));
+            Run {
+                moved,
+                ..Run::new(directory.new_number(), files.collect())
+            }
         };
-        let runs = Self { runs: runs.into_iter().map(run).collect(), live, ..Self::empty(directory) };
-        let is_whole = |file: &&Arc<SortedFile>| fs::metadata(file.path()).is_ok_and(|it| it.len() == file.info().len);
+        let runs = Self {
+            runs: runs.into_iter().map(run).collect(),
+            live,
+            ..Self::empty(directory)
+        };
+        let is_whole = |file: &&Arc<SortedFile>| {
+            fs::metadata(file.path()).is_ok_and(|it| it.len() == file.info().len)
+        };
         if let Some(file) = runs.files().find(|file| !is_whole(file)) {
-            return Err(StorageError::Damaged(format!("{} is missing or has another length", file.path().display())));
+            return Err(StorageError::Damaged(format!(
+                "{} is missing or has another length",
+                file.path().display()
+            )));
         }
         Ok(Some(runs))
     }
 
     pub(super) fn empty(directory: &Arc<Directory>) -> Self {
-        Self { directory: Arc::clone(directory), runs: Vec::new(), live: None, prefetched: Prefetched::default() }
+        Self {
+            directory: Arc::clone(directory),
+            runs: Vec::new(),
+            live: None,
+            prefetched: Prefetched::default(),
+        }
     }
 
     /// Encodes the manifest, the file that lists the LSM tree's sorted runs and their files,
     /// followed by a CRC-32.
     pub(super) fn manifest(&self) -> Vec<u8> {
-        let run = |run: &Run| (run.moved.clone(), run.files.iter().map(|file| file.info().clone()).collect());
-        let manifest = Manifest { format: FORMAT, live: self.live.clone(), runs: self.runs.iter().map(run).collect() };
+        let run = |run: &Run| {
+            (
+                run.moved.clone(),
+                run.files.iter().map(|file| file.info().clone()).collect(),
+            )
+        };
+        let manifest = Manifest {
+            format: FORMAT,
+            live: self.live.clone(),
+            runs: self.runs.iter().map(run).collect(),
+        };
         let mut bytes = postcard::to_allocvec(&manifest).expect("a manifest can be encoded");
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
         bytes
@@ -171,7 +231,10 @@ impl Runs {
     pub(super) fn older_than(&self, ids: &[u64]) -> Self {
         let oldest = self.runs.iter().rposition(|run| ids.contains(&run.id));
         let runs = self.runs[oldest.map_or(0, |at| at + 1)..].to_vec();
-        Self { runs, ..Self::empty(&self.directory) }
+        Self {
+            runs,
+            ..Self::empty(&self.directory)
+        }
     }
 
     /// Whether `key`, which includes the id of its table, has a value.
@@ -201,10 +264,17 @@ impl Runs {
 
     /// Iterates over the files whose range of keys includes `key`, newest first.
     fn candidates(&self, key: &[u8]) -> impl Iterator<Item = &Arc<SortedFile>> {
-        self.runs.iter().filter(move |run| key > &run.moved[..]).filter_map(move |run| {
-            let at = run.files.partition_point(|file| &file.info().keys.1[..] < key);
-            run.files.get(at).filter(|file| &file.info().keys.0[..] <= key)
-        })
+        self.runs
+            .iter()
+            .filter(move |run| key > &run.moved[..])
+            .filter_map(move |run| {
+                let at = run
+                    .files
+                    .partition_point(|file| &file.info().keys.1[..] < key);
+                run.files
+                    .get(at)
+                    .filter(|file| &file.info().keys.0[..] <= key)
+            })
     }
 
     fn find(&self, key: &[u8], hash: u64) -> Result<Option<Bytes>, StorageError> {
@@ -230,11 +300,19 @@ impl Version for Runs {
     fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let key = prefixed(table, key);
         let hash = hash_of(&key);
-        let prefetched = self.prefetched.get(&key, hash).and_then(|lookup| self.look_up(&lookup));
+        let prefetched = self
+            .prefetched
+            .get(&key, hash)
+            .and_then(|lookup| self.look_up(&lookup));
         prefetched.map_or_else(|| self.timed_find(&key, hash), Ok)
     }
 
-    fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut Visit<'_>) -> Result<(), StorageError> {
+    fn scan(
+        &self,
+        table: TableId,
+        scan: Scan<'_>,
+        each: &mut Visit<'_>,
+    ) -> Result<(), StorageError> {
         let Scan { keys, is_reversed } = scan;
         let within = |bound: Bound<&[u8]>, end| match bound {
             Bound::Unbounded => end,
@@ -243,8 +321,13 @@ impl Version for Runs {
         let lower = within(keys.0, Bound::Included(prefixed(table, &[])));
         let upper = within(keys.1, Bound::Excluded(prefixed(table + 1, &[])));
         let of_run = |run: &Run| {
-            let mut start = if is_reversed { upper.clone() } else { lower.clone() };
-            if !is_reversed && matches!(&start, Bound::Included(key) | Bound::Excluded(key) if key[..] < run.moved[..])
+            let mut start = if is_reversed {
+                upper.clone()
+            } else {
+                lower.clone()
+            };
+            if !is_reversed
+                && matches!(&start, Bound::Included(key) | Bound::Excluded(key) if key[..] < run.moved[..])
             {
                 start = Bound::Excluded(run.moved[..].into());
             }
@@ -255,7 +338,9 @@ impl Version for Runs {
         while let Some((key, value)) = merged.next()? {
             if value.is_none() {
                 let weight = key.len() as u64 + ENTRY_OVERHEAD;
-                self.runs[merged.oldest_source].wasted.fetch_add(weight * SCAN_COST, Relaxed);
+                self.runs[merged.oldest_source]
+                    .wasted
+                    .fetch_add(weight * SCAN_COST, Relaxed);
             }
             if !each(&key[PREFIX_LEN..], value.as_deref()) {
                 break;
@@ -286,17 +371,28 @@ struct Head {
 
 impl Merged {
     pub(super) fn new(sources: Vec<Entries>, is_reversed: bool) -> Result<Self, StorageError> {
-        let mut merged =
-            Self { heads: BinaryHeap::with_capacity(sources.len()), sources, is_reversed, oldest_source: 0 };
+        let mut merged = Self {
+            heads: BinaryHeap::with_capacity(sources.len()),
+            sources,
+            is_reversed,
+            oldest_source: 0,
+        };
         (0..merged.sources.len()).try_for_each(|source| merged.advance(source))?;
         Ok(merged)
     }
 
     pub(super) fn next(&mut self) -> Result<Option<Entry>, StorageError> {
-        let Some(Head { entry, source, .. }) = self.heads.pop() else { return Ok(None) };
+        let Some(Head { entry, source, .. }) = self.heads.pop() else {
+            return Ok(None);
+        };
         self.advance(source)?;
         self.oldest_source = source;
-        while let Some(older) = self.heads.peek().filter(|head| head.entry.0 == entry.0).map(|head| head.source) {
+        while let Some(older) = self
+            .heads
+            .peek()
+            .filter(|head| head.entry.0 == entry.0)
+            .map(|head| head.source)
+        {
             self.heads.pop();
             self.advance(older)?;
             self.oldest_source = older;
@@ -306,7 +402,11 @@ impl Merged {
 
     fn advance(&mut self, source: usize) -> Result<(), StorageError> {
         let entry = self.sources[source].next().transpose()?;
-        self.heads.extend(entry.map(|entry| Head { entry, source, is_reversed: self.is_reversed }));
+        self.heads.extend(entry.map(|entry| Head {
+            entry,
+            source,
+            is_reversed: self.is_reversed,
+        }));
         Ok(())
     }
 }
@@ -314,7 +414,12 @@ impl Merged {
 impl Ord for Head {
     fn cmp(&self, other: &Self) -> Ordering {
         let by_key = self.entry.0[..].cmp(&other.entry.0[..]);
-        if self.is_reversed { by_key } else { by_key.reverse() }.then(other.source.cmp(&self.source))
+        if self.is_reversed {
+            by_key
+        } else {
+            by_key.reverse()
+        }
+        .then(other.source.cmp(&self.source))
     }
 }
 

@@ -90,7 +90,10 @@ impl Tree {
             file_bytes,
             updating: Mutex::default(),
             replaced: Mutex::default(),
-            progress: Mutex::new(Progress { is_compacting: !is_read_only, ..Progress::default() }),
+            progress: Mutex::new(Progress {
+                is_compacting: !is_read_only,
+                ..Progress::default()
+            }),
             changed: Condvar::new(),
             failure: OnceLock::new(),
             is_closing: AtomicBool::new(false),
@@ -148,11 +151,24 @@ impl Tree {
     }
 
     /// Writes the changes of a commit as a new run, and returns its size in bytes.
-    fn add_run(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<u64, StorageError> {
-        let mut batch =
-            NewRun { tree: self, file_bytes: self.file_bytes(), files: Vec::new(), writer: None, live: None };
+    fn add_run(
+        &self,
+        write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
+    ) -> Result<u64, StorageError> {
+        let mut batch = NewRun {
+            tree: self,
+            file_bytes: self.file_bytes(),
+            files: Vec::new(),
+            writer: None,
+            live: None,
+        };
         write(&mut batch)?;
-        let NewRun { mut files, writer, live, .. } = batch;
+        let NewRun {
+            mut files,
+            writer,
+            live,
+            ..
+        } = batch;
         files.extend(writer.map(FileWriter::finish).transpose()?);
         let bytes = files.iter().map(|file| file.info().len).sum();
 
@@ -162,11 +178,16 @@ impl Tree {
                 // A snapshot arrives in the order of its keys, and so needs no merge.
                 ([only], Some(first))
                     if runs.live.is_none()
-                        && only.files.iter().all(|file| file.info().keys.1 < first.info().keys.0) =>
+                        && only
+                            .files
+                            .iter()
+                            .all(|file| file.info().keys.1 < first.info().keys.0) =>
                 {
                     only.files.extend(files);
                 }
-                _ => runs.runs.insert(0, Run::new(self.directory.new_number(), files)),
+                _ => runs
+                    .runs
+                    .insert(0, Run::new(self.directory.new_number(), files)),
             }
             runs.live = live.or(runs.live.take());
         })?;
@@ -178,14 +199,17 @@ impl Tree {
     }
 
     pub(super) fn check(&self) -> Result<(), StorageError> {
-        self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
+        self.failure
+            .get()
+            .map_or(Ok(()), |error| Err(error.clone()))
     }
 
     /// Applies `change` to the sorted runs, and returns once the new manifest is durable.
     pub(super) fn update(&self, change: impl FnOnce(&mut Runs)) -> Result<(), StorageError> {
         let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
         self.check()?;
-        let (before, mut after) = (self.newest(), Runs::clone(&self.newest()));
+        let before = self.newest();
+        let mut after = Runs::clone(&self.newest());
         change(&mut after);
         let written = self.directory.put_manifest(&after.manifest());
         if let Err(StorageError::Full(_)) = written {
@@ -195,9 +219,15 @@ impl Tree {
         after.files().for_each(|file| file.set_obsolete(false));
         written.inspect_err(|error| _ = self.failure.set(error.clone()))?;
         let named = BTreeSet::from_iter(after.files().map(|file| file.info().number));
-        before.files().filter(|file| !named.contains(&file.info().number)).for_each(|file| file.set_obsolete(true));
+        before
+            .files()
+            .filter(|file| !named.contains(&file.info().number))
+            .for_each(|file| file.set_obsolete(true));
         *self.newest.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(after);
-        self.replaced.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&before));
+        self.replaced
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(Arc::downgrade(&before));
         Ok(())
     }
 
@@ -208,7 +238,8 @@ impl Tree {
         check: fn(&Self, &[u8]) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
-        self.check().and_then(|()| check(self, &self.newest().manifest()))
+        self.check()
+            .and_then(|()| check(self, &self.newest().manifest()))
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -229,8 +260,14 @@ impl Tree {
         let first = progress.steps;
         progress.is_awaited = true;
         self.changed.notify_all();
-        while progress.is_compacting && self.failure.get().is_none() && !is_enough(progress.steps - first) {
-            progress = self.changed.wait(progress).unwrap_or_else(PoisonError::into_inner);
+        while progress.is_compacting
+            && self.failure.get().is_none()
+            && !is_enough(progress.steps - first)
+        {
+            progress = self
+                .changed
+                .wait(progress)
+                .unwrap_or_else(PoisonError::into_inner);
         }
         progress.is_awaited = false;
     }
@@ -258,7 +295,10 @@ impl Tree {
             }
         });
         let is_idle = |progress: &mut Progress| !progress.has_news && !self.is_closing();
-        drop(self.changed.wait_timeout_while(self.progress(), PAUSE, is_idle));
+        drop(
+            self.changed
+                .wait_timeout_while(self.progress(), PAUSE, is_idle),
+        );
     }
 
     /// Records that the compaction has failed, so that nothing is written any more.
@@ -281,7 +321,11 @@ impl Tree {
             && !crowds_disk()
             && !self.is_closing()
         {
-            progress = self.changed.wait_timeout(progress, PAUSE).unwrap_or_else(PoisonError::into_inner).0;
+            progress = self
+                .changed
+                .wait_timeout(progress, PAUSE)
+                .unwrap_or_else(PoisonError::into_inner)
+                .0;
             progress.credit += CREDIT_PER_PAUSE;
         }
     }
@@ -302,7 +346,10 @@ impl Tree {
     /// Waits for at most `timeout` while `is_pending`, without asking the compaction for work.
     #[cfg(test)]
     pub(super) fn observe(&self, timeout: Duration, is_pending: impl Fn() -> bool) {
-        drop(self.changed.wait_timeout_while(self.progress(), timeout, |_| is_pending()));
+        drop(
+            self.changed
+                .wait_timeout_while(self.progress(), timeout, |_| is_pending()),
+        );
     }
 }
 
@@ -321,7 +368,11 @@ impl NewRun<'_> {
     fn purpose(&self) -> Purpose {
         let runs = self.tree.newest();
         let is_first_checkpoint = self.live.is_some() && runs.runs.is_empty();
-        if runs.live.is_some() || is_first_checkpoint { Purpose::Working } else { Purpose::Import }
+        if runs.live.is_some() || is_first_checkpoint {
+            Purpose::Working
+        } else {
+            Purpose::Import
+        }
     }
 }
 
@@ -332,8 +383,10 @@ impl Batch for NewRun<'_> {
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError> {
         for (key, value) in changes {
-            let mut writer =
-                self.writer.take().map_or_else(|| FileWriter::create(&self.tree.directory, self.purpose()), Ok)?;
+            let mut writer = self.writer.take().map_or_else(
+                || FileWriter::create(&self.tree.directory, self.purpose()),
+                Ok,
+            )?;
             writer.push((prefixed(table, &key), value.map(|value| value[..].into())))?;
             if writer.weight() < self.file_bytes {
                 self.writer = Some(writer);
@@ -345,8 +398,13 @@ impl Batch for NewRun<'_> {
     }
 
     fn retain(&mut self, tables: &[TableSize]) {
-        let weight = tables.iter().map(|table| table.bytes + table.len * (PREFIX_LEN as u64 + ENTRY_OVERHEAD)).sum();
-        let tables = BTreeSet::from_iter(tables.iter().map(|table| table.id)).into_iter().collect();
+        let weight = tables
+            .iter()
+            .map(|table| table.bytes + table.len * (PREFIX_LEN as u64 + ENTRY_OVERHEAD))
+            .sum();
+        let tables = BTreeSet::from_iter(tables.iter().map(|table| table.id))
+            .into_iter()
+            .collect();
         self.live = Some(Live { tables, weight });
     }
 }

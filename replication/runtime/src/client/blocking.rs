@@ -120,7 +120,11 @@ impl<S: Service> Client<S> {
     /// As for [`call`](Self::call), or if the key is invalid or was used for a different request.
     /// [`CallError::executed`] describes only this call. After one `Maybe`, a later `No` does not
     /// rule out that the earlier call was executed.
-    pub fn call_idempotent(&mut self, key: &str, request: &S::Request) -> Result<S::Reply, CallError> {
+    pub fn call_idempotent(
+        &mut self,
+        key: &str,
+        request: &S::Request,
+    ) -> Result<S::Reply, CallError> {
         let ticket = self.pipelined.submit_idempotent(key, request)?;
         self.pipelined.finish(ticket)
     }

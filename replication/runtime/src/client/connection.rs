@@ -9,7 +9,9 @@ use bytes::Bytes;
 use hovercraft_admin::BoxFuture;
 use hovercraft_admin::operator::Transport;
 use hovercraft_config::ClientOptions;
-use hovercraft_core::client::{CallError, CallErrorKind, Endpoint, EndpointOutput, LastError, Recipient};
+use hovercraft_core::client::{
+    CallError, CallErrorKind, Endpoint, EndpointOutput, LastError, Recipient,
+};
 use hovercraft_core::service::Interface;
 use hovercraft_platform::entropy;
 use r2p2::client::{Class, Completion, Event, NotExecuted, Outcome, SubmitError, Ticket};
@@ -61,23 +63,36 @@ impl Connection {
     /// Opens a socket and sends nothing yet.
     pub fn open(options: &ClientOptions) -> Result<Self, ConnectError> {
         let (key, protector) = ClientKey::load(options)?.unzip();
-        Ok(Self { key, ..Self::with_protector(options, protector)? })
+        Ok(Self {
+            key,
+            ..Self::with_protector(options, protector)?
+        })
     }
 
     /// Opens a socket for a client of `S`, and sends nothing yet.
     pub fn open_for<S: Interface>(options: &ClientOptions) -> Result<Self, ConnectError> {
-        Self::open(&options.with_interface::<S>().map_err(ConnectError::unsupported_type)?)
+        Self::open(
+            &options
+                .with_interface::<S>()
+                .map_err(ConnectError::unsupported_type)?,
+        )
     }
 
     /// Opens the client's socket, and sends nothing yet. Packets are encrypted and authenticated by
     /// `protector`, instead of with the client key in `options`.
-    pub fn with_protector(options: &ClientOptions, protector: Option<PacketProtector>) -> Result<Self, ConnectError> {
+    pub fn with_protector(
+        options: &ClientOptions,
+        protector: Option<PacketProtector>,
+    ) -> Result<Self, ConnectError> {
         let clock = Clock::new();
         let mut setup = Setup::new(clock);
         setup.set_spin(options.spin);
         let socket = options.socket()?;
-        let network_changes = NetworkChanges::new(options, &socket)
-            .map_err(|source| SetupError::System { what: "duplicate a socket", source })?;
+        let network_changes =
+            NetworkChanges::new(options, &socket).map_err(|source| SetupError::System {
+                what: "duplicate a socket",
+                source,
+            })?;
         assert_eq!(setup.add_socket(socket, SocketOptions::default()), SOCKET);
         Ok(Self {
             core: options.endpoint(options.seed.unwrap_or_else(entropy::draw)),
@@ -101,7 +116,12 @@ impl Connection {
 
     /// Queues an operation whose caller has already `waited` for a free slot. That time counts
     /// towards the operation's timeout, see [`Endpoint::submit_since`].
-    pub fn submit_after(&mut self, waited: Duration, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub fn submit_after(
+        &mut self,
+        waited: Duration,
+        class: Class,
+        body: Bytes,
+    ) -> Result<Ticket, SubmitError> {
         let now = self.clock.now();
         self.follow_key(now);
         let ticket = self.core.submit_since(now, now - waited, class, body)?;
@@ -154,10 +174,17 @@ impl Connection {
     /// The operation has ended without a reply.
     #[cold]
     pub fn result_of_cancelled(&self, outcome: Outcome, reason: &str) -> Result<Bytes, CallError> {
-        let is_cancelled = matches!(outcome, Outcome::Unknown | Outcome::NotExecuted(NotExecuted::NeverSent));
+        let is_cancelled = matches!(
+            outcome,
+            Outcome::Unknown | Outcome::NotExecuted(NotExecuted::NeverSent)
+        );
         self.result(outcome).map_err(|error| {
             if is_cancelled {
-                CallError::new(CallErrorKind::Cancelled, error.executed(), reason.to_owned())
+                CallError::new(
+                    CallErrorKind::Cancelled,
+                    error.executed(),
+                    reason.to_owned(),
+                )
             } else {
                 error
             }
@@ -174,7 +201,13 @@ impl Connection {
             if !self.completed.is_empty() || self.clock.now() >= end {
                 return Ok(std::mem::take(&mut self.completed));
             }
-            if !more && self.datapath.inner_mut().wait(Some(end.min(self.timeout)))? == Wake::Woken {
+            if !more
+                && self
+                    .datapath
+                    .inner_mut()
+                    .wait(Some(end.min(self.timeout)))?
+                    == Wake::Woken
+            {
                 return self.poll();
             }
         }
@@ -203,7 +236,12 @@ impl Connection {
             if is_woken || self.clock.now() >= end {
                 return Ok(None);
             }
-            is_woken = !more && self.datapath.inner_mut().wait(Some(end.min(self.timeout)))? == Wake::Woken;
+            is_woken = !more
+                && self
+                    .datapath
+                    .inner_mut()
+                    .wait(Some(end.min(self.timeout)))?
+                    == Wake::Woken;
         }
     }
 
@@ -288,26 +326,43 @@ impl Connection {
     /// # Errors
     /// If the datapath has no descriptor. The built-in datapaths always have one.
     pub fn socket(&self) -> io::Result<BorrowedFd<'_>> {
-        const WHY: &str = "the datapath has no descriptor for an event loop; set datapath = \"auto\" for this client";
-        self.datapath.inner().descriptor(SOCKET).ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, WHY))
+        const WHY: &str = "the datapath has no descriptor for an event loop; set datapath = \
+                           \"auto\" for this client";
+        self.datapath
+            .inner()
+            .descriptor(SOCKET)
+            .ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, WHY))
     }
 
     /// Time after which a caller with its own event loop must call `poll`, even if nothing has
     /// arrived.
     pub fn poll_after(&self) -> Duration {
-        if self.completed.is_empty() { self.timeout.since(self.clock.now()) } else { Duration::ZERO }
+        if self.completed.is_empty() {
+            self.timeout.since(self.clock.now())
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Receives and sends once. Returns whether more datagrams may be waiting.
     fn turn(&mut self) -> io::Result<bool> {
         // The request leaves one system call earlier. The next turn reads whatever else has
         // arrived.
-        let budget = if self.expects_nothing && self.clock.now() < self.timeout { 0 } else { RECEIVE_BUDGET };
+        let budget = if self.expects_nothing && self.clock.now() < self.timeout {
+            0
+        } else {
+            RECEIVE_BUDGET
+        };
         let taken = self.datapath.receive(SOCKET, budget, &mut self.received)?;
         let more = taken >= RECEIVE_BUDGET;
         let now = self.received.read_at().unwrap_or_else(|| self.clock.now());
         for received in self.received.iter() {
-            self.core.handle_waiting_datagram(now, received.arrived.unwrap_or(now), received.from, received.bytes);
+            self.core.handle_waiting_datagram(
+                now,
+                received.arrived.unwrap_or(now),
+                received.from,
+                received.bytes,
+            );
         }
         self.received.clear();
         // Handle timeouts only after all received datagrams, so that a reply that has already
@@ -319,7 +374,9 @@ impl Connection {
             && let Some(protector) = self.datapath.protector_mut()
         {
             protector.set_frontend(frontend);
-            self.key.iter_mut().for_each(|key| key.set_frontend(frontend));
+            self.key
+                .iter_mut()
+                .for_each(|key| key.set_frontend(frontend));
         }
         self.drain(now)?;
         Ok(more)
@@ -328,7 +385,10 @@ impl Connection {
     /// Checks whether the client's key has expired or its file was replaced, and switches to a new
     /// key when that takes effect.
     fn follow_key(&mut self, now: Instant) {
-        if let Some(new) = self.key.as_mut().and_then(|key| key.follow(now, &mut self.core))
+        if let Some(new) = self
+            .key
+            .as_mut()
+            .and_then(|key| key.follow(now, &mut self.core))
             && let Some(protector) = self.datapath.protector_mut()
         {
             *protector = new;
@@ -341,10 +401,17 @@ impl Connection {
         self.follow_key(now);
         loop {
             match self.core.poll_output(now) {
-                EndpointOutput::Transmit { to: Recipient::Group, packet } => {
-                    self.transmit.push_many(SOCKET, self.core.group().addresses(), packet);
+                EndpointOutput::Transmit {
+                    to: Recipient::Group,
+                    packet,
+                } => {
+                    self.transmit
+                        .push_many(SOCKET, self.core.group().addresses(), packet);
                 }
-                EndpointOutput::Transmit { to: Recipient::Address(address), packet } => {
+                EndpointOutput::Transmit {
+                    to: Recipient::Address(address),
+                    packet,
+                } => {
                     self.transmit.push(SOCKET, address, packet);
                 }
                 EndpointOutput::Done(completion) => {

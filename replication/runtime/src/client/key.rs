@@ -33,12 +33,28 @@ pub(super) struct ClientKey {
 impl ClientKey {
     /// Reads the key file. Returns the key with a packet protector for it, or `None` if packets are
     /// not authenticated.
-    pub(super) fn load(options: &ClientOptions) -> Result<Option<(Self, PacketProtector)>, KeyError> {
-        let Some((watch, keys)) = KeyWatch::load(&options.keys)? else { return Ok(None) };
-        let (frontend, keeps_session) = (options.frontend_address(), options.keeps_session);
+    pub(super) fn load(
+        options: &ClientOptions,
+    ) -> Result<Option<(Self, PacketProtector)>, KeyError> {
+        let Some((watch, keys)) = KeyWatch::load(&options.keys)? else {
+            return Ok(None);
+        };
+        let frontend = options.frontend_address();
+        let keeps_session = options.keeps_session;
         let protector = PacketProtector::new(keys.client(frontend)?);
-        let (next, change, next_look) = (None, KeyChange::default(), Instant::ZERO);
-        let key = Self { watch, keys, next, change, has_expired: false, keeps_session, frontend, next_look };
+        let next = None;
+        let change = KeyChange::default();
+        let next_look = Instant::ZERO;
+        let key = Self {
+            watch,
+            keys,
+            next,
+            change,
+            has_expired: false,
+            keeps_session,
+            frontend,
+            next_look,
+        };
         key.warn();
         Ok(Some((key, protector)))
     }
@@ -88,12 +104,19 @@ impl ClientKey {
     /// session or operations in flight still need the old keys.
     fn change(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
         let owns_session = self.next.as_ref()?.client_number() == self.keys.client_number();
-        if !owns_session && !self.has_expired && !self.change.is_drained(now, core, self.keeps_session) {
+        if !owns_session
+            && !self.has_expired
+            && !self.change.is_drained(now, core, self.keeps_session)
+        {
             return None;
         }
-        (self.keys, self.change, self.has_expired) = (self.next.take()?, KeyChange::default(), false);
+        (self.keys, self.change, self.has_expired) =
+            (self.next.take()?, KeyChange::default(), false);
         core.end_key_change(owns_session);
         // If the key has expired since it was read, the next look notices that.
-        self.keys.client(self.frontend).ok().map(PacketProtector::new)
+        self.keys
+            .client(self.frontend)
+            .ok()
+            .map(PacketProtector::new)
     }
 }

@@ -52,8 +52,8 @@ pub fn encode_idempotent<S: Service>(key: &str, request: &S::Request) -> Result<
 pub fn decode_reply<S: Interface>(reply: Bytes) -> Result<S::Reply, CallError> {
     S::decode_reply(reply).map_err(|error| {
         let reason = format!(
-            "this client cannot decode the reply: {error}; check that the client and the nodes have the same version \
-             of the service"
+            "this client cannot decode the reply: {error}; check that the client and the nodes \
+             have the same version of the service"
         );
         CallError::new(CallErrorKind::InvalidReply, Executed::Yes, reason)
     })

@@ -35,11 +35,20 @@ pub(super) struct NetworkChanges {
 impl NetworkChanges {
     pub(super) fn new(options: &ClientOptions, socket: &UdpSocket) -> io::Result<Self> {
         let names = options.names.clone();
-        let fixed =
-            options.nodes.iter().filter(|(node, _)| names.discovery.is_none() && names.of_node(*node).is_none());
+        let fixed = options
+            .nodes
+            .iter()
+            .filter(|(node, _)| names.discovery.is_none() && names.of_node(*node).is_none());
         let fixed = fixed.map(|(_, at)| *at).collect();
         let attachment = Attachment::new(&options.group, socket, Some(options.ttl))?;
-        Ok(Self { names, fixed, attachment, look_up: None, timeouts: 0, next: Instant::ZERO })
+        Ok(Self {
+            names,
+            fixed,
+            attachment,
+            look_up: None,
+            timeouts: 0,
+            next: Instant::ZERO,
+        })
     }
 
     /// Tells the client core about new addresses of nodes. Returns the address of the gateway or
@@ -49,22 +58,37 @@ impl NetworkChanges {
         if now >= self.next && (has_timed_out || !core.core().unreached().is_empty()) {
             (self.next, self.timeouts) = (now + INTERVAL, core.counters().timeouts);
             self.attachment.iter_mut().for_each(Attachment::renew);
-            if has_timed_out && self.look_up.is_none() && !(self.names.is_empty() && core.member_names().is_empty()) {
+            if has_timed_out
+                && self.look_up.is_none()
+                && !(self.names.is_empty() && core.member_names().is_empty())
+            {
                 let members = self.names.others(core.member_names());
-                let (names, mut seeds) = (self.names.clone(), self.fixed.clone());
+                let names = self.names.clone();
+                let mut seeds = self.fixed.clone();
                 let work = move || {
                     let found = names.look_up();
                     seeds.extend(found.nodes.values().flatten().map(|of| of.requests));
                     seeds.extend(names.discover().unwrap_or_default());
-                    seeds.extend(members.iter().flat_map(|name| host::look_up_all(name).unwrap_or_default()));
+                    seeds.extend(
+                        members
+                            .iter()
+                            .flat_map(|name| host::look_up_all(name).unwrap_or_default()),
+                    );
                     seeds.sort();
                     seeds.dedup();
                     (seeds, found.gateway.or(found.router))
                 };
-                self.look_up = thread::Builder::new().name("names".to_owned()).spawn(work).ok();
+                self.look_up = thread::Builder::new()
+                    .name("names".to_owned())
+                    .spawn(work)
+                    .ok();
             }
         }
-        let (seeds, frontend) = self.look_up.take_if(|thread| thread.is_finished())?.join().ok()?;
+        let (seeds, frontend) = self
+            .look_up
+            .take_if(|thread| thread.is_finished())?
+            .join()
+            .ok()?;
         core.set_seeds(seeds);
         frontend.inspect(|at| core.set_frontend(*at))
     }

@@ -75,7 +75,11 @@ impl<S: Interface> PipelinedClient<S> {
     /// If the key file cannot be used, no socket can send to the cluster, or the encoding does not
     /// support a type of `S`.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        Ok(Self { connection: Connection::open_for::<S>(options)?, cancelled: BTreeSet::new(), interface: PhantomData })
+        Ok(Self {
+            connection: Connection::open_for::<S>(options)?,
+            cancelled: BTreeSet::new(),
+            interface: PhantomData,
+        })
     }
 
     /// Queues an operation. Exactly one completion will have the returned ticket.
@@ -86,7 +90,9 @@ impl<S: Interface> PipelinedClient<S> {
     /// [`RequestTooLarge`](super::CallErrorKind::RequestTooLarge). The operation is not executed,
     /// and gets no completion.
     pub fn submit(&mut self, request: &S::Request) -> Result<Ticket, CallError> {
-        Ok(self.connection.submit(S::classify(request), S::encode_request(request))?)
+        Ok(self
+            .connection
+            .submit(S::classify(request), S::encode_request(request))?)
     }
 
     /// Cancels an operation, and returns whether it was still in flight. It then completes as
@@ -116,20 +122,30 @@ impl<S: Interface> PipelinedClient<S> {
     /// Waits until the only operation in flight has ended.
     pub(super) fn finish(&mut self, ticket: Ticket) -> Result<S::Reply, CallError> {
         let outcome_in = |completed: Vec<r2p2::client::Completion>| {
-            completed.into_iter().find(|completion| completion.ticket == ticket).map(|completion| completion.outcome)
+            completed
+                .into_iter()
+                .find(|completion| completion.ticket == ticket)
+                .map(|completion| completion.outcome)
         };
         loop {
             // The core ends every operation by itself, so the timeout of a single wait does not
             // matter.
             match self.connection.wait(Duration::from_secs(60)) {
                 Ok(completed) => {
-                    let Some(outcome) = outcome_in(completed) else { continue };
+                    let Some(outcome) = outcome_in(completed) else {
+                        continue;
+                    };
                     return self.connection.result(outcome).and_then(decode_reply::<S>);
                 }
                 Err(error) => {
-                    let Some(outcome) = outcome_in(self.connection.give_up([ticket])) else { continue };
+                    let Some(outcome) = outcome_in(self.connection.give_up([ticket])) else {
+                        continue;
+                    };
                     let reason = format!("the client's socket has failed: {error}");
-                    return self.connection.result_of_cancelled(outcome, &reason).and_then(decode_reply::<S>);
+                    return self
+                        .connection
+                        .result_of_cancelled(outcome, &reason)
+                        .and_then(decode_reply::<S>);
                 }
             }
         }
@@ -137,13 +153,27 @@ impl<S: Interface> PipelinedClient<S> {
 
     /// Converts the transport's completions to those of the application.
     fn decode(&mut self, completed: Vec<r2p2::client::Completion>) -> Vec<Completion<S::Reply>> {
-        let decode = |r2p2::client::Completion { ticket, outcome, from, attempts, submitted, .. }| {
+        let decode = |r2p2::client::Completion {
+                          ticket,
+                          outcome,
+                          from,
+                          attempts,
+                          submitted,
+                          ..
+                      }| {
             let result = if !self.cancelled.is_empty() && self.cancelled.remove(&ticket) {
-                self.connection.result_of_cancelled(outcome, "the caller has cancelled it")
+                self.connection
+                    .result_of_cancelled(outcome, "the caller has cancelled it")
             } else {
                 self.connection.result(outcome)
             };
-            Completion { ticket, result: result.and_then(decode_reply::<S>), from, attempts, submitted }
+            Completion {
+                ticket,
+                result: result.and_then(decode_reply::<S>),
+                from,
+                attempts,
+                submitted,
+            }
         };
         completed.into_iter().map(decode).collect()
     }
@@ -282,8 +312,15 @@ impl<S: Service> PipelinedClient<S> {
     ///
     /// # Errors
     /// As for [`submit`](Self::submit), or if the key is invalid.
-    pub fn submit_idempotent(&mut self, key: &str, request: &S::Request) -> Result<Ticket, CallError> {
-        Ok(self.connection.submit(<S as Service>::classify(request), encode_idempotent::<S>(key, request)?)?)
+    pub fn submit_idempotent(
+        &mut self,
+        key: &str,
+        request: &S::Request,
+    ) -> Result<Ticket, CallError> {
+        Ok(self.connection.submit(
+            <S as Service>::classify(request),
+            encode_idempotent::<S>(key, request)?,
+        )?)
     }
 }
 
@@ -294,6 +331,8 @@ impl PipelinedClient<Bytes> {
     /// # Errors
     /// As for [`submit`](Self::submit).
     pub fn submit_as(&mut self, class: Class, request: &[u8]) -> Result<Ticket, CallError> {
-        Ok(self.connection.submit(class, Bytes::copy_from_slice(request))?)
+        Ok(self
+            .connection
+            .submit(class, Bytes::copy_from_slice(request))?)
     }
 }

@@ -12,8 +12,9 @@ use hovercraft_config::keys::KeyError;
 use r2p2::Address;
 
 pub use counters::{
-    AdminCounters, DiskCounters, DiskGauges, LoopCounters, ProcessCounters, ProcessGauges, QueueCounters, QueueGauges,
-    SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
+    AdminCounters, DiskCounters, DiskGauges, LoopCounters, ProcessCounters, ProcessGauges,
+    QueueCounters, QueueGauges, SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges,
+    TableCounters, WatchCounters,
 };
 
 /// Prefixes the name of each counter or gauge in `values` with its component, as `part.name`.
@@ -30,8 +31,8 @@ pub fn of_part(
 pub enum MetricsError {
     /// The server cannot listen at the address.
     #[error(
-        "`metrics`: cannot listen at {address}: {source}; check that this machine has that address (`ip addr`) and \
-         that no other program uses the port (`ss -tlnp`)"
+        "`metrics`: cannot listen at {address}: {source}; check that this machine has that \
+         address (`ip addr`) and that no other program uses the port (`ss -tlnp`)"
     )]
     Listen {
         /// The address at which the server should listen.

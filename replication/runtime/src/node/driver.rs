@@ -76,19 +76,56 @@ impl Driver {
     ///
     /// # Errors
     /// The error says why the node cannot start, and what to do about it.
-    pub fn new(parts: Parts, startup: Startup, store: Option<(DiskStorage, Stored)>) -> Result<Self, StartError> {
-        let Parts { config, service, versions, stamp, mut endpoint, publisher, local, stopper, process_counters } =
-            parts;
+    pub fn new(
+        parts: Parts,
+        startup: Startup,
+        store: Option<(DiskStorage, Stored)>,
+    ) -> Result<Self, StartError> {
+        let Parts {
+            config,
+            service,
+            versions,
+            stamp,
+            mut endpoint,
+            publisher,
+            local,
+            stopper,
+            process_counters,
+        } = parts;
         let member = startup.identity.member;
         let boot_id = startup.identity.boot_id;
 
         let (data, journal) = data::load(&config, member.node(), store)?;
         stamp.iter().for_each(Stamp::write);
 
-        let tables = data.2.as_ref().map(|(_, tables)| Arc::clone(tables.activity()));
-        let group = Group::start(&config, startup, data, (service, versions, stamp), publisher, local, &mut endpoint)?;
-        let process = Process::start(endpoint, &config, member, boot_id, journal, tables, process_counters)?;
-        Ok(Self { process, group, stopper, phase: Phase::Running })
+        let tables = data
+            .2
+            .as_ref()
+            .map(|(_, tables)| Arc::clone(tables.activity()));
+        let group = Group::start(
+            &config,
+            startup,
+            data,
+            (service, versions, stamp),
+            publisher,
+            local,
+            &mut endpoint,
+        )?;
+        let process = Process::start(
+            endpoint,
+            &config,
+            member,
+            boot_id,
+            journal,
+            tables,
+            process_counters,
+        )?;
+        Ok(Self {
+            process,
+            group,
+            stopper,
+            phase: Phase::Running,
+        })
     }
 
     /// Runs until the node is asked to stop or fails.
@@ -104,13 +141,19 @@ impl Driver {
 
     fn turns(&mut self) -> Result<(), RunError> {
         while !self.may_stop()? {
-            let (process, group) = (&mut self.process, &mut self.group);
+            let process = &mut self.process;
+            let group = &mut self.group;
             // Poll process exits before reading the sockets, but deliver them after the packets.
             // This way, everything that a process sent is handled before its exit.
             let ended = process.ended_peers();
             let unread = process.receive(!ended.is_empty(), !group.is_leader())?;
             let began = process.received_at();
-            group.deliver(began, process.client_datagrams(), process.peer_datagrams(), ended);
+            group.deliver(
+                began,
+                process.client_datagrams(),
+                process.peer_datagrams(),
+                ended,
+            );
             let now = group.advance(began, process)?;
 
             let sleeps = !unread.from_clients && !unread.from_peers && group.may_sleep();

@@ -61,7 +61,10 @@ pub enum StartError {
     #[error(transparent)]
     Data(#[from] DataIncompatibility),
     /// The program has changed since the last start, and cannot load the node's snapshot.
-    #[error("cannot restore the service from a snapshot: {0}. No file was changed; start the previous program again")]
+    #[error(
+        "cannot restore the service from a snapshot: {0}. No file was changed; start the previous \
+         program again"
+    )]
     Restore(RestoreError),
     /// The sockets cannot be configured.
     #[error(transparent)]
@@ -72,8 +75,8 @@ pub enum StartError {
     /// The node's data is damaged, and the configuration names no other node from which it could
     /// get a fresh copy.
     #[error(
-        "the stored data is damaged: {0}. The configuration names no other node from which this one could get the \
-         data. Repair the disk, or restore a backup"
+        "the stored data is damaged: {0}. The configuration names no other node from which this \
+         one could get the data. Repair the disk, or restore a backup"
     )]
     DamagedAlone(String),
     /// The data directory was empty, but data appeared in it while the node was waiting. The next
@@ -137,10 +140,16 @@ pub enum RunError {
     #[error(transparent)]
     Stopped(#[from] StopReason),
     /// The node can no longer send or receive.
-    #[error("the node's sockets have failed: {0}; either the system is out of resources or this is a bug")]
+    #[error(
+        "the node's sockets have failed: {0}; either the system is out of resources or this is a \
+         bug"
+    )]
     Sockets(#[source] io::Error),
     /// A thread panicked, which is a bug.
-    #[error("the {thread} thread of node {node} panicked; please report this bug with the message on standard error")]
+    #[error(
+        "the {thread} thread of node {node} panicked; please report this bug with the message on \
+         standard error"
+    )]
     Panicked {
         /// The node whose thread panicked.
         node: NodeId,
@@ -193,15 +202,33 @@ mod tests {
     #[test]
     fn a_snapshot_of_a_later_program_is_an_incompatibility_and_a_damaged_one_is_not() {
         for (error, is_incompatible) in [
-            (RestoreError::from(Incompatibility::TooOld { has: 1, needed: 2 }), true),
-            (SnapshotError::Version { found: 9, expected: 7 }.into(), true),
+            (
+                RestoreError::from(Incompatibility::TooOld { has: 1, needed: 2 }),
+                true,
+            ),
+            (
+                SnapshotError::Version {
+                    found: 9,
+                    expected: 7,
+                }
+                .into(),
+                true,
+            ),
             (StorageError::Version { found: 2, known: 1 }.into(), true),
             (StorageError::Damaged("a page".into()).into(), false),
             (SnapshotError::Truncated.into(), false),
             (RestoreError::Read("no access".into()), false),
         ] {
-            assert_eq!(StartError::Restore(error.clone()).is_incompatible(), is_incompatible, "{error}");
-            assert_eq!(RunError::Restore(error.clone()).is_incompatible(), is_incompatible, "{error}");
+            assert_eq!(
+                StartError::Restore(error.clone()).is_incompatible(),
+                is_incompatible,
+                "{error}"
+            );
+            assert_eq!(
+                RunError::Restore(error.clone()).is_incompatible(),
+                is_incompatible,
+                "{error}"
+            );
         }
     }
 }

@@ -34,9 +34,17 @@ impl Failure {
         if !self.has_failed.load(Ordering::Acquire) {
             return Ok(());
         }
-        let panicked =
-            || StorageError::Io(format!("the {thread} thread panicked; its message is on standard error").into());
-        Err(self.error.lock().unwrap_or_else(PoisonError::into_inner).take().unwrap_or_else(panicked))
+        let panicked = || {
+            StorageError::Io(
+                format!("the {thread} thread panicked; its message is on standard error").into(),
+            )
+        };
+        Err(self
+            .error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
+            .unwrap_or_else(panicked))
     }
 }
 

@@ -14,9 +14,10 @@ pub enum DataIncompatibility {
     /// The program is compatible with the latest version of the service, but not with an earlier
     /// one that the node has to execute first.
     #[error(
-        "the node has no snapshot of version {latest} yet, and must first execute its log with version {earlier}. \
-         Run it with the previous program until `hovercraft cluster upgrade` shows that no member needs version \
-         {earlier}. This program cannot execute that version: {incompatibility}"
+        "the node has no snapshot of version {latest} yet, and must first execute its log with \
+         version {earlier}. Run it with the previous program until `hovercraft cluster upgrade` \
+         shows that no member needs version {earlier}. This program cannot execute that version: \
+         {incompatibility}"
     )]
     Earlier {
         /// The latest version of the service that the node's stored data contains.
@@ -32,15 +33,19 @@ impl DataIncompatibility {
     /// Checks that this program, which supports `versions`, can execute every service version
     /// recorded in the node's data. `stored` lists the recorded versions, with the latest one last.
     pub fn find(versions: &Versions, stored: &[Arc<Descriptor>]) -> Result<(), Self> {
-        let Some((latest, earlier)) = stored.split_last() else { return Ok(()) };
+        let Some((latest, earlier)) = stored.split_last() else {
+            return Ok(());
+        };
         versions.check(latest).map_err(Self::Latest)?;
         earlier.iter().try_for_each(|earlier| {
             let numbers = (latest.version(), earlier.version());
-            versions.check(earlier).map_err(|incompatibility| Self::Earlier {
-                latest: numbers.0,
-                earlier: numbers.1,
-                incompatibility,
-            })
+            versions
+                .check(earlier)
+                .map_err(|incompatibility| Self::Earlier {
+                    latest: numbers.0,
+                    earlier: numbers.1,
+                    incompatibility,
+                })
         })?;
         versions.check_log(stored).map_err(Self::Latest)
     }

@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::Position;
-use hovercraft_core::applier::{Applier, LocalAnswer, LocalQuery, LocalReadError, LocalReadId, Unavailable};
+use hovercraft_core::applier::{
+    Applier, LocalAnswer, LocalQuery, LocalReadError, LocalReadId, Unavailable,
+};
 use hovercraft_core::client::CallError;
 use hovercraft_core::node::{LocalRead, Node, StatusReport};
 use hovercraft_core::service::Metrics;
@@ -81,7 +83,10 @@ enum Answer {
 }
 
 enum Call {
-    Waiting { is_for_status: bool, waker: Option<task::Waker> },
+    Waiting {
+        is_for_status: bool,
+        waker: Option<task::Waker>,
+    },
     Done(Result<Answer, LocalReadError>),
 }
 
@@ -98,7 +103,10 @@ impl LocalReplica {
     /// If the replica cannot be read, does not reach the position within the client timeout, or the
     /// request fails.
     pub async fn read(&self, request: Bytes, after: Position) -> Result<Bytes, CallError> {
-        let question = Question::Service(Submitted { query: LocalQuery::Request(request), after });
+        let question = Question::Service(Submitted {
+            query: LocalQuery::Request(request),
+            after,
+        });
         match self.call(question).await? {
             Answer::Service(LocalAnswer::Reply(reply)) => Ok(reply),
             _ => unreachable!("a request is answered with a reply"),
@@ -118,7 +126,10 @@ impl LocalReplica {
     /// # Errors
     /// If the replica cannot be read, or the service is busy, panics or produces invalid metrics.
     pub async fn service_metrics(&self) -> Result<Metrics, LocalReadError> {
-        let question = Question::Service(Submitted { query: LocalQuery::Metrics, after: Position::default() });
+        let question = Question::Service(Submitted {
+            query: LocalQuery::Metrics,
+            after: Position::default(),
+        });
         match self.call(question).await? {
             Answer::Service(LocalAnswer::Metrics(metrics)) => Ok(*metrics),
             _ => unreachable!("a query for metrics is answered with metrics"),
@@ -167,7 +178,13 @@ impl LocalReplica {
 
         let id = LocalReadId(state.next_id);
         state.next_id += 1;
-        state.calls.insert(id, Call::Waiting { is_for_status: matches!(question, Question::Status), waker: None });
+        state.calls.insert(
+            id,
+            Call::Waiting {
+                is_for_status: matches!(question, Question::Status),
+                waker: None,
+            },
+        );
         match question {
             Question::Service(read) => _ = state.inbox.submitted.insert(id, read),
             Question::Status => state.inbox.wants_status = true,
@@ -183,7 +200,10 @@ impl LocalReplica {
         let mut state = self.lock();
         state.network = Some(network);
         state.inbox = Inbox::default();
-        Attachment { replica: self.clone(), timeout }
+        Attachment {
+            replica: self.clone(),
+            timeout,
+        }
     }
 
     /// Hands the results of the local reads that `applier` has finished to their callers.
@@ -200,11 +220,20 @@ impl LocalReplica {
         let mut wakers = Vec::new();
         for reply in applier.take_local_replies() {
             state.inbox.finished.push(reply.id);
-            wakers.extend(state.calls.get_mut(&reply.id).and_then(|call| call.end(reply.result.map(Answer::Service))));
+            wakers.extend(
+                state
+                    .calls
+                    .get_mut(&reply.id)
+                    .and_then(|call| call.end(reply.result.map(Answer::Service))),
+            );
         }
 
         // The freed slots are urgent only if another read may be waiting for one.
-        if state.calls.values().any(|call| matches!(call, Call::Waiting { .. })) {
+        if state
+            .calls
+            .values()
+            .any(|call| matches!(call, Call::Waiting { .. }))
+        {
             self.wake_network(state);
         } else {
             self.0.has_events.store(true, Ordering::Release);
@@ -236,7 +265,9 @@ impl fmt::Debug for LocalReplica {
 impl Call {
     /// Stores the result, unless the call already has one. Returns the waker of its caller.
     fn end(&mut self, result: Result<Answer, LocalReadError>) -> Option<task::Waker> {
-        let Self::Waiting { waker, .. } = self else { return None };
+        let Self::Waiting { waker, .. } = self else {
+            return None;
+        };
         let waker = waker.take();
         *self = Self::Done(result);
         waker
@@ -267,7 +298,13 @@ impl Drop for Pending<'_> {
     fn drop(&mut self) {
         let mut state = self.replica.lock();
         let call = state.calls.remove(&self.id);
-        let is_unanswered_read = matches!(call, Some(Call::Waiting { is_for_status: false, .. }));
+        let is_unanswered_read = matches!(
+            call,
+            Some(Call::Waiting {
+                is_for_status: false,
+                ..
+            })
+        );
         if is_unanswered_read && state.inbox.submitted.remove(&self.id).is_none() {
             // The core learns of this before the next read, so the thread need not wake up now.
             state.inbox.cancelled.insert(self.id);
@@ -307,15 +344,32 @@ impl Attachment {
             node.handle_local_read_finished(now, id);
         }
         for (id, Submitted { query, after }) in inbox.submitted {
-            let timeout = if query == LocalQuery::Metrics { METRICS_TIMEOUT } else { self.timeout };
-            node.read_locally(now, LocalRead { id, query, after, deadline: now + timeout });
+            let timeout = if query == LocalQuery::Metrics {
+                METRICS_TIMEOUT
+            } else {
+                self.timeout
+            };
+            node.read_locally(
+                now,
+                LocalRead {
+                    id,
+                    query,
+                    after,
+                    deadline: now + timeout,
+                },
+            );
         }
         inbox.wants_status
     }
 
     /// Ends the read `id` with `error`, unless it has already ended.
     pub(super) fn fail(&self, id: LocalReadId, error: LocalReadError) {
-        let waker = self.replica.lock().calls.get_mut(&id).and_then(|call| call.end(Err(error)));
+        let waker = self
+            .replica
+            .lock()
+            .calls
+            .get_mut(&id)
+            .and_then(|call| call.end(Err(error)));
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -324,9 +378,18 @@ impl Attachment {
     /// Answers all calls that wait for the node's status.
     pub(super) fn answer_status(&self, status: &StatusReport) {
         let mut state = self.replica.lock();
-        let waiting = state.calls.values_mut().filter(|call| matches!(call, Call::Waiting { is_for_status: true, .. }));
-        let wakers: Vec<_> =
-            waiting.filter_map(|call| call.end(Ok(Answer::Status(Box::new(status.clone()))))).collect();
+        let waiting = state.calls.values_mut().filter(|call| {
+            matches!(
+                call,
+                Call::Waiting {
+                    is_for_status: true,
+                    ..
+                }
+            )
+        });
+        let wakers: Vec<_> = waiting
+            .filter_map(|call| call.end(Ok(Answer::Status(Box::new(status.clone())))))
+            .collect();
         drop(state);
         wakers.into_iter().for_each(task::Waker::wake);
     }
@@ -338,7 +401,11 @@ impl Drop for Attachment {
         let mut state = self.replica.lock();
         state.network = None;
         state.inbox = Inbox::default();
-        let wakers: Vec<_> = state.calls.values_mut().filter_map(|call| call.end(stopped())).collect();
+        let wakers: Vec<_> = state
+            .calls
+            .values_mut()
+            .filter_map(|call| call.end(stopped()))
+            .collect();
         drop(state);
         wakers.into_iter().for_each(task::Waker::wake);
     }
@@ -357,8 +424,13 @@ mod tests {
     #[test]
     fn calls_fail_while_no_node_runs_and_when_it_stops() {
         let replica = LocalReplica::new();
-        let before = replica.blocking_read(Bytes::new(), Position::default()).unwrap_err();
-        assert_eq!((before.kind(), before.executed()), (CallErrorKind::Unavailable, Executed::No));
+        let before = replica
+            .blocking_read(Bytes::new(), Position::default())
+            .unwrap_err();
+        assert_eq!(
+            (before.kind(), before.executed()),
+            (CallErrorKind::Unavailable, Executed::No)
+        );
 
         for _start in 0..2 {
             let attachment = attach(&replica);

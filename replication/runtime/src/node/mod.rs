@@ -68,6 +68,9 @@ fn loopback_datapath(clock: r2p2_udp::Clock) -> Box<dyn r2p2_udp::Datapath> {
     use r2p2_udp::{Provider, Setup, SocketOptions};
 
     let mut setup = Setup::new(clock);
-    setup.add_socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
+    setup.add_socket(
+        UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(),
+        SocketOptions::default(),
+    );
     Provider::default().open(setup).unwrap()
 }

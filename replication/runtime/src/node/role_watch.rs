@@ -104,7 +104,10 @@ impl Publisher {
     /// not).
     pub fn publish(&mut self, role: Role, ready_until: Option<Instant>) {
         // Only this thread writes the number, so it needs no atomic addition.
-        self.shared.turns.store(self.shared.turns.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+        self.shared.turns.store(
+            self.shared.turns.load(Ordering::Relaxed) + 1,
+            Ordering::Relaxed,
+        );
         // The role comes first, so that a task that has waited for readiness sees it.
         if role != self.role {
             self.publish_role(role);
@@ -126,8 +129,12 @@ impl Publisher {
 
     #[cold]
     fn publish_role(&mut self, role: Role) {
-        self.shared.leads.store(role == Role::Leader, Ordering::Relaxed);
-        let Some(mut state) = self.shared.try_lock() else { return };
+        self.shared
+            .leads
+            .store(role == Role::Leader, Ordering::Relaxed);
+        let Some(mut state) = self.shared.try_lock() else {
+            return;
+        };
         state.set_role(role);
         self.role = role;
         wake_all(state);
@@ -222,7 +229,11 @@ impl RoleWatch {
 
     /// Returns why the running node is not ready, or `None` if it is.
     pub fn unready(&self) -> Option<Unready> {
-        if self.is_ready() { None } else { Some(self.0.lock().unready) }
+        if self.is_ready() {
+            None
+        } else {
+            Some(self.0.lock().unready)
+        }
     }
 
     /// Waits until the node is ready. Returns `false` if [`end`](Self::end) is called first.
@@ -230,7 +241,11 @@ impl RoleWatch {
         let waiter = Waiter::new(&self.0);
         let check = |state: &State| {
             self.0.is_ready_awaited.store(true, Ordering::SeqCst);
-            if state.has_ended { Some(false) } else { self.is_ready().then_some(true) }
+            if state.has_ended {
+                Some(false)
+            } else {
+                self.is_ready().then_some(true)
+            }
         };
         poll_fn(|context| waiter.poll(context, check)).await
     }
@@ -243,7 +258,10 @@ impl RoleWatch {
 
     /// Subscribes to the roles of the node.
     pub fn role_changes(&self) -> RoleChanges {
-        RoleChanges { waiter: Waiter::new(&self.0), seen: 0 }
+        RoleChanges {
+            waiter: Waiter::new(&self.0),
+            seen: 0,
+        }
     }
 }
 
@@ -259,7 +277,10 @@ impl Waiter {
     fn new(shared: &Arc<Shared>) -> Self {
         let mut state = shared.lock();
         state.waiters += 1;
-        Self { shared: Arc::clone(shared), id: state.waiters }
+        Self {
+            shared: Arc::clone(shared),
+            id: state.waiters,
+        }
     }
 
     /// Returns the result of `check`. If there is none, wakes the task at the next change.
@@ -357,12 +378,20 @@ mod tests {
         assert_eq!(changes.next(), Some(Role::Leader));
         publisher.publish(Role::Candidate, None);
         publisher.publish(Role::Follower, None);
-        assert_eq!(changes.next(), Some(Role::Follower), "only the latest role counts");
+        assert_eq!(
+            changes.next(),
+            Some(Role::Follower),
+            "only the latest role counts"
+        );
 
         publisher.publish(Role::Leader, None);
         assert_eq!(changes.next(), Some(Role::Leader));
         drop(publisher);
-        assert_eq!(changes.next(), Some(Role::Follower), "a node that restarts does not lead");
+        assert_eq!(
+            changes.next(),
+            Some(Role::Follower),
+            "a node that restarts does not lead"
+        );
 
         let reader = std::thread::spawn(move || changes.next());
         role_watch.end();
@@ -377,7 +406,10 @@ mod tests {
         let context = Context::from_waker(&waker);
         let (mut publisher, role_watch) = channel();
         let mut changes = role_watch.role_changes();
-        assert_eq!(changes.poll_changed(&context), Poll::Ready(Some(Role::Follower)));
+        assert_eq!(
+            changes.poll_changed(&context),
+            Poll::Ready(Some(Role::Follower))
+        );
         for _ in 0..3 {
             assert_eq!(changes.poll_changed(&context), Poll::Pending);
         }
@@ -385,7 +417,10 @@ mod tests {
         assert_eq!(count.0.load(Ordering::SeqCst), 0, "the role is the same");
         publisher.publish(Role::Leader, None);
         assert_eq!(count.0.load(Ordering::SeqCst), 1);
-        assert_eq!(changes.poll_changed(&context), Poll::Ready(Some(Role::Leader)));
+        assert_eq!(
+            changes.poll_changed(&context),
+            Poll::Ready(Some(Role::Leader))
+        );
         assert_eq!(changes.poll_changed(&context), Poll::Pending);
         role_watch.end();
         assert_eq!(count.0.load(Ordering::SeqCst), 2);

@@ -43,7 +43,10 @@ impl StaleStoreMark {
     /// Creates the handle for the marker file in `directory`, which says that the node's data is
     /// outdated or damaged. The file already exists if `stale_store` is set.
     pub(crate) fn new(directory: Option<PathBuf>, stale_store: Option<StaleStore>) -> Self {
-        Self { directory, written: stale_store }
+        Self {
+            directory,
+            written: stale_store,
+        }
     }
 
     /// Keeps the marker file for stale data in sync with `node`. Creates the file when the node
@@ -51,7 +54,11 @@ impl StaleStoreMark {
     /// operator has accepted that data.
     pub(crate) fn follow(&mut self, node: &Node) {
         let stale_store = node.stale_store();
-        let Some(directory) = self.directory.as_deref().filter(|_| stale_store != self.written) else {
+        let Some(directory) = self
+            .directory
+            .as_deref()
+            .filter(|_| stale_store != self.written)
+        else {
             return;
         };
         self.written = stale_store;
@@ -67,13 +74,15 @@ impl StaleStoreMark {
 
 fn set(directory: &Path, me: MemberId, proof: StaleStore) -> io::Result<()> {
     let (evidence, finding) = match proof {
-        StaleStore::RolledBack { stored, .. } => (stored.to_string(), format!("had stored batch {stored}")),
+        StaleStore::RolledBack { stored, .. } => {
+            (stored.to_string(), format!("had stored batch {stored}"))
+        }
         StaleStore::Superseded { .. } => (SUPERSEDED.to_owned(), "has a successor".to_owned()),
     };
     let by = proof.witness();
     let text = format!(
-        "{} {} {evidence}\nThe store in this directory is stale: node {by} knows that {me:?} {finding}. The node joins \
-         its group as a new member, and keeps this data aside.",
+        "{} {} {evidence}\nThe store in this directory is stale: node {by} knows that {me:?} \
+         {finding}. The node joins its group as a new member, and keeps this data aside.",
         me.incarnation().0,
         by.0,
     );
@@ -83,7 +92,9 @@ fn set(directory: &Path, me: MemberId, proof: StaleStore) -> io::Result<()> {
 /// Writes a marker file that flags the data in `directory` as damaged. The marker applies to the
 /// generation (incarnation) `of` of the node's storage, and to all earlier generations.
 pub fn set_damaged(directory: &Path, Incarnation(of): Incarnation) -> Result<(), StorageError> {
-    let text = format!("{of} {DAMAGED}\nThe data in this directory is damaged. The node is setting it aside.");
+    let text = format!(
+        "{of} {DAMAGED}\nThe data in this directory is damaged. The node is setting it aside."
+    );
     write(directory, &text).map_err(io_error)
 }
 
@@ -116,13 +127,17 @@ pub fn read(directory: &Path) -> Result<Option<(Incarnation, Option<StaleStore>)
                 let by = NodeId(by.parse().ok()?);
                 Some(match numbers.next()? {
                     SUPERSEDED => StaleStore::Superseded { by },
-                    stored => StaleStore::RolledBack { by, stored: stored.parse().ok()? },
+                    stored => StaleStore::RolledBack {
+                        by,
+                        stored: stored.parse().ok()?,
+                    },
                 })
             }
         };
         Some((incarnation, proof))
     };
-    let damaged = || StorageError::Damaged(format!("{} cannot be read", directory.join(MARK).display()));
+    let damaged =
+        || StorageError::Damaged(format!("{} cannot be read", directory.join(MARK).display()));
     parse().map(Some).ok_or_else(damaged)
 }
 
@@ -134,13 +149,26 @@ pub fn remove(directory: &Path) -> io::Result<()> {
 
 /// Moves the node's data into a new subdirectory where nothing uses it, and returns the path of
 /// that subdirectory. The subdirectory is named after `of`, the generation number of the data.
-pub fn set_aside(directory: &Path, of: Incarnation, safety: Safety) -> Result<PathBuf, StorageError> {
+pub fn set_aside(
+    directory: &Path,
+    of: Incarnation,
+    safety: Safety,
+) -> Result<PathBuf, StorageError> {
     let mut names = data_in(directory)?;
     // Without its manifest, the rest of an interrupted move does not count as a store.
     names.sort_by_key(|name| name != hovercraft_storage::directory::MANIFEST);
-    let aside = |attempt: u32| directory.join(format!("{ASIDE}{}{}", of.0, "-again".repeat(attempt as usize)));
+    let aside = |attempt: u32| {
+        directory.join(format!(
+            "{ASIDE}{}{}",
+            of.0,
+            "-again".repeat(attempt as usize)
+        ))
+    };
     // An earlier attempt may have been interrupted.
-    let aside = (0..).map(aside).find(|path| !path.exists()).expect("there is always another name");
+    let aside = (0..)
+        .map(aside)
+        .find(|path| !path.exists())
+        .expect("there is always another name");
     create_directory(&aside, safety)?;
     for name in names {
         fs::rename(directory.join(&name), aside.join(&name)).map_err(io_error)?;
@@ -160,11 +188,19 @@ mod tests {
 
     #[test]
     fn a_mark_is_read_back_and_the_data_is_kept_aside() {
-        let directory =
-            std::env::temp_dir().join(format!("hovercraft-stale-store-{:016x}", hovercraft_platform::entropy::draw()));
+        let directory = std::env::temp_dir().join(format!(
+            "hovercraft-stale-store-{:016x}",
+            hovercraft_platform::entropy::draw()
+        ));
         fs::create_dir(&directory).unwrap();
         assert_eq!(read(&directory), Ok(None));
-        for proof in [StaleStore::RolledBack { by: NodeId(3), stored: 40 }, StaleStore::Superseded { by: NodeId(3) }] {
+        for proof in [
+            StaleStore::RolledBack {
+                by: NodeId(3),
+                stored: 40,
+            },
+            StaleStore::Superseded { by: NodeId(3) },
+        ] {
             set(&directory, MemberId::new(NodeId(1), Incarnation(2)), proof).unwrap();
             assert_eq!(read(&directory), Ok(Some((Incarnation(2), Some(proof)))));
         }
@@ -173,8 +209,15 @@ mod tests {
         for content in ["first", "second"] {
             fs::write(directory.join("registers"), content).unwrap();
             let aside = set_aside(&directory, Incarnation(2), Safety::Written).unwrap();
-            assert_eq!(fs::read_to_string(aside.join("registers")).unwrap(), content);
-            assert_eq!(data_in(&directory), Ok(Vec::new()), "what is aside is no data");
+            assert_eq!(
+                fs::read_to_string(aside.join("registers")).unwrap(),
+                content
+            );
+            assert_eq!(
+                data_in(&directory),
+                Ok(Vec::new()),
+                "what is aside is no data"
+            );
         }
         remove(&directory).unwrap();
         assert_eq!(read(&directory), Ok(None));

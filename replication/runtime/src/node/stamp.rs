@@ -28,20 +28,32 @@ impl Stamp {
     /// Prepares a stamp file, which records that this program is compatible with the stored data of
     /// `node`. The file is not written yet. Returns `None` if the node keeps its data only in
     /// memory.
-    pub fn new(config: &ClusterConfig, node: NodeId, versions: &Versions) -> Result<Option<Self>, StartError> {
+    pub fn new(
+        config: &ClusterConfig,
+        node: NodeId,
+        versions: &Versions,
+    ) -> Result<Option<Self>, StartError> {
         if config.durability() == Durability::Memory {
             return Ok(None);
         }
         crate::storage::engines()?;
         // Another executable with the same schemas may lack a migration, or restore differently.
-        let text = format!("{:016x} {:016x}\n", versions.own().fingerprint(), hovercraft_platform::process::build_id());
-        Ok(Some(Self { path: config.node_dir(node)?.join(STAMP), text }))
+        let text = format!(
+            "{:016x} {:016x}\n",
+            versions.own().fingerprint(),
+            hovercraft_platform::process::build_id()
+        );
+        Ok(Some(Self {
+            path: config.node_dir(node)?.join(STAMP),
+            text,
+        }))
     }
 
     /// Whether this program was already found compatible with the node's data. A stamp file records
     /// the last program that passed that check, by its fingerprint and build id.
     pub fn is_present(&self) -> bool {
-        let has_len = fs::metadata(&self.path).is_ok_and(|file| file.len() == self.text.len() as u64);
+        let has_len =
+            fs::metadata(&self.path).is_ok_and(|file| file.len() == self.text.len() as u64);
         has_len && fs::read(&self.path).is_ok_and(|text| text == self.text.as_bytes())
     }
 
@@ -49,7 +61,12 @@ impl Stamp {
     /// the write fails, the next start repeats the compatibility check.
     pub(crate) fn write(&self) {
         let write = || {
-            let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&self.path)?;
+            let mut file = File::options()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&self.path)?;
             file.write_all(self.text.as_bytes())
         };
         if !self.is_present() {
@@ -66,7 +83,10 @@ impl Stamp {
     }
 
     fn report(&self, changed: io::Result<()>) {
-        if let Some(error) = changed.err().filter(|error| error.kind() != ErrorKind::NotFound) {
+        if let Some(error) = changed
+            .err()
+            .filter(|error| error.kind() != ErrorKind::NotFound)
+        {
             tracing::warn!(%error, "cannot write to {}", self.path.display());
         }
     }

@@ -51,8 +51,15 @@ impl Default for Activity {
 
 impl Activity {
     pub(super) fn new(cache_bytes: u64) -> Self {
-        let [cold_until, reads, slow_reads, prefetches, prefetches_dropped, bytes_written, waits_for_room] =
-            Default::default();
+        let [
+            cold_until,
+            reads,
+            slow_reads,
+            prefetches,
+            prefetches_dropped,
+            bytes_written,
+            waits_for_room,
+        ] = Default::default();
         let clock = Clock::new();
         Self {
             clock,
@@ -70,11 +77,14 @@ impl Activity {
 
     /// Calls `read`, and counts it as a read of the disk.
     pub fn time_read<T>(&self, read: impl FnOnce() -> T) -> T {
-        let (began, result, now) = (self.clock.now(), read(), self.clock.now());
+        let began = self.clock.now();
+        let result = read();
+        let now = self.clock.now();
         self.reads.fetch_add(1, Ordering::Relaxed);
         if now.since(began) >= SLOW_READ {
             self.slow_reads.fetch_add(1, Ordering::Relaxed);
-            self.cold_until.store((now + COLD_FOR).as_nanos(), Ordering::Relaxed);
+            self.cold_until
+                .store((now + COLD_FOR).as_nanos(), Ordering::Relaxed);
         }
         result
     }
@@ -87,7 +97,8 @@ impl Activity {
     /// Whether the tables were cold (a recent read had waited for the disk) at any moment of the
     /// last `time`.
     pub fn was_cold_within(&self, time: Duration) -> bool {
-        self.clock.now().as_nanos() < self.cold_until.load(Ordering::Relaxed) + time.as_nanos() as u64
+        self.clock.now().as_nanos()
+            < self.cold_until.load(Ordering::Relaxed) + time.as_nanos() as u64
     }
 
     /// Maximum size of the engine's cache in bytes.
@@ -98,7 +109,12 @@ impl Activity {
     /// Counts a request to prefetch a key: as queued if `is_queued` is set, and otherwise as
     /// dropped.
     pub fn count_prefetch(&self, is_queued: bool) {
-        if is_queued { &self.prefetches } else { &self.prefetches_dropped }.fetch_add(1, Ordering::Relaxed);
+        if is_queued {
+            &self.prefetches
+        } else {
+            &self.prefetches_dropped
+        }
+        .fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts bytes that were written to a file.
@@ -109,7 +125,10 @@ impl Activity {
     /// Records that the working space of one engine has changed from `before` to `after` bytes. An
     /// engine reports growth before it writes, and shrinkage after it has deleted.
     pub fn replace_working_space(&self, before: u64, after: u64) {
-        let mut working = self.working_space.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut working = self
+            .working_space
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         working.current = working.current - before + after;
         working.peak = working.peak.max(working.current);
     }
@@ -119,10 +138,16 @@ impl Activity {
     ///
     /// It adds the peak since that call, because a merge may have ended just after the measurement.
     pub fn with_working_space(&self, measured: DiskSpace) -> DiskSpace {
-        let mut working = self.working_space.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut working = self
+            .working_space
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let used = working.peak.min(measured.floor());
         working.peak = working.current;
-        DiskSpace { available: measured.available.saturating_add(used), ..measured }
+        DiskSpace {
+            available: measured.available.saturating_add(used),
+            ..measured
+        }
     }
 
     /// Counts a write that must wait, because the disk has no space for it.

@@ -46,7 +46,10 @@ pub fn installed() -> Result<&'static dyn Engines, NoEngines> {
 
 /// The error of a program that needs a database and has installed no [`Engines`].
 #[derive(Debug, thiserror::Error)]
-#[error("this program has no storage engines, so its nodes can only be in memory; use the program `hovercraft`")]
+#[error(
+    "this program has no storage engines, so its nodes can only be in memory; use the program \
+     `hovercraft`"
+)]
 pub struct NoEngines;
 
 impl From<NoEngines> for StorageError {

@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use hovercraft_config::trusted::{self, Untrusted};
-use hovercraft_core::file_system::{Access, Background, Database, File, FileSystem, Files, Kind, PAGE};
+use hovercraft_core::file_system::{
+    Access, Background, Database, File, FileSystem, Files, Kind, PAGE,
+};
 use hovercraft_core::storage::{DiskSpace, StorageError, io_error};
 use hovercraft_platform::file::{disk_space, drop_cache};
 
@@ -39,11 +41,19 @@ impl Drop for Locked {
 
 impl FileSystem for OsFileSystem {
     fn kind(&self, path: &Path) -> Option<Kind> {
-        fs::metadata(path).ok().map(|found| if found.is_dir() { Kind::Directory } else { Kind::File })
+        fs::metadata(path).ok().map(|found| {
+            if found.is_dir() {
+                Kind::Directory
+            } else {
+                Kind::File
+            }
+        })
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
-        fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+        fs::read_dir(directory)?
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect()
     }
 
     fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn File>> {
@@ -51,9 +61,16 @@ impl FileSystem for OsFileSystem {
         match access {
             Access::Read => options.read(true),
             Access::Write => options.read(true).write(true).create(true).truncate(false),
-            Access::Replace => options.read(true).write(true).create(true).truncate(true).mode(0o600),
+            Access::Replace => options
+                .read(true)
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600),
         };
-        Ok(Box::new(OsFile { file: options.open(path)? }))
+        Ok(Box::new(OsFile {
+            file: options.open(path)?,
+        }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -61,12 +78,19 @@ impl FileSystem for OsFileSystem {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        if fs::symlink_metadata(path)?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+        if fs::symlink_metadata(path)?.is_dir() {
+            fs::remove_dir_all(path)
+        } else {
+            fs::remove_file(path)
+        }
     }
 
     fn space(&self, path: &Path) -> Option<DiskSpace> {
         // Some user-space file systems report no size.
-        disk_space(path).ok().map(|(available, size)| DiskSpace { available, size }).filter(|space| space.size > 0)
+        disk_space(path)
+            .ok()
+            .map(|(available, size)| DiskSpace { available, size })
+            .filter(|space| space.size > 0)
     }
 
     fn create_directory(&self, path: &Path) -> Result<(), StorageError> {
@@ -107,12 +131,18 @@ impl FileSystem for OsFileSystem {
     }
 
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<Box<dyn Background>> {
-        Ok(Box::new(Thread(thread::Builder::new().name("journal".to_owned()).spawn(job)?)))
+        Ok(Box::new(Thread(
+            thread::Builder::new()
+                .name("journal".to_owned())
+                .spawn(job)?,
+        )))
     }
 }
 
 fn path_error(error: io::Error) -> StorageError {
-    error.downcast::<Untrusted>().map_or_else(io_error, |why| StorageError::Untrusted(why.to_string()))
+    error
+        .downcast::<Untrusted>()
+        .map_or_else(io_error, |why| StorageError::Untrusted(why.to_string()))
 }
 
 #[derive(Debug)]
@@ -142,7 +172,10 @@ impl File for OsFile {
     }
 
     fn bypass_cache(&self, offsets: Range<u64>) {
-        drop_cache(&self.file, offsets.start - offsets.start % PAGE..offsets.end - offsets.end % PAGE);
+        drop_cache(
+            &self.file,
+            offsets.start - offsets.start % PAGE..offsets.end - offsets.end % PAGE,
+        );
     }
 }
 

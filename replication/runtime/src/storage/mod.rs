@@ -15,7 +15,9 @@ use hovercraft_core::storage::StorageError;
 use hovercraft_platform::entropy;
 pub use hovercraft_storage::LAYOUTS;
 use hovercraft_storage::directory;
-pub use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, backups, snapshot_store};
+pub use hovercraft_storage::{
+    DiskJournal, DiskStorage, Safety, StoreConfig, backups, snapshot_store,
+};
 
 pub use self::activity::Activity;
 pub use self::engines::{Engines, NoEngines, install, installed as engines};

@@ -11,8 +11,8 @@ use super::files;
 /// The file system of a new data directory is smaller than [`DiskSpace::SIZE_MIN`].
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the disk of {} is too small: its file system has {} MiB, and the minimum is {} MiB. Choose a `data_dir` on a \
-     larger disk",
+    "the disk of {} is too small: its file system has {} MiB, and the minimum is {} MiB. Choose a \
+     `data_dir` on a larger disk",
     directory.display(), size >> 20, DiskSpace::SIZE_MIN >> 20
 )]
 pub struct DiskTooSmall {
@@ -26,9 +26,10 @@ pub struct DiskTooSmall {
 /// The disk is too small. One that reports no size passes.
 pub fn check_disk_size(directory: &Path) -> Result<(), DiskTooSmall> {
     match measure(directory) {
-        Some(DiskSpace { size, .. }) if size < DiskSpace::SIZE_MIN => {
-            Err(DiskTooSmall { directory: directory.to_owned(), size })
-        }
+        Some(DiskSpace { size, .. }) if size < DiskSpace::SIZE_MIN => Err(DiskTooSmall {
+            directory: directory.to_owned(),
+            size,
+        }),
         _ => Ok(()),
     }
 }
@@ -42,7 +43,10 @@ pub fn describe_full_disk(directory: &Path) -> String {
         text += &match space.reserve().saturating_sub(space.available) {
             0 => " now; also check its inodes and the disk quota of this user.".to_owned(),
             missing => {
-                format!(": {} bytes are missing to the floor, and {missing} to the reserve.", space.missing_for(0))
+                format!(
+                    ": {} bytes are missing to the floor, and {missing} to the reserve.",
+                    space.missing_for(0)
+                )
             }
         };
     }
@@ -56,10 +60,15 @@ pub(crate) fn describe_set_aside(directory: &Path, has_lost_state: bool) -> Stri
     let mut text = String::new();
     for directory in [directory, &directory.join(SNAPSHOTS)] {
         for name in files().list(directory).unwrap_or_default() {
-            if name.starts_with(STALE_STORE) || name == DAMAGED || has_lost_state && name.ends_with(SUFFIX) {
+            if name.starts_with(STALE_STORE)
+                || name == DAMAGED
+                || has_lost_state && name.ends_with(SUFFIX)
+            {
                 let path = directory.join(name);
-                text +=
-                    &format!(" {} was set aside, and may be deleted if the other members are intact.", path.display());
+                text += &format!(
+                    " {} was set aside, and may be deleted if the other members are intact.",
+                    path.display()
+                );
             }
         }
     }
@@ -67,5 +76,10 @@ pub(crate) fn describe_set_aside(directory: &Path, has_lost_state: bool) -> Stri
 }
 
 fn measure(directory: &Path) -> Option<DiskSpace> {
-    files().space(directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new(".")))
+    files().space(
+        directory
+            .ancestors()
+            .find(|path| path.exists())
+            .unwrap_or(Path::new(".")),
+    )
 }

@@ -21,7 +21,11 @@ pub struct Tables {
 impl Tables {
     /// Opens the tables in `directory`, with a cache of `cache_bytes`. `owner` is the boot id (the
     /// random id) of the journal to which they belong.
-    pub(crate) fn open(directory: &Path, owner: u64, cache_bytes: u64) -> Result<Self, StorageError> {
+    pub(crate) fn open(
+        directory: &Path,
+        owner: u64,
+        cache_bytes: u64,
+    ) -> Result<Self, StorageError> {
         Self::with_access(directory, owner, Activity::new(cache_bytes), false)
     }
 
@@ -31,9 +35,20 @@ impl Tables {
         Self::with_access(directory, owner, Activity::default(), true)
     }
 
-    fn with_access(directory: &Path, owner: u64, activity: Activity, is_read_only: bool) -> Result<Self, StorageError> {
+    fn with_access(
+        directory: &Path,
+        owner: u64,
+        activity: Activity,
+        is_read_only: bool,
+    ) -> Result<Self, StorageError> {
         let activity = Arc::new(activity);
-        Ok(Self { store: Store::open(Self::files(engines()?, directory, &activity, is_read_only), owner)?, activity })
+        Ok(Self {
+            store: Store::open(
+                Self::files(engines()?, directory, &activity, is_read_only),
+                owner,
+            )?,
+            activity,
+        })
     }
 
     /// Returns the files of the tables in `directory`.

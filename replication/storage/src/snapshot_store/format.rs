@@ -49,7 +49,10 @@ pub(super) fn header(index: LogIndex, term: Term) -> Vec<u8> {
     to.put_u64(term);
     let sum = checksum(&to);
     to.put_u64(sum);
-    verify!(to.len() == HEADER_LEN, "the header of a snapshot has a fixed length");
+    verify!(
+        to.len() == HEADER_LEN,
+        "the header of a snapshot has a fixed length"
+    );
     to
 }
 
@@ -63,7 +66,8 @@ pub(super) fn trailer(info: &SnapshotInfo) -> [u8; TRAILER_LEN] {
 
 /// Identifies the snapshot in a file by its header, trailer and length. Does not check the chunks.
 pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, StorageError> {
-    let damaged = |what: &str| StorageError::Damaged(format!("the snapshot {} {what}", path.display()));
+    let damaged =
+        |what: &str| StorageError::Damaged(format!("the snapshot {} {what}", path.display()));
     let file = files.open(path, Access::Read).map_err(io_error)?;
     let len = file.size().map_err(io_error)?;
     if len < (HEADER_LEN + TRAILER_LEN) as u64 {
@@ -72,18 +76,30 @@ pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, Stora
     let mut head = [0; HEADER_LEN];
     let unreadable = |error: io::Error| damaged(&format!("cannot be read: {error}"));
     file.read_exact_at(&mut head, 0).map_err(unreadable)?;
-    let u64_at = |bytes: &[u8], at: usize| bytes[at..at + 8].iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
-    if !head.starts_with(MAGIC) || u64_at(&head, HEADER_LEN - 8) != checksum(&head[..HEADER_LEN - 8]) {
+    let u64_at = |bytes: &[u8], at: usize| {
+        bytes[at..at + 8]
+            .iter()
+            .fold(0, |word, byte| word << 8 | u64::from(*byte))
+    };
+    if !head.starts_with(MAGIC)
+        || u64_at(&head, HEADER_LEN - 8) != checksum(&head[..HEADER_LEN - 8])
+    {
         guard!("snapshot-file-header-damaged");
         return Err(damaged("has an invalid header"));
     }
     let version = u16::from_be_bytes([head[8], head[9]]);
     if version != VERSION {
-        return Err(StorageError::Version { found: version, known: VERSION });
+        return Err(StorageError::Version {
+            found: version,
+            known: VERSION,
+        });
     }
     let mut tail = [0; TRAILER_LEN];
-    file.read_exact_at(&mut tail, len - TRAILER_LEN as u64).map_err(unreadable)?;
-    let (name, rest) = tail.split_first_chunk::<{ SnapshotInfo::LEN }>().ok_or_else(|| damaged("is too short"))?;
+    file.read_exact_at(&mut tail, len - TRAILER_LEN as u64)
+        .map_err(unreadable)?;
+    let (name, rest) = tail
+        .split_first_chunk::<{ SnapshotInfo::LEN }>()
+        .ok_or_else(|| damaged("is too short"))?;
     if u64_at(rest, 0) != checksum(name) {
         guard!("snapshot-file-trailer-damaged");
         return Err(damaged("has an invalid trailer"));
@@ -92,7 +108,10 @@ pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, Stora
     if header(info.index, info.term) != head {
         return Err(damaged("has a header and a trailer of different snapshots"));
     }
-    let expected = info.len.checked_add(8 * info.chunks()).and_then(|len| len.checked_add(TRAILER_LEN as u64));
+    let expected = info
+        .len
+        .checked_add(8 * info.chunks())
+        .and_then(|len| len.checked_add(TRAILER_LEN as u64));
     if expected.and_then(|expected| expected.checked_add(HEADER_LEN as u64)) != Some(len) {
         return Err(damaged("does not have the length that its trailer states"));
     }
@@ -104,9 +123,15 @@ pub(super) fn read_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> i
     let len = info.chunk_len(number);
     let mut bytes = vec![0; len + 8];
     file.read_exact_at(&mut bytes, HEADER_LEN as u64 + number * SLOT_LEN)?;
-    let checksum = bytes[len..].iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
+    let checksum = bytes[len..]
+        .iter()
+        .fold(0, |word, byte| word << 8 | u64::from(*byte));
     bytes.truncate(len);
-    Ok(Chunk { number, checksum, bytes: Bytes::from(bytes) })
+    Ok(Chunk {
+        number,
+        checksum,
+        bytes: Bytes::from(bytes),
+    })
 }
 
 /// Converts an error from reading a snapshot. Missing or invalid data means that the file is

@@ -25,7 +25,9 @@ use hovercraft_core::snapshot::{
 };
 use hovercraft_core::storage::{StorageError, io_error};
 
-use self::format::{HEADER_LEN, SLOT_LEN, SUFFIX, header, identify, read_chunk, read_error, trailer};
+use self::format::{
+    HEADER_LEN, SLOT_LEN, SUFFIX, header, identify, read_chunk, read_error, trailer,
+};
 pub use self::format::{SUFFIX as SNAPSHOT_SUFFIX, file_name};
 use self::writer::{GradualWriter, SYNC_EVERY};
 use crate::Safety;
@@ -76,10 +78,16 @@ impl FileSnapshotStore {
     }
 
     /// Opens a snapshot store, and removes the `unfinished` files.
-    fn open_without(unfinished: &[&str], files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
+    fn open_without(
+        unfinished: &[&str],
+        files: &Files,
+        path: &Path,
+        safety: Safety,
+    ) -> Result<Self, StorageError> {
         create_directory(files, path, safety)?;
         files.check_trusted(path)?;
-        let (mut kept, mut damaged) = (Vec::new(), Vec::new());
+        let mut kept = Vec::new();
+        let mut damaged = Vec::new();
         for name in files.list(path).map_err(io_error)? {
             let file = path.join(&name);
             if unfinished.contains(&&*name) {
@@ -94,7 +102,10 @@ impl FileSnapshotStore {
                 }
             }
         }
-        let snapshot_store = Self { damaged, ..Self::new(files, path, safety, kept) };
+        let snapshot_store = Self {
+            damaged,
+            ..Self::new(files, path, safety, kept)
+        };
         // A killed process may have renamed a snapshot without syncing the directory. From now on
         // the node relies on that snapshot, and removes the entries in it from its journal.
         snapshot_store.sync_directory()?;
@@ -120,22 +131,37 @@ impl FileSnapshotStore {
     /// # Errors
     /// As for [`open`](Self::open).
     pub fn open_backups(files: &Files, path: &Path, resumes: bool) -> Result<Self, StorageError> {
-        let unfinished: &[&str] = if resumes { &[TAKING] } else { &[TAKING, RECEIVING] };
+        let unfinished: &[&str] = if resumes {
+            &[TAKING]
+        } else {
+            &[TAKING, RECEIVING]
+        };
         let snapshot_store = Self::open_without(unfinished, files, path, Safety::Synced)?;
-        Ok(Self { damaged: Vec::new(), receiving: snapshot_store.find_part(), keeps_part: true, ..snapshot_store })
+        Ok(Self {
+            damaged: Vec::new(),
+            receiving: snapshot_store.find_part(),
+            keeps_part: true,
+            ..snapshot_store
+        })
     }
 
     /// Finds the intact chunks of a partly received snapshot; `None` if there is no such file.
     fn find_part(&self) -> Option<Receiving> {
         let path = self.path.join(RECEIVING);
         let info = identify(&self.files, &path).ok()?;
-        let (file, mut reception) = (self.files.open(&path, Access::Write).ok()?, Reception::new(info));
-        for chunk in (0..info.chunks()).filter_map(|number| read_chunk(&*file, &info, number).ok()) {
+        let file = self.files.open(&path, Access::Write).ok()?;
+        let mut reception = Reception::new(info);
+        for chunk in (0..info.chunks()).filter_map(|number| read_chunk(&*file, &info, number).ok())
+        {
             if reception.judge(&chunk) == Received::New {
                 reception.insert(chunk.number);
             }
         }
-        Some(Receiving { reception, file, unsynced: 0 })
+        Some(Receiving {
+            reception,
+            file,
+            unsynced: 0,
+        })
     }
 
     /// Opens the snapshot in the file `path`, or all in the directory `path`, for reading. Changes
@@ -146,12 +172,17 @@ impl FileSnapshotStore {
     /// out.
     pub fn inspect(files: &Files, path: &Path) -> Result<Self, StorageError> {
         files.check_trusted(path)?;
-        let (directory, names) = match path.file_name().filter(|_| files.kind(path) == Some(Kind::File)) {
+        let (directory, names) = match path
+            .file_name()
+            .filter(|_| files.kind(path) == Some(Kind::File))
+        {
             Some(name) => (parent(path), vec![name.to_string_lossy().into_owned()]),
             None => (path, names_in(files, path)?),
         };
         let names = names.iter().filter(|name| name.ends_with(SUFFIX));
-        let kept = names.map(|name| identify_named(files, &directory.join(name))).collect::<Result<_, _>>()?;
+        let kept = names
+            .map(|name| identify_named(files, &directory.join(name)))
+            .collect::<Result<_, _>>()?;
         Ok(Self::new(files, directory, Safety::Written, kept))
     }
 
@@ -197,11 +228,18 @@ impl FileSnapshotStore {
 
     /// Moves a complete file to its final name. It replaces an earlier copy of that snapshot, which
     /// may be damaged.
-    fn keep(&mut self, path: &Path, file: &dyn File, info: SnapshotInfo) -> Result<(), StorageError> {
+    fn keep(
+        &mut self,
+        path: &Path,
+        file: &dyn File,
+        info: SnapshotInfo,
+    ) -> Result<(), StorageError> {
         if self.safety == Safety::Synced && !mutated!(SnapshotRenamedUnsynced) {
             file.sync_all().map_err(io_error)?;
         }
-        self.files.rename(path, &self.path_of(&info)).map_err(io_error)?;
+        self.files
+            .rename(path, &self.path_of(&info))
+            .map_err(io_error)?;
         if self.find(info.id).is_some() {
             self.close(&info);
             return self.sync_directory();
@@ -209,7 +247,8 @@ impl FileSnapshotStore {
         self.sync_directory().inspect_err(|_| {
             _ = self.discard(&file_name(&info));
         })?;
-        self.damaged.retain(|name| !guard!("snapshot-file-replaces-damaged", *name == file_name(&info)));
+        self.damaged
+            .retain(|name| !guard!("snapshot-file-replaces-damaged", *name == file_name(&info)));
         self.remove_damaged();
         self.kept.push(info);
         self.kept.sort_by_key(|info| (info.index, info.id));
@@ -224,12 +263,18 @@ impl FileSnapshotStore {
     }
 
     fn sync_directory(&self) -> Result<(), StorageError> {
-        if self.safety == Safety::Synced { self.files.sync_directory(&self.path) } else { Ok(()) }
+        if self.safety == Safety::Synced {
+            self.files.sync_directory(&self.path)
+        } else {
+            Ok(())
+        }
     }
 
     /// Creates an empty file that only this user can access.
     fn create(&self, name: &str) -> Result<Box<dyn File>, StorageError> {
-        self.files.open(&self.path.join(name), Access::Replace).map_err(io_error)
+        self.files
+            .open(&self.path.join(name), Access::Replace)
+            .map_err(io_error)
     }
 
     fn find(&self, id: u64) -> Option<SnapshotInfo> {
@@ -250,10 +295,14 @@ impl FileSnapshotStore {
 
     fn file(&self, info: &SnapshotInfo) -> Result<Box<dyn File>, StorageError> {
         let path = self.path.join(file_name(info));
-        self.files.open(&path, Access::Read).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => StorageError::Damaged(format!("the snapshot {} is missing", path.display())),
-            _ => io_error(error),
-        })
+        self.files
+            .open(&path, Access::Read)
+            .map_err(|error| match error.kind() {
+                io::ErrorKind::NotFound => {
+                    StorageError::Damaged(format!("the snapshot {} is missing", path.display()))
+                }
+                _ => io_error(error),
+            })
     }
 
     /// Reads a received snapshot back from its file. Returns whether its contents match its id.
@@ -262,7 +311,10 @@ impl FileSnapshotStore {
         let mut identity = SnapshotHasher::new(info.index, info.term);
         for number in 0..info.chunks() {
             let chunk = read_chunk(&*receiving.file, &info, number).map_err(io_error)?;
-            if guard!("snapshot-file-received-damaged", chunk_checksum(number, &chunk.bytes) != chunk.checksum) {
+            if guard!(
+                "snapshot-file-received-damaged",
+                chunk_checksum(number, &chunk.bytes) != chunk.checksum
+            ) {
                 return Err(StorageError::Damaged(format!(
                     "chunk {number} of a received snapshot does not match its checksum"
                 )));
@@ -277,7 +329,10 @@ impl FileSnapshotStore {
         let mut bytes = Vec::with_capacity(chunk.bytes.len() + 8);
         bytes.put_slice(&chunk.bytes);
         bytes.put_u64(chunk.checksum);
-        receiving.file.write_all_at(&bytes, offset).map_err(io_error)?;
+        receiving
+            .file
+            .write_all_at(&bytes, offset)
+            .map_err(io_error)?;
         receiving.unsynced += bytes.len();
         if receiving.unsynced >= SYNC_EVERY {
             receiving.unsynced = 0;
@@ -307,7 +362,9 @@ impl FileSnapshotStore {
 }
 
 fn write_trailer(file: &dyn File, info: &SnapshotInfo) -> io::Result<()> {
-    let end = info.len.saturating_add(HEADER_LEN as u64 + 8 * info.chunks());
+    let end = info
+        .len
+        .saturating_add(HEADER_LEN as u64 + 8 * info.chunks());
     file.write_all_at(&trailer(info), end)
 }
 
@@ -318,7 +375,10 @@ fn identify_named(files: &Files, file: &Path) -> Result<SnapshotInfo, StorageErr
     if file.ends_with(file_name(&info)) {
         Ok(info)
     } else {
-        Err(StorageError::Damaged(format!("{} contains another snapshot than its name says", file.display())))
+        Err(StorageError::Damaged(format!(
+            "{} contains another snapshot than its name says",
+            file.display()
+        )))
     }
 }
 
@@ -330,7 +390,9 @@ fn checked_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> Result<Ch
     }
     guard!("snapshot-file-chunk-damaged");
     let name = file_name(info);
-    Err(StorageError::Damaged(format!("chunk {number} of the snapshot {name} does not match its checksum")))
+    Err(StorageError::Damaged(format!(
+        "chunk {number} of the snapshot {name} does not match its checksum"
+    )))
 }
 
 impl SnapshotStore for FileSnapshotStore {
@@ -353,7 +415,9 @@ impl SnapshotStore for FileSnapshotStore {
     }
 
     fn read(&mut self, id: u64, number: u64) -> Result<Option<Chunk>, StorageError> {
-        let Some(info) = self.find(id).filter(|info| number < info.chunks()) else { return Ok(None) };
+        let Some(info) = self.find(id).filter(|info| number < info.chunks()) else {
+            return Ok(None);
+        };
         let file = match self.reading.take().filter(|(read, _)| *read == info) {
             Some((_, file)) => file,
             None => self.file(&info)?,
@@ -364,10 +428,13 @@ impl SnapshotStore for FileSnapshotStore {
     }
 
     fn scrub(&mut self, id: u64, first: u64, count: u64) -> Result<(), StorageError> {
-        let Some(info) = self.find(id) else { return Ok(()) };
+        let Some(info) = self.find(id) else {
+            return Ok(());
+        };
         // A file that is still open would hide that its name is gone.
         let file = self.file(&info)?;
-        let (first_read, end) = (first.min(info.chunks()), first.saturating_add(count).min(info.chunks()));
+        let first_read = first.min(info.chunks());
+        let end = first.saturating_add(count).min(info.chunks());
         // One slot more covers the pages that the chunks share with the header and the trailer.
         file.bypass_cache(first_read * SLOT_LEN..(end + 1) * SLOT_LEN);
         if first == 0 {
@@ -377,11 +444,17 @@ impl SnapshotStore for FileSnapshotStore {
     }
 
     fn open(&mut self, id: u64) -> Result<Option<Opened>, StorageError> {
-        let Some(info) = self.find(id) else { return Ok(None) };
+        let Some(info) = self.find(id) else {
+            return Ok(None);
+        };
         let file = self.file(&info)?;
         let mut state = Joined::new(info, move |number| read_chunk(&*file, &info, number));
         let meta = state.meta().map_err(|error| read_error(&info, error))?;
-        Ok(Some(Opened { info, meta, state: Box::new(state) }))
+        Ok(Some(Opened {
+            info,
+            meta,
+            state: Box::new(state),
+        }))
     }
 
     fn begin(&mut self, info: SnapshotInfo) -> Result<(), StorageError> {
@@ -396,16 +469,28 @@ impl SnapshotStore for FileSnapshotStore {
         let file = self.create(RECEIVING)?;
         let begun = file.write_all_at(&header(info.index, info.term), 0);
         // The trailer tells a later process which snapshot this is.
-        if let Err(error) = begun.and_then(|()| if self.keeps_part { write_trailer(&*file, &info) } else { Ok(()) }) {
+        if let Err(error) = begun.and_then(|()| {
+            if self.keeps_part {
+                write_trailer(&*file, &info)
+            } else {
+                Ok(())
+            }
+        }) {
             _ = self.discard(RECEIVING);
             return Err(io_error(error));
         }
-        self.receiving = Some(Receiving { reception: Reception::new(info), file, unsynced: 0 });
+        self.receiving = Some(Receiving {
+            reception: Reception::new(info),
+            file,
+            unsynced: 0,
+        });
         Ok(())
     }
 
     fn receive(&mut self, chunk: &Chunk) -> Result<Received, StorageError> {
-        let Some(receiving) = &mut self.receiving else { return Ok(Received::Refused(Refusal::NothingBegun)) };
+        let Some(receiving) = &mut self.receiving else {
+            return Ok(Received::Refused(Refusal::NothingBegun));
+        };
         let received = receiving.reception.judge(chunk);
         if received == Received::New {
             let has_space = check_growth(&self.files, &self.path, chunk.bytes.len() as u64);
@@ -419,15 +504,21 @@ impl SnapshotStore for FileSnapshotStore {
     }
 
     fn receiving(&self) -> Option<SnapshotInfo> {
-        self.receiving.as_ref().map(|receiving| receiving.reception.info())
+        self.receiving
+            .as_ref()
+            .map(|receiving| receiving.reception.info())
     }
 
     fn missing(&self, from: u64) -> Option<u64> {
-        self.receiving.as_ref().and_then(|receiving| receiving.reception.missing(from))
+        self.receiving
+            .as_ref()
+            .and_then(|receiving| receiving.reception.missing(from))
     }
 
     fn seal(&mut self) -> Result<Sealed, StorageError> {
-        let Some(receiving) = self.receiving.take() else { return Ok(Sealed::NothingBegun) };
+        let Some(receiving) = self.receiving.take() else {
+            return Ok(Sealed::NothingBegun);
+        };
         if let Some(missing) = receiving.reception.missing(0) {
             guard!("snapshot-file-incomplete");
             self.receiving = Some(receiving);
@@ -447,7 +538,9 @@ impl SnapshotStore for FileSnapshotStore {
     }
 
     fn remove(&mut self, id: u64) -> Result<(), StorageError> {
-        let Some(info) = self.find(id) else { return Ok(()) };
+        let Some(info) = self.find(id) else {
+            return Ok(());
+        };
         self.remove_kept(info)?;
         self.sync_directory()
     }

@@ -43,14 +43,24 @@ impl<'a> GradualWriter<'a> {
 
     pub(super) fn put(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.buffer.put_slice(bytes);
-        if self.buffer.len() >= BUFFER_LEN { self.flush() } else { Ok(()) }
+        if self.buffer.len() >= BUFFER_LEN {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn flush(&mut self) -> Result<(), StorageError> {
         // The margin is for the WAL, which keeps growing while a file that does not fit is removed.
         let margin = self.written / 16;
-        check_growth(self.files, self.directory, self.buffer.len() as u64 + margin)?;
-        self.file.write_all_at(&self.buffer, self.written).map_err(io_error)?;
+        check_growth(
+            self.files,
+            self.directory,
+            self.buffer.len() as u64 + margin,
+        )?;
+        self.file
+            .write_all_at(&self.buffer, self.written)
+            .map_err(io_error)?;
         self.written += self.buffer.len() as u64;
         self.unsynced += self.buffer.len();
         self.buffer.clear();

@@ -56,7 +56,9 @@ use std::sync::Arc;
 
 use hovercraft_core::file_system::{Access, File, Files, PAGE};
 use hovercraft_core::id::{GroupId, LogIndex, NodeId, Term};
-use hovercraft_core::storage::{Data, DiskSpace, Identity, Persist, Storage, StorageError, Stored, Terms, io_error};
+use hovercraft_core::storage::{
+    Data, DiskSpace, Identity, Persist, Storage, StorageError, Stored, Terms, io_error,
+};
 
 use crate::bookmark::{Bookmark, bookmark_path};
 use crate::codec::Payload;
@@ -64,8 +66,8 @@ use crate::config::derive;
 use crate::contents::Contents;
 use crate::cursor::Cursor;
 use crate::directory::{
-    SNAPSHOTS, create_directory, lock, manifest_path, names_in, remove_file, remove_segment, segment_path, segments_in,
-    spare_path,
+    SNAPSHOTS, create_directory, lock, manifest_path, names_in, remove_file, remove_segment,
+    segment_path, segments_in, spare_path,
 };
 use crate::index::{Extent, IndexWriter};
 use crate::manifest::{Manifest, ManifestKey};
@@ -179,7 +181,12 @@ impl DiskStorage {
     ///
     /// # Errors
     /// See [`StorageError`].
-    pub fn open(path: &Path, group: GroupId, node: NodeId, config: &StoreConfig) -> Result<Option<Self>, StorageError> {
+    pub fn open(
+        path: &Path,
+        group: GroupId,
+        node: NodeId,
+        config: &StoreConfig,
+    ) -> Result<Option<Self>, StorageError> {
         Self::open_with(path, group, node, config, |manifest| {
             space::release_spare(config.files(), path, config.segment_bytes())?;
             space::release_ballast(config.files(), path)?;
@@ -197,13 +204,20 @@ impl DiskStorage {
         config: &StoreConfig,
     ) -> (Data, Result<Option<(Self, Stored)>, StorageError>) {
         let opened = Self::open(path, group, node, config);
-        let owner = opened.iter().flatten().next().map(|store| store.identity.member.incarnation());
+        let owner = opened
+            .iter()
+            .flatten()
+            .next()
+            .map(|store| store.identity.member.incarnation());
         let load = |mut store: Self| store.load().map(|stored| (store, stored));
         let loaded = opened.and_then(|store| store.map(load).transpose());
         let data = match &loaded {
             Ok(Some((Self { identity, .. }, _))) => Data::Store(identity.clone()),
             Ok(None) => Data::None,
-            Err(StorageError::Damaged(what)) => Data::Damaged { owner, what: what.clone() },
+            Err(StorageError::Damaged(what)) => Data::Damaged {
+                owner,
+                what: what.clone(),
+            },
             Err(_) => Data::Unreadable,
         };
         (data, loaded)
@@ -223,9 +237,15 @@ impl DiskStorage {
         // The seed has no effect, because nothing is written.
         let config = StoreConfig::new(Arc::clone(files), Safety::Written, 0);
         let of_copy = |manifest: &Path| Manifest::copy(files, manifest);
-        let Some(mut store) = Self::open_with(path, group, node, &config, of_copy)? else { return Ok(None) };
+        let Some(mut store) = Self::open_with(path, group, node, &config, of_copy)? else {
+            return Ok(None);
+        };
         store.read_journal()?;
-        Ok(Some((store.identity.clone(), store.contents.stored().clone(), store.journal())))
+        Ok(Some((
+            store.identity.clone(),
+            store.contents.stored().clone(),
+            store.journal(),
+        )))
     }
 
     fn open_with(
@@ -242,13 +262,18 @@ impl DiskStorage {
             return Ok(None);
         }
         let has = |name: &str| names.iter().any(|found| found == name);
-        let (has_manifest, segments) = (has(crate::directory::MANIFEST), segments_in(files, path)?);
+        let has_manifest = has(crate::directory::MANIFEST);
+        let segments = segments_in(files, path)?;
         if !has_manifest && segments.is_empty() {
             let old = old_version(files, path)?;
-            return Err(old.map_or(StorageError::NotAStore(path.to_owned()), |found| StorageError::Version {
-                found,
-                known: record::VERSION,
-            }));
+            return Err(
+                old.map_or(StorageError::NotAStore(path.to_owned()), |found| {
+                    StorageError::Version {
+                        found,
+                        known: record::VERSION,
+                    }
+                }),
+            );
         }
         let lock = lock(files, path)?;
         if has_manifest {
@@ -260,14 +285,23 @@ impl DiskStorage {
         }
         // The store has no identity, so a process died while it created it. Then the journal can
         // contain nothing but the header and first batch of the first segment.
-        let is_incomplete =
-            segments.is_empty() || segments == [FIRST_SEGMENT] && !is_used(files, path, FIRST_SEGMENT, None)?;
-        let lost = || StorageError::Damaged("the store's manifest, which contains its identity, is missing".to_owned());
-        if guard!("store-used-without-identity", !is_incomplete) || guard!("store-without-manifest", !has_manifest) {
+        let is_incomplete = segments.is_empty()
+            || segments == [FIRST_SEGMENT] && !is_used(files, path, FIRST_SEGMENT, None)?;
+        let lost = || {
+            StorageError::Damaged(
+                "the store's manifest, which contains its identity, is missing".to_owned(),
+            )
+        };
+        if guard!("store-used-without-identity", !is_incomplete)
+            || guard!("store-without-manifest", !has_manifest)
+        {
             return Err(lost());
         }
         let snapshots = path.join(SNAPSHOTS);
-        if guard!("store-interrupted-restore", !names_in(files, &snapshots)?.is_empty()) {
+        if guard!(
+            "store-interrupted-restore",
+            !names_in(files, &snapshots)?.is_empty()
+        ) {
             // Only a restore writes a snapshot before the store. A new store would lack its term.
             Err(StorageError::NotAStore(path.to_owned()))
         } else if guard!("store-loaded-without-identity", has(SNAPSHOTS)) {
@@ -283,7 +317,11 @@ impl DiskStorage {
     ///
     /// # Errors
     /// See [`StorageError`].
-    pub fn create(path: &Path, identity: Identity, config: &StoreConfig) -> Result<Self, StorageError> {
+    pub fn create(
+        path: &Path,
+        identity: Identity,
+        config: &StoreConfig,
+    ) -> Result<Self, StorageError> {
         Self::create_with(path, identity, None, config)
     }
 
@@ -295,7 +333,8 @@ impl DiskStorage {
         first: Option<&Persist>,
         config: &StoreConfig,
     ) -> Result<Self, StorageError> {
-        let (files, safety) = (config.files(), config.safety());
+        let files = config.files();
+        let safety = config.safety();
         // A node that has lost its whole directory could not continue from the data in it.
         create_directory(files, path, Safety::Synced)?;
         let lock = lock(files, path)?;
@@ -303,9 +342,13 @@ impl DiskStorage {
         let manifest = Manifest::open(files, &manifest_path(path), safety)?;
         // A segment without the directory of the manifest is damage.
         files.sync_directory(path)?;
-        segments_in(files, path)?.into_iter().try_for_each(|number| remove_segment(files, path, number))?;
+        segments_in(files, path)?
+            .into_iter()
+            .try_for_each(|number| remove_segment(files, path, number))?;
         let mut store = Self::new(path, config, identity, manifest, lock);
-        first.into_iter().for_each(|first| store.contents.apply(first));
+        first
+            .into_iter()
+            .for_each(|first| store.contents.apply(first));
         store.new_segment(FIRST_SEGMENT)?;
         files.sync_directory(path)?;
         store.manifest.initialize(
@@ -320,29 +363,46 @@ impl DiskStorage {
     /// Reads and checks the journal, and changes no file.
     fn read_journal(&mut self) -> Result<JournalEnd, StorageError> {
         assert!(self.current.is_none(), "a store is loaded only once");
-        let (first, last) = (self.manifest.number(ManifestKey::First)?, self.manifest.number(ManifestKey::Last)?);
+        let first = self.manifest.number(ManifestKey::First)?;
+        let last = self.manifest.number(ManifestKey::Last)?;
         let registered = self.manifest.safe()?;
         self.secret = self.manifest.number(ManifestKey::Secret)?;
-        let (safe, mut replay) = (registered.0, Replay::new(registered));
+        let safe = registered.0;
+        let mut replay = Replay::new(registered);
         let marked = self.follow_bookmark(first..=last, &mut replay);
         for number in marked.map_or(first, |marked| marked.header.number)..last {
             let end = match self.open_segment(number, marked, false)? {
-                Some((header, mut cursor)) => self.read_records(&header, &mut cursor, u64::MAX, &mut replay)?,
+                Some((header, mut cursor)) => {
+                    self.read_records(&header, &mut cursor, u64::MAX, &mut replay)?
+                }
                 None => {
                     tracing::warn!(segment = number, "a segment of the journal is missing");
-                    let header = SegmentHeader { number, first: 0, boot_id: self.identity.boot_id, salt: 0 };
+                    let header = SegmentHeader {
+                        number,
+                        first: 0,
+                        boot_id: self.identity.boot_id,
+                        salt: 0,
+                    };
                     self.index.add_segment(header, 0);
                     SEGMENT_HEADER_LEN as u64
                 }
             };
-            self.sealed.push_back(SealedSegment { number, highest: std::mem::take(&mut self.highest) });
+            self.sealed.push_back(SealedSegment {
+                number,
+                highest: std::mem::take(&mut self.highest),
+            });
             self.index.publish(end, &Terms::default());
         }
-        let missing = || StorageError::Damaged(format!("segment {last}, the last one, is missing or cannot be read"));
+        let missing = || {
+            StorageError::Damaged(format!(
+                "segment {last}, the last one, is missing or cannot be read"
+            ))
+        };
         let (header, mut cursor) = self.open_segment(last, marked, true)?.ok_or_else(missing)?;
         let at = self.read_records(&header, &mut cursor, 0, &mut replay)?;
         // A segment becomes part of the journal only with its first batch.
-        let (mut known_safe, mut written) = (safe.max(header.first + 1), 0);
+        let mut known_safe = safe.max(header.first + 1);
+        let mut written = 0;
         // A mark before the end is one whose later values the disk has lost.
         high_water::read(cursor.file(), header.salt)
             .filter(|mark| !guard!("wal-high-water-before-end", *mark < at))
@@ -366,14 +426,16 @@ impl DiskStorage {
         // A page that cannot be read is no incomplete write.
         cursor.check_readable_from(at)?;
         let mut rest = Cursor::open(self.files(), &self.path, last, at..u64::MAX)?;
-        let (has_head, is_blank) = (rest.record_end(header.salt)? > at, rest.is_header_blank()?);
+        let has_head = rest.record_end(header.salt)? > at;
+        let is_blank = rest.is_header_blank()?;
         let is_broken = !is_blank && rest.take(header.salt, |_| true)?.is_none();
         let unregistered = self.unregistered(first, last)?;
         (self.contents, self.next) = replay.finish(known_safe)?;
         self.number = last;
         self.replace_from(self.log().last() + 1);
         self.index.publish(at, &self.contents.stored().log);
-        let (is_torn, has_bookmark) = (has_head && is_broken || written > self.next, marked.is_some());
+        let is_torn = has_head && is_broken || written > self.next;
+        let has_bookmark = marked.is_some();
         // Complete batches must not appear after new ones. Each incomplete one must lose its
         // checksum, because a torn write of this process may have just the bytes that it lacks.
         let last_header = cursor
@@ -381,20 +443,47 @@ impl DiskStorage {
             .filter(|header| guard!("wal-header-behind-end", *header > at))
             .or_else(|| guard!("wal-torn-batch", is_broken).then_some(at));
         let headers = last_header.map_or(0, |header| header + RECORD_HEADER_LEN as u64 - at);
-        let leftover = if guard!("wal-whole-batch-behind-end", written > self.next) { u64::MAX } else { headers };
-        Ok(JournalEnd { salt: header.salt, at, is_torn, leftover, safe, unregistered, has_bookmark, has_gap })
+        let leftover = if guard!("wal-whole-batch-behind-end", written > self.next) {
+            u64::MAX
+        } else {
+            headers
+        };
+        Ok(JournalEnd {
+            salt: header.salt,
+            at,
+            is_torn,
+            leftover,
+            safe,
+            unregistered,
+            has_bookmark,
+            has_gap,
+        })
     }
 
     /// Loads the bookmark, a saved result of replaying the older part of the journal, if it matches
     /// these `segments`. Returns the segment and the offset at which the replay continues.
-    fn follow_bookmark(&mut self, segments: RangeInclusive<u64>, replay: &mut Replay) -> Option<Extent> {
+    fn follow_bookmark(
+        &mut self,
+        segments: RangeInclusive<u64>,
+        replay: &mut Replay,
+    ) -> Option<Extent> {
         let mut bookmark = Bookmark::read(self.files(), &self.path, self.identity.boot_id)?;
-        bookmark.segments.retain(|(extent, _)| extent.header.number >= *segments.start());
+        bookmark
+            .segments
+            .retain(|(extent, _)| extent.header.number >= *segments.start());
         let begins_in_time = bookmark.segments.first()?.0.header.number == *segments.start();
-        let (marked, highest) = bookmark.segments.pop().filter(|(it, _)| segments.contains(&it.header.number))?;
+        let (marked, highest) = bookmark
+            .segments
+            .pop()
+            .filter(|(it, _)| segments.contains(&it.header.number))?;
         // A power loss without syncs may keep the bookmark, and take the batches before it.
-        let mut cursor =
-            Cursor::open(self.files(), &self.path, marked.header.number, bookmark.last_at..marked.end).ok()?;
+        let mut cursor = Cursor::open(
+            self.files(),
+            &self.path,
+            marked.header.number,
+            bookmark.last_at..marked.end,
+        )
+        .ok()?;
         let is_last = |number: u64| number.wrapping_add(1) == bookmark.next && begins_in_time;
         if cursor.take(marked.header.salt, is_last).ok()?.is_none() {
             guard!("bookmark-ahead-of-journal");
@@ -402,7 +491,10 @@ impl DiskStorage {
         }
         for (Extent { header, end }, highest) in bookmark.segments {
             self.index.add_segment(header, end);
-            self.sealed.push_back(SealedSegment { number: header.number, highest });
+            self.sealed.push_back(SealedSegment {
+                number: header.number,
+                highest,
+            });
         }
         self.index.set_points(bookmark.points);
         self.highest = highest;
@@ -438,10 +530,15 @@ impl DiskStorage {
             if is_last {
                 // After a failed sync the system may still show batches that it will never write.
                 // Only the disk shows what is safe. It keeps a page that a range covers in part.
-                cursor.file().bypass_cache(0..cursor.file().size().map_err(io_error)?);
+                cursor
+                    .file()
+                    .bypass_cache(0..cursor.file().size().map_err(io_error)?);
             }
         }
-        let header = marked.map_or_else(|| self.read_header(number, &mut cursor), |marked| Ok(marked.header))?;
+        let header = marked.map_or_else(
+            || self.read_header(number, &mut cursor),
+            |marked| Ok(marked.header),
+        )?;
         self.index.add_segment(header, cursor.at());
         Ok(Some((header, cursor)))
     }
@@ -450,12 +547,18 @@ impl DiskStorage {
     /// returns a substitute that is computed from `number` and from values that all segments of
     /// this store share.
     fn read_header(&self, number: u64, cursor: &mut Cursor) -> Result<SegmentHeader, StorageError> {
-        let (bytes, boot_id) = (cursor.header()?, self.identity.boot_id);
+        let bytes = cursor.header()?;
+        let boot_id = self.identity.boot_id;
         if SegmentHeader::is_intact(&bytes) {
             SegmentHeader::parse(&bytes, number, boot_id)
         } else {
             guard!("wal-header-damaged");
-            Ok(SegmentHeader { number, first: 0, boot_id, salt: derive(self.secret, number) })
+            Ok(SegmentHeader {
+                number,
+                first: 0,
+                boot_id,
+                salt: derive(self.secret, number),
+            })
         }
     }
 
@@ -477,13 +580,20 @@ impl DiskStorage {
                 record => record,
             };
             let Some(record) = record else { return Ok(end) };
-            let (number, place, len) = (record.number, record.place(), record.len() as u64);
-            if guard!("wal-record-out-of-order", place < next) || number == SAFETY_MARKER && place == next {
+            let number = record.number;
+            let place = record.place();
+            let len = record.len() as u64;
+            if guard!("wal-record-out-of-order", place < next)
+                || number == SAFETY_MARKER && place == next
+            {
                 continue;
             }
-            let (payload, offsets) = (record.payload()?, cursor.at() - len..cursor.at());
+            let payload = record.payload()?;
+            let offsets = cursor.at() - len..cursor.at();
             if place > next {
-                let (segment, first, last) = (header.number, next, place - 1);
+                let segment = header.number;
+                let first = next;
+                let last = place - 1;
                 tracing::warn!(
                     segment,
                     first,
@@ -505,8 +615,16 @@ impl DiskStorage {
 
     /// Loads the store. After that, it can be written.
     fn read_all(&mut self) -> Result<Stored, StorageError> {
-        let JournalEnd { salt, at, is_torn, leftover, safe, unregistered, has_bookmark, has_gap } =
-            self.read_journal()?;
+        let JournalEnd {
+            salt,
+            at,
+            is_torn,
+            leftover,
+            safe,
+            unregistered,
+            has_bookmark,
+            has_gap,
+        } = self.read_journal()?;
         // It may name batches that are lost, and later ones will have their numbers and their
         // places.
         if !has_bookmark && self.files().kind(&bookmark_path(&self.path)).is_some() {
@@ -522,8 +640,15 @@ impl DiskStorage {
         // manifest without syncing it. After a power loss it must not include a segment that is
         // removed below. Without syncs, only damage is worth it, because the manifest names batches
         // that the disk may lack.
-        if has_gap { self.manifest.sync() } else { self.manifest.make_safe() }?;
-        guard!("wal-recovery-unsynced", has_gap && self.safety() == Safety::Written);
+        if has_gap {
+            self.manifest.sync()
+        } else {
+            self.manifest.make_safe()
+        }?;
+        guard!(
+            "wal-recovery-unsynced",
+            has_gap && self.safety() == Safety::Written
+        );
         self.registered = (self.contents.position().revision, self.safe);
         // Batches at the end may be lost.
         self.index.interrupt();
@@ -531,13 +656,25 @@ impl DiskStorage {
             tracing::warn!(
                 number = self.next,
                 last = self.log().last(),
-                "dropped an incomplete or damaged end of the journal, which nothing states to be safe. A crash during \
-                 a write leaves such an end. Other members refuse this node if they know that it had stored more"
+                "dropped an incomplete or damaged end of the journal, which nothing states to be \
+                 safe. A crash during a write leaves such an end. Other members refuse this node \
+                 if they know that it had stored more"
             );
         }
-        let current = Segment::resume(&segment_path(&self.path, self.number), salt, at, leftover, &self.config)?;
-        verify!(self.has_batch_from(at, salt) != Ok(true), "no batch of an earlier process lies behind the end");
-        unregistered.into_iter().try_for_each(|number| remove_segment(self.files(), &self.path, number))?;
+        let current = Segment::resume(
+            &segment_path(&self.path, self.number),
+            salt,
+            at,
+            leftover,
+            &self.config,
+        )?;
+        verify!(
+            self.has_batch_from(at, salt) != Ok(true),
+            "no batch of an earlier process lies behind the end"
+        );
+        unregistered
+            .into_iter()
+            .try_for_each(|number| remove_segment(self.files(), &self.path, number))?;
         // A power loss without syncs may undo the renaming of the spare file, and keep the batches
         // that were written to it. They would have the salt of a segment that is yet to begin.
         remove_file(self.files(), &spare_path(&self.path))?;
@@ -571,7 +708,14 @@ impl DiskStorage {
         let mut numbers = segments_in(self.files(), &self.path)?;
         numbers.retain(|number| !(first..=last).contains(number));
         for &number in &numbers {
-            if number > last && is_used(self.files(), &self.path, number, Some(self.identity.boot_id))? {
+            if number > last
+                && is_used(
+                    self.files(),
+                    &self.path,
+                    number,
+                    Some(self.identity.boot_id),
+                )?
+            {
                 guard!("wal-unregistered-segment");
                 return Err(StorageError::Damaged(format!(
                     "segment {number} contains batches, but the manifest does not include it"
@@ -641,13 +785,20 @@ impl DiskStorage {
 
     /// Returns a reader of the records. It finds none before the store is loaded.
     pub fn journal(&self) -> DiskJournal {
-        DiskJournal::new(Arc::clone(self.files()), self.path.clone(), self.index.index())
+        DiskJournal::new(
+            Arc::clone(self.files()),
+            self.path.clone(),
+            self.index.index(),
+        )
     }
 
     /// Makes all written batches visible to the readers of the journal. Call it only when they are
     /// persisted.
     fn publish(&mut self) {
-        verify!(self.current_mut().is_safe(), "readers see only safe batches");
+        verify!(
+            self.current_mut().is_safe(),
+            "readers see only safe batches"
+        );
         let end = self.current_mut().len();
         self.index.publish(end, &self.contents.stored().log);
     }
@@ -660,15 +811,23 @@ impl DiskStorage {
     /// vote, is stored only once in the WAL, the payload is a summary, which gives it a second
     /// copy.
     fn mark(&self) -> Payload<'static> {
-        if self.summary_due.is_some() { self.contents.summary(false) } else { self.contents.mark() }
+        if self.summary_due.is_some() {
+            self.contents.summary(false)
+        } else {
+            self.contents.mark()
+        }
     }
 
     /// Records in the manifest where the journal (the write-ahead log) ends, and a summary of its
     /// contents. All written batches must already be persisted.
     fn register_summary(&mut self) -> Result<(), StorageError> {
-        verify!(self.safe == self.next, "the manifest summarises only safe batches");
+        verify!(
+            self.safe == self.next,
+            "the manifest summarises only safe batches"
+        );
         self.registered = (self.contents.position().revision, self.safe);
-        self.manifest.put_safe(self.safe, &self.contents.summary(false))
+        self.manifest
+            .put_safe(self.safe, &self.contents.summary(false))
     }
 
     fn is_summary_due(&mut self) -> bool {
@@ -683,7 +842,8 @@ impl DiskStorage {
         let mark = self.mark();
         let number = self.next;
         let safe = self.safe;
-        let (at, enough) = (self.current_mut().len(), self.revised_at + SUMMARY_DISTANCE);
+        let at = self.current_mut().len();
+        let enough = self.revised_at + SUMMARY_DISTANCE;
         self.current_mut().put(number, safe, &mark)?;
         (self.next, self.known_safe) = (number + 1, safe);
         self.summary_due = self.summary_due.and((at < enough).then_some(enough));
@@ -711,8 +871,8 @@ impl DiskStorage {
     /// would therefore make every power failure look like a damaged log.
     fn register_end(&mut self) -> Result<(), StorageError> {
         let (revision, safe) = self.registered;
-        let is_behind =
-            revision != self.contents.position().revision || self.safety() == Safety::Synced && safe < self.safe;
+        let is_behind = revision != self.contents.position().revision
+            || self.safety() == Safety::Synced && safe < self.safe;
         if is_behind && !guard!("wal-register-before-sync", self.safe != self.next) {
             self.register_summary()
         } else {
@@ -725,9 +885,12 @@ impl DiskStorage {
     fn new_segment(&mut self, number: u64) -> Result<(SegmentHeader, Segment), StorageError> {
         let file = match self.prepared.take().map(Task::join) {
             // The disk may have space again. The preparation only makes syncs cheaper.
-            None | Some(Err(StorageError::Full(_))) => {
-                segment::prepare(&segment_path(&self.path, number), &spare_path(&self.path), 0, &self.config)?
-            }
+            None | Some(Err(StorageError::Full(_))) => segment::prepare(
+                &segment_path(&self.path, number),
+                &spare_path(&self.path),
+                0,
+                &self.config,
+            )?,
             Some(prepared) => prepared?,
         };
         let header = SegmentHeader {
@@ -753,12 +916,18 @@ impl DiskStorage {
         self.publish();
         self.adapt_to_free_space()?;
         let (header, segment) = self.new_segment(self.number + 1)?;
-        verify!(segment.is_safe() && self.current_mut().is_safe(), "the manifest includes only safe segments");
+        verify!(
+            segment.is_safe() && self.current_mut().is_safe(),
+            "the manifest includes only safe segments"
+        );
         // From here on, the segment is part of the journal.
         self.manifest.put(ManifestKey::Last, self.number + 1)?;
         self.index.add_segment(header, segment.len());
         self.current = Some(segment);
-        self.sealed.push_back(SealedSegment { number: self.number, highest: self.highest });
+        self.sealed.push_back(SealedSegment {
+            number: self.number,
+            highest: self.highest,
+        });
         // The earlier segments may be removed at once, and the first summary would be the only one.
         (self.summary_due, self.revised_at) = (Some(SUMMARY_DISTANCE), 0);
         self.number += 1;
@@ -777,11 +946,27 @@ impl DiskStorage {
     /// journal so far, so that a restart need not read that part. Call this only when all written
     /// batches are visible to the journal's readers.
     fn write_bookmark(&mut self) -> Result<(), StorageError> {
-        let Some(last_at) = self.bookmark_due.take() else { return Ok(()) };
-        let ((extents, points), summary) = (self.index.to_parts(), self.contents.summary(true));
-        let segments = extents.into_iter().zip(self.sealed.iter().map(|sealed| sealed.highest).chain([self.highest]));
-        let bookmark = Bookmark { next: self.next, last_at, segments: segments.collect(), points, summary };
-        let (files, path, boot_id) = (Arc::clone(self.files()), self.path.clone(), self.identity.boot_id);
+        let Some(last_at) = self.bookmark_due.take() else {
+            return Ok(());
+        };
+        let (extents, points) = self.index.to_parts();
+        let summary = self.contents.summary(true);
+        let segments = extents.into_iter().zip(
+            self.sealed
+                .iter()
+                .map(|sealed| sealed.highest)
+                .chain([self.highest]),
+        );
+        let bookmark = Bookmark {
+            next: self.next,
+            last_at,
+            segments: segments.collect(),
+            points,
+            summary,
+        };
+        let files = Arc::clone(self.files());
+        let path = self.path.clone();
+        let boot_id = self.identity.boot_id;
         let earlier = self.bookmarking.take();
         let write = move || {
             _ = earlier.map(Task::join);
@@ -800,24 +985,44 @@ impl DiskStorage {
         if self.removing.as_ref().is_some_and(Task::is_finished) {
             await_removal(self.removing.take())?;
         }
-        verify!(self.safe == self.next, "only a safe compaction removes a segment");
+        verify!(
+            self.safe == self.next,
+            "only a safe compaction removes a segment"
+        );
         let base = self.log().base().0;
-        let count =
-            self.sealed.iter().take_while(|sealed| !guard!("wal-segment-still-needed", sealed.highest > base)).count();
+        let count = self
+            .sealed
+            .iter()
+            .take_while(|sealed| !guard!("wal-segment-still-needed", sealed.highest > base))
+            .count();
         if count == 0 {
             return Ok(());
         }
-        let numbers: Vec<u64> = self.sealed.drain(..count).map(|sealed| sealed.number).collect();
+        let numbers: Vec<u64> = self
+            .sealed
+            .drain(..count)
+            .map(|sealed| sealed.number)
+            .collect();
         self.index.remove_segments(count);
-        let first = self.sealed.front().map_or(self.number, |sealed| sealed.number);
+        let first = self
+            .sealed
+            .front()
+            .map_or(self.number, |sealed| sealed.number);
         verify!(
-            self.index.index().ends().is_some_and(|(of, _)| of.header.number == first),
+            self.index
+                .index()
+                .ends()
+                .is_some_and(|(of, _)| of.header.number == first),
             "readers find exactly the segments that stay"
         );
         // An idle node has no later sync, so this removal cannot be left to one.
         let earlier = self.removing.take();
-        let (path, manifest, config) = (self.path.clone(), self.manifest.clone(), self.config.clone());
-        let removal = move || await_removal(earlier).and_then(|()| remove(&path, &manifest, &numbers, &config));
+        let path = self.path.clone();
+        let manifest = self.manifest.clone();
+        let config = self.config.clone();
+        let removal = move || {
+            await_removal(earlier).and_then(|()| remove(&path, &manifest, &numbers, &config))
+        };
         self.removing = Some(Task::spawn(self.files(), removal)?);
         Ok(())
     }
@@ -828,7 +1033,12 @@ impl DiskStorage {
         // The batch repeats the last number. With a higher one, a stale store could pass as
         // current.
         let number = self.contents.stored().number;
-        let batch = Persist { number, compacted: Some(entry), first: self.log().last() + 1, ..Persist::default() };
+        let batch = Persist {
+            number,
+            compacted: Some(entry),
+            first: self.log().last() + 1,
+            ..Persist::default()
+        };
         // After an error, dropping the store must not sync again.
         self.has_failed = true;
         if entry.0 > self.log().base().0 {
@@ -852,11 +1062,17 @@ impl DiskStorage {
     /// so that no write has to wait for it.
     fn prepare_next(&mut self) -> Result<(), StorageError> {
         if self.prepared.is_none() && self.current_mut().len() >= self.config.segment_bytes() / 2 {
-            let (path, spare) = (segment_path(&self.path, self.number + 1), spare_path(&self.path));
-            let (len, config) = (segment::file_len(&self.config), self.config.clone());
+            let path = segment_path(&self.path, self.number + 1);
+            let spare = spare_path(&self.path);
+            let len = segment::file_len(&self.config);
+            let config = self.config.clone();
             let directory = self.path.clone();
             let prepare = move || {
-                let len = if space::can_spare(config.files(), &directory, len) { len } else { 0 };
+                let len = if space::can_spare(config.files(), &directory, len) {
+                    len
+                } else {
+                    0
+                };
                 segment::prepare(&path, &spare, len, &config)
             };
             self.prepared = Some(Task::spawn(self.files(), prepare)?);
@@ -865,7 +1081,9 @@ impl DiskStorage {
     }
 
     fn current_mut(&mut self) -> &mut Segment {
-        self.current.as_mut().expect("the store is loaded before it is written")
+        self.current
+            .as_mut()
+            .expect("the store is loaded before it is written")
     }
 
     fn write_batch(&mut self, batch: &Persist) -> Result<(), StorageError> {
@@ -875,8 +1093,10 @@ impl DiskStorage {
         if guard!("wal-revision-stored-once", self.is_summary_due()) {
             self.put_mark()?;
         }
-        let (payload, number, safe, at) =
-            (self.contents.payload(batch), self.next, self.safe, self.current_mut().len());
+        let payload = self.contents.payload(batch);
+        let number = self.next;
+        let safe = self.safe;
+        let at = self.current_mut().len();
         self.current_mut().put(number, safe, &payload)?;
         self.known_safe = safe;
         self.next += 1;
@@ -888,7 +1108,8 @@ impl DiskStorage {
     /// Updates the store's in-memory state to include `batch`, which was just written to the
     /// journal at the offset `at`.
     fn apply(&mut self, batch: &Persist, at: u64) {
-        let (end, revision) = (self.current_mut().len(), self.contents.position().revision);
+        let end = self.current_mut().len();
+        let revision = self.contents.position().revision;
         self.contents.apply(batch);
         if self.contents.position().revision != revision {
             self.revised_at = end;
@@ -904,7 +1125,9 @@ impl DiskStorage {
     /// Notes that the current segment has the records of `batch` at these offsets.
     fn note_records(&mut self, batch: &Persist, offsets: Range<u64>) {
         self.index.add_batch(batch, offsets);
-        let Some(more) = batch.records.len().checked_sub(1) else { return };
+        let Some(more) = batch.records.len().checked_sub(1) else {
+            return;
+        };
         if !guard!("wal-repair-replaces-nothing", batch.is_repair) {
             self.replace_from(batch.first);
         }
@@ -915,7 +1138,12 @@ impl DiskStorage {
     /// entries then no longer keep their segment files from being deleted. Otherwise the files
     /// could stay for ever, because the log may never reach those indexes again.
     fn replace_from(&mut self, first: LogIndex) {
-        for highest in self.sealed.iter_mut().map(|sealed| &mut sealed.highest).chain([&mut self.highest]) {
+        for highest in self
+            .sealed
+            .iter_mut()
+            .map(|sealed| &mut sealed.highest)
+            .chain([&mut self.highest])
+        {
             *highest = (*highest).min(first - 1);
         }
     }
@@ -948,7 +1176,9 @@ impl Storage for DiskStorage {
     }
 
     fn rest(&mut self) -> Result<(), StorageError> {
-        let registered = self.adapt_to_free_space().and_then(|()| self.register_end());
+        let registered = self
+            .adapt_to_free_space()
+            .and_then(|()| self.register_end());
         self.has_failed |= registered.is_err();
         registered
     }
@@ -963,7 +1193,10 @@ impl Drop for DiskStorage {
         // Wait for the jobs, so that the next process does not find a half-written file.
         _ = self.prepared.take().map(Task::join);
         _ = self.removing.take().map(Task::join);
-        if self.current.is_some() && !std::thread::panicking() && !guard!("wal-close-after-failure", self.has_failed) {
+        if self.current.is_some()
+            && !std::thread::panicking()
+            && !guard!("wal-close-after-failure", self.has_failed)
+        {
             // A failure is harmless, because the store is then in the same state as after a crash.
             let closed = self.sync().and_then(|()| self.register_summary());
             if let Err(error) = closed {
@@ -977,12 +1210,21 @@ impl Drop for DiskStorage {
 
 /// Removes the segments `numbers`, which must be the oldest of the journal. The file of the last of
 /// them is kept for reuse, if the disk has space.
-fn remove(path: &Path, manifest: &Manifest, numbers: &[u64], config: &StoreConfig) -> Result<(), StorageError> {
-    let Some((last, others)) = numbers.split_last() else { return Ok(()) };
+fn remove(
+    path: &Path,
+    manifest: &Manifest,
+    numbers: &[u64],
+    config: &StoreConfig,
+) -> Result<(), StorageError> {
+    let Some((last, others)) = numbers.split_last() else {
+        return Ok(());
+    };
     let files = config.files();
     // From here on, they are not part of the journal.
     manifest.put(ManifestKey::First, last + 1)?;
-    others.iter().try_for_each(|number| remove_segment(files, path, *number))?;
+    others
+        .iter()
+        .try_for_each(|number| remove_segment(files, path, *number))?;
     let file = segment_path(path, *last);
     let size = files.open(&file, Access::Read).and_then(|file| file.size());
     if size.is_ok_and(|size| size / 2 <= segment::file_len(config))
@@ -1002,11 +1244,20 @@ fn await_removal(removing: Option<Task<()>>) -> Result<(), StorageError> {
 /// Returns whether the journal segment file `number` contains any write batch after its first one.
 /// It is called for files that the manifest does not list. If `boot_id`, the random id of this
 /// node's store, is given, returns false for a file from another store.
-fn is_used(files: &Files, path: &Path, number: u64, boot_id: Option<u64>) -> Result<bool, StorageError> {
+fn is_used(
+    files: &Files,
+    path: &Path,
+    number: u64,
+    boot_id: Option<u64>,
+) -> Result<bool, StorageError> {
     let mut cursor = Cursor::open(files, path, number, 0..u64::MAX)?;
     let bytes = cursor.header()?;
-    let boot_id = boot_id.or_else(|| SegmentHeader::boot_id_in(&bytes)).unwrap_or(0);
-    let Ok(header) = SegmentHeader::parse(&bytes, number, boot_id) else { return Ok(false) };
+    let boot_id = boot_id
+        .or_else(|| SegmentHeader::boot_id_in(&bytes))
+        .unwrap_or(0);
+    let Ok(header) = SegmentHeader::parse(&bytes, number, boot_id) else {
+        return Ok(false);
+    };
     while let Some(record) = cursor.find(header.salt)? {
         if record.number > header.first {
             return Ok(true);
@@ -1020,11 +1271,20 @@ fn is_used(files: &Files, path: &Path, number: u64, boot_id: Option<u64>) -> Res
 fn old_version(files: &Files, path: &Path) -> Result<Option<u16>, StorageError> {
     let names = names_in(files, path)?;
     let has = |prefix: &str| names.iter().any(|name| name.starts_with(prefix));
-    Ok(if has("journal-") { Some(2) } else { names.iter().any(|name| name == "db").then_some(1) })
+    Ok(if has("journal-") {
+        Some(2)
+    } else {
+        names.iter().any(|name| name == "db").then_some(1)
+    })
 }
 
 /// Rejects the store of another node or group.
-fn check_owner(path: &Path, identity: &Identity, group: GroupId, node: NodeId) -> Result<(), StorageError> {
+fn check_owner(
+    path: &Path,
+    identity: &Identity,
+    group: GroupId,
+    node: NodeId,
+) -> Result<(), StorageError> {
     if identity.group == group && identity.member.node() == node {
         return Ok(());
     }

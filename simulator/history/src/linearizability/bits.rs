@@ -49,7 +49,11 @@ impl Bits {
     pub(super) fn is_subset_of(&self, other: &Self) -> bool {
         self.low & !other.low == 0
             && self.high.len() <= other.high.len()
-            && self.high.iter().zip(&other.high).all(|(mine, theirs)| mine & !theirs == 0)
+            && self
+                .high
+                .iter()
+                .zip(&other.high)
+                .all(|(mine, theirs)| mine & !theirs == 0)
     }
 }
 
@@ -68,7 +72,8 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_set(steps in proptest::collection::vec((any::<bool>(), 0_u32..300), 0..60)) {
-            let (mut bits, mut set) = (Bits::default(), BTreeSet::new());
+            let mut bits = Bits::default();
+            let mut set = BTreeSet::new();
             for (insert, bit) in steps {
                 let before = bits.clone();
                 if insert {

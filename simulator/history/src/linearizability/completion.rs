@@ -12,10 +12,14 @@ use crate::Operation;
 ///
 /// The first such point is never a worse choice than a later one, so this needs no backtracking.
 /// The result is only a claim, which the caller must replay.
-pub(super) fn complete<M: Model>(operations: &[&Operation<M::Op, M::Ret>], order: &[usize]) -> Vec<usize> {
+pub(super) fn complete<M: Model>(
+    operations: &[&Operation<M::Op, M::Ret>],
+    order: &[usize],
+) -> Vec<usize> {
     let listed: BTreeSet<usize> = order.iter().copied().collect();
-    let mut omitted: Vec<usize> =
-        (0..operations.len()).filter(|index| operations[*index].ret.is_some() && !listed.contains(index)).collect();
+    let mut omitted: Vec<usize> = (0..operations.len())
+        .filter(|index| operations[*index].ret.is_some() && !listed.contains(index))
+        .collect();
     // An operation can only have to wait for one that was invoked earlier, so one pass suffices at
     // each point.
     omitted.sort_by_key(|&index| operations[index].call);
@@ -30,7 +34,12 @@ pub(super) fn complete<M: Model>(operations: &[&Operation<M::Op, M::Ret>], order
     let mut remaining = order.iter();
     loop {
         omitted.retain(|&index| {
-            let Operation { call, input, output, .. } = operations[index];
+            let Operation {
+                call,
+                input,
+                output,
+                ..
+            } = operations[index];
             let is_next = deadlines.first().is_none_or(|(ret, _)| call <= ret)
                 && M::step(&state, input, output.as_ref()).is_some_and(|after| after == state);
             if is_next {
@@ -43,10 +52,16 @@ pub(super) fn complete<M: Model>(operations: &[&Operation<M::Op, M::Ret>], order
             break;
         }
 
-        let Some(&index) = remaining.next() else { break };
+        let Some(&index) = remaining.next() else {
+            break;
+        };
         completed.push(index);
         deadlines.remove(&return_of(index));
-        if !M::step_in_place(&mut state, &operations[index].input, operations[index].output.as_ref()) {
+        if !M::step_in_place(
+            &mut state,
+            &operations[index].input,
+            operations[index].output.as_ref(),
+        ) {
             break;
         }
     }

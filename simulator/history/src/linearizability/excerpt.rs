@@ -14,15 +14,24 @@ const CONCURRENT_MAX: usize = 16;
 const TEXT_MAX: usize = 160;
 
 /// Describes the point at which no order can continue.
-pub(super) fn around<M: Model>(operations: &[&Operation<M::Op, M::Ret>], stuck: &Stuck<M::State>) -> String {
-    let &Stuck { at, ref because, ref states } = stuck;
+pub(super) fn around<M: Model>(
+    operations: &[&Operation<M::Op, M::Ret>],
+    stuck: &Stuck<M::State>,
+) -> String {
+    let &Stuck {
+        at,
+        ref because,
+        ref states,
+    } = stuck;
     let culprit = operations[at];
     let end = culprit.ret.unwrap_or(culprit.call);
     let mut before = Vec::new();
     let mut concurrent = Vec::new();
     let mut unknown = Vec::new();
-    for (index, operation) in
-        operations.iter().enumerate().filter(|(index, _)| *index != at && !because.contains(index))
+    for (index, operation) in operations
+        .iter()
+        .enumerate()
+        .filter(|(index, _)| *index != at && !because.contains(index))
     {
         match operation.ret {
             Some(ret) if ret < culprit.call => before.push(index),
@@ -43,7 +52,11 @@ pub(super) fn around<M: Model>(operations: &[&Operation<M::Op, M::Ret>], stuck: 
             return;
         }
         _ = write!(text, "{title}");
-        _ = if left_out > 0 { writeln!(text, " (the last {shown_max} of {})", indices.len()) } else { writeln!(text) };
+        _ = if left_out > 0 {
+            writeln!(text, " (the last {shown_max} of {})", indices.len())
+        } else {
+            writeln!(text)
+        };
         for &index in &indices[left_out..] {
             _ = writeln!(text, "  {}", line::<M>(operations[index]));
         }
@@ -58,17 +71,32 @@ pub(super) fn around<M: Model>(operations: &[&Operation<M::Op, M::Ret>], stuck: 
         for state in &states[1..] {
             _ = write!(text, " or {}", shortened(state));
         }
-        _ = if states.len() == STATES_MAX { writeln!(text, " or ...") } else { writeln!(text) };
+        _ = if states.len() == STATES_MAX {
+            writeln!(text, " or ...")
+        } else {
+            writeln!(text)
+        };
     }
     text
 }
 
 fn line<M: Model>(operation: &Operation<M::Op, M::Ret>) -> String {
-    let Operation { client, call, ret, input, output } = operation;
+    let Operation {
+        client,
+        call,
+        ret,
+        input,
+        output,
+    } = operation;
     let input = shortened(input);
     match (ret, output) {
-        (Some(ret), Some(output)) => format!("{call:?} .. {ret:?} client {client}: {input} -> {}", shortened(output)),
-        (Some(ret), None) => format!("{call:?} .. {ret:?} client {client}: {input} -> executed, answer lost"),
+        (Some(ret), Some(output)) => format!(
+            "{call:?} .. {ret:?} client {client}: {input} -> {}",
+            shortened(output)
+        ),
+        (Some(ret), None) => {
+            format!("{call:?} .. {ret:?} client {client}: {input} -> executed, answer lost")
+        }
         (None, _) => format!("{call:?} .. unknown client {client}: {input}"),
     }
 }
@@ -76,7 +104,10 @@ fn line<M: Model>(operation: &Operation<M::Op, M::Ret>) -> String {
 fn shortened(value: &impl std::fmt::Debug) -> String {
     let mut text = format!("{value:?}");
     if text.len() > TEXT_MAX {
-        let end = (0..=TEXT_MAX).rev().find(|&end| text.is_char_boundary(end)).unwrap_or(0);
+        let end = (0..=TEXT_MAX)
+            .rev()
+            .find(|&end| text.is_char_boundary(end))
+            .unwrap_or(0);
         text.truncate(end);
         text.push_str("...");
     }
@@ -90,19 +121,20 @@ mod tests {
 
     #[test]
     fn shows_earlier_concurrent_and_unanswered_operations() {
-        let operations = [write(1, 0, 10), unknown_write(2, 5), write(3, 12, 30), read(9, 15, 20), read(3, 40, 50)];
+        let operations = [
+            write(1, 0, 10),
+            unknown_write(2, 5),
+            write(3, 12, 30),
+            read(9, 15, 20),
+            read(3, 40, 50),
+        ];
         let text = text(&operations, 3, &[], &[1, 2]);
         assert_eq!(
             text,
-            "before:\n\
-             \x20 0.000000000s .. 0.000000010s client 1: Some(1) -> 0\n\
-             concurrent:\n\
-             \x20 0.000000012s .. 0.000000030s client 3: Some(3) -> 0\n\
-             never answered:\n\
-             \x20 0.000000005s .. unknown client 2: Some(2)\n\
-             no order explains:\n\
-             \x20 0.000000015s .. 0.000000020s client 0: None -> 9\n\
-             reachable state just before: 1 or 2\n"
+            "before:\n\x20 0.000000000s .. 0.000000010s client 1: Some(1) -> 0\nconcurrent:\n\x20 \
+             0.000000012s .. 0.000000030s client 3: Some(3) -> 0\nnever answered:\n\x20 \
+             0.000000005s .. unknown client 2: Some(2)\nno order explains:\n\x20 0.000000015s .. \
+             0.000000020s client 0: None -> 9\nreachable state just before: 1 or 2\n"
         );
     }
 
@@ -112,21 +144,31 @@ mod tests {
         let text = text(&operations, 2, &[0, 1], &[]);
         assert_eq!(
             text,
-            "no order explains:\n\
-             \x20 0.000000013s .. 0.000000020s client 0: None -> 1\n\
-             together with:\n\
-             \x20 0.000000000s .. 0.000000010s client 1: Some(1) -> 0\n\
-             \x20 0.000000011s .. 0.000000012s client 2: Some(2) -> 0\n"
+            "no order explains:\n\x20 0.000000013s .. 0.000000020s client 0: None -> 1\ntogether \
+             with:\n\x20 0.000000000s .. 0.000000010s client 1: Some(1) -> 0\n\x20 0.000000011s \
+             .. 0.000000012s client 2: Some(2) -> 0\n"
         );
     }
 
     #[test]
     fn long_texts_are_shortened() {
-        assert_eq!(shortened(&"é".repeat(1000)).len(), TEXT_MAX - 1 + "...".len());
+        assert_eq!(
+            shortened(&"é".repeat(1000)).len(),
+            TEXT_MAX - 1 + "...".len()
+        );
     }
 
-    fn text(operations: &[RegisterOperation], at: usize, because: &[usize], states: &[u32]) -> String {
-        let stuck = Stuck { at, because: because.to_vec(), states: states.to_vec() };
+    fn text(
+        operations: &[RegisterOperation],
+        at: usize,
+        because: &[usize],
+        states: &[u32],
+    ) -> String {
+        let stuck = Stuck {
+            at,
+            because: because.to_vec(),
+            states: states.to_vec(),
+        };
         around::<Register>(&operations.iter().collect::<Vec<_>>(), &stuck)
     }
 }

@@ -58,8 +58,17 @@ pub enum Violation {
 
 impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { acknowledged, unknown, counted, .. } = self;
-        write!(f, "the counter moved by {counted}, with {acknowledged} acknowledged and {unknown} unknown")
+        let Self {
+            acknowledged,
+            unknown,
+            counted,
+            ..
+        } = self;
+        write!(
+            f,
+            "the counter moved by {counted}, with {acknowledged} acknowledged and {unknown} \
+             unknown"
+        )
     }
 }
 
@@ -70,7 +79,10 @@ impl Totals {
     /// Every reply claims the steps from `value - delta` to `value`. So a lost increment is found
     /// even if a duplicated one makes up for it in the sum.
     pub fn new(initial: i128, last: i128, increments: impl IntoIterator<Item = Increment>) -> Self {
-        let (mut acknowledged, mut unknown, mut answered, mut claims) = (0, 0, 0, Vec::new());
+        let mut acknowledged = 0;
+        let mut unknown = 0;
+        let mut answered = 0;
+        let mut claims = Vec::new();
         for increment in increments {
             match increment {
                 Increment::Answered { delta, value } => {
@@ -83,7 +95,8 @@ impl Totals {
             }
         }
         claims.sort_unstable();
-        let (mut claimed, mut end) = (0, i128::MIN);
+        let mut claimed = 0;
+        let mut end = i128::MIN;
         for (from, to) in claims {
             claimed += (to - from.max(end)).max(0);
             end = end.max(to);
@@ -97,7 +110,13 @@ impl Totals {
         // value was acknowledged.
         let behind = if end == i128::MIN { 0 } else { end - last };
         let lost_acknowledged = claimed_twice.max(acknowledged - counted).max(behind);
-        Self { acknowledged, unknown, counted, lost_acknowledged, duplicated }
+        Self {
+            acknowledged,
+            unknown,
+            counted,
+            lost_acknowledged,
+            duplicated,
+        }
     }
 
     /// Checks that acknowledged <= counted <= acknowledged + unknown, and that no two replies cover
@@ -123,42 +142,85 @@ mod tests {
 
     #[test]
     fn balanced_increments_pass() {
-        let increments = [Answered { delta: 1, value: 3 }, Answered { delta: 2, value: 2 }, Executed { delta: 1 }];
+        let increments = [
+            Answered { delta: 1, value: 3 },
+            Answered { delta: 2, value: 2 },
+            Executed { delta: 1 },
+        ];
         let totals = Totals::new(0, 4, increments).check();
-        let expected = Totals { acknowledged: 4, unknown: 0, counted: 4, lost_acknowledged: 0, duplicated: 0 };
+        let expected = Totals {
+            acknowledged: 4,
+            unknown: 0,
+            counted: 4,
+            lost_acknowledged: 0,
+            duplicated: 0,
+        };
         assert_eq!(totals, Ok(expected));
         assert!(Totals::new(-5, -5, []).check().is_ok());
     }
 
     #[test]
     fn an_unknown_increment_may_or_may_not_take_effect() {
-        let increments = [Answered { delta: 1, value: 1 }, Unknown { delta: 1 }, Unknown { delta: 1 }];
+        let increments = [
+            Answered { delta: 1, value: 1 },
+            Unknown { delta: 1 },
+            Unknown { delta: 1 },
+        ];
         for (last, good) in [(0, false), (1, true), (2, true), (3, true), (4, false)] {
-            assert_eq!(Totals::new(0, last, increments).check().is_ok(), good, "{last}");
+            assert_eq!(
+                Totals::new(0, last, increments).check().is_ok(),
+                good,
+                "{last}"
+            );
         }
     }
 
     #[test]
     fn a_lost_increment_is_found() {
-        let increments = [Answered { delta: 1, value: 1 }, Answered { delta: 1, value: 2 }, Unknown { delta: 5 }];
+        let increments = [
+            Answered { delta: 1, value: 1 },
+            Answered { delta: 1, value: 2 },
+            Unknown { delta: 5 },
+        ];
         let violation = Totals::new(0, 1, increments).check().unwrap_err();
-        assert!(matches!(violation, Violation::LostAcknowledged(Totals { lost_acknowledged: 1, duplicated: 0, .. })));
+        assert!(matches!(
+            violation,
+            Violation::LostAcknowledged(Totals {
+                lost_acknowledged: 1,
+                duplicated: 0,
+                ..
+            })
+        ));
         assert_eq!(
             violation.to_string(),
-            "the counter moved by 1, with 2 acknowledged and 5 unknown: 1 of the acknowledged sum is lost"
+            "the counter moved by 1, with 2 acknowledged and 5 unknown: 1 of the acknowledged sum \
+             is lost"
         );
     }
 
     #[test]
     fn a_counter_below_an_answered_value_has_lost_increments() {
-        let totals = Totals::new(0, 4, [Answered { delta: 1, value: 5 }, Unknown { delta: 4 }]);
+        let totals = Totals::new(
+            0,
+            4,
+            [Answered { delta: 1, value: 5 }, Unknown { delta: 4 }],
+        );
         assert_eq!((totals.lost_acknowledged, totals.duplicated), (1, 0));
     }
 
     #[test]
     fn a_duplicated_increment_is_found() {
-        let violation = Totals::new(0, 7, [Executed { delta: 2 }, Unknown { delta: 3 }]).check().unwrap_err();
-        assert!(matches!(violation, Violation::Duplicated(Totals { lost_acknowledged: 0, duplicated: 2, .. })));
+        let violation = Totals::new(0, 7, [Executed { delta: 2 }, Unknown { delta: 3 }])
+            .check()
+            .unwrap_err();
+        assert!(matches!(
+            violation,
+            Violation::Duplicated(Totals {
+                lost_acknowledged: 0,
+                duplicated: 2,
+                ..
+            })
+        ));
         assert_eq!(
             violation.to_string(),
             "the counter moved by 7, with 2 acknowledged and 3 unknown: 2 more than was requested"
@@ -167,7 +229,10 @@ mod tests {
 
     #[test]
     fn a_loss_and_a_duplicate_do_not_cancel_out() {
-        let increments = [Answered { delta: 1, value: 1 }, Answered { delta: 1, value: 1 }];
+        let increments = [
+            Answered { delta: 1, value: 1 },
+            Answered { delta: 1, value: 1 },
+        ];
         let totals = Totals::new(0, 2, increments);
         assert_eq!((totals.lost_acknowledged, totals.duplicated), (1, 1));
         assert!(totals.check().is_err());

@@ -24,7 +24,9 @@ use bytes::Bytes;
 use self::merging::merge;
 use super::increments::Increment;
 use super::search::Stuck;
-use super::{Leaves, Model, Report, Undecided, Verdict, Violation, certificate, check_part, excerpt};
+use super::{
+    Leaves, Model, Report, Undecided, Verdict, Violation, certificate, check_part, excerpt,
+};
 use crate::{History, Operation};
 
 /// Maximum number of single-key reads that the scans of one history are split into: keys in range,
@@ -115,32 +117,54 @@ pub struct Page {
 impl Op {
     /// Creates a get.
     pub fn get(key: impl Into<Bytes>) -> Self {
-        Self::Key { key: key.into(), op: KeyOp::Get }
+        Self::Key {
+            key: key.into(),
+            op: KeyOp::Get,
+        }
     }
 
     /// Creates a set.
     pub fn set(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Self::Key { key: key.into(), op: KeyOp::Set(value.into()) }
+        Self::Key {
+            key: key.into(),
+            op: KeyOp::Set(value.into()),
+        }
     }
 
     /// Creates a delete.
     pub fn del(key: impl Into<Bytes>) -> Self {
-        Self::Key { key: key.into(), op: KeyOp::Del }
+        Self::Key {
+            key: key.into(),
+            op: KeyOp::Del,
+        }
     }
 
     /// Creates a compare-and-set.
     pub fn cas(key: impl Into<Bytes>, expect: Option<Bytes>, new: impl Into<Bytes>) -> Self {
-        Self::Key { key: key.into(), op: KeyOp::Cas { expect, new: new.into() } }
+        Self::Key {
+            key: key.into(),
+            op: KeyOp::Cas {
+                expect,
+                new: new.into(),
+            },
+        }
     }
 
     /// Creates an increment.
     pub fn incr(key: impl Into<Bytes>, delta: i64) -> Self {
-        Self::Key { key: key.into(), op: KeyOp::Incr(delta) }
+        Self::Key {
+            key: key.into(),
+            op: KeyOp::Incr(delta),
+        }
     }
 
     /// Creates a scan.
     pub fn scan(start: impl Into<Bytes>, end: Option<Bytes>, limit: u64) -> Self {
-        Self::Scan { start: start.into(), end, limit }
+        Self::Scan {
+            start: start.into(),
+            end,
+            limit,
+        }
     }
 }
 
@@ -149,23 +173,53 @@ impl Op {
 /// divided by the number of keys.
 pub fn check(history: &History<Op, Ret>, budget: u64) -> Report {
     let operations: Vec<_> = history.operations().collect();
-    let scans = operations.iter().filter(|operation| matches!(operation.input, Op::Scan { .. })).count();
-    let mut report = Report { scans, ..Report::unchecked(history) };
-    if let Some(at) = operations.iter().position(|operation| !has_possible_page(operation)) {
-        let excerpt = excerpt::around::<MapModel>(&operations, &Stuck { at, because: Vec::new(), states: Vec::new() });
-        report.verdict = Verdict::NotLinearizable(Violation { key: None, operations: operations.len(), excerpt });
+    let scans = operations
+        .iter()
+        .filter(|operation| matches!(operation.input, Op::Scan { .. }))
+        .count();
+    let mut report = Report {
+        scans,
+        ..Report::unchecked(history)
+    };
+    if let Some(at) = operations
+        .iter()
+        .position(|operation| !has_possible_page(operation))
+    {
+        let excerpt = excerpt::around::<MapModel>(
+            &operations,
+            &Stuck {
+                at,
+                because: Vec::new(),
+                states: Vec::new(),
+            },
+        );
+        report.verdict = Verdict::NotLinearizable(Violation {
+            key: None,
+            operations: operations.len(),
+            excerpt,
+        });
         return report;
     }
     let Some(partitions) = Partition::all(&operations) else {
-        let excerpt = format!("not checked: the scans cover more than {SCANNED_KEYS_MAX} keys in total\n");
-        let undecided = Undecided { key: None, operations: operations.len(), explored: 0, excerpt };
+        let excerpt =
+            format!("not checked: the scans cover more than {SCANNED_KEYS_MAX} keys in total\n");
+        let undecided = Undecided {
+            key: None,
+            operations: operations.len(),
+            explored: 0,
+            excerpt,
+        };
         report.verdict = Verdict::Undecided(undecided);
         return report;
     };
 
     let mut orders = Vec::new();
     for (key, partition) in partitions {
-        let part = check_part::<KeyModel>(Some(&key), &partition.operations.iter().collect::<Vec<_>>(), budget);
+        let part = check_part::<KeyModel>(
+            Some(&key),
+            &partition.operations.iter().collect::<Vec<_>>(),
+            budget,
+        );
         report.partitions += 1;
         report.explored += part.explored;
         if is_worse(&part.verdict, &report.verdict) {
@@ -182,10 +236,12 @@ pub fn check(history: &History<Op, Ret>, budget: u64) -> Report {
     if scans > 0 && report.verdict.is_linearizable() {
         report.partitions += 1;
         let merged = merge(&operations, &orders);
-        let is_proven = merged.is_some_and(|order| certificate::replay::<MapModel>(&operations, &order).is_ok());
+        let is_proven = merged
+            .is_some_and(|order| certificate::replay::<MapModel>(&operations, &order).is_ok());
         if !is_proven {
             // Here each state is a whole map, so memory holds fewer of them.
-            let part = check_part::<MapModel>(None, &operations, budget / (orders.len() as u64).max(1));
+            let part =
+                check_part::<MapModel>(None, &operations, budget / (orders.len() as u64).max(1));
             report.explored += part.explored;
             report.verdict = part.verdict;
         }
@@ -202,14 +258,25 @@ pub fn check(history: &History<Op, Ret>, budget: u64) -> Report {
 pub fn increments(history: &History<Op, Ret>, key: &[u8]) -> Result<Vec<Increment>, NotACounter> {
     let mut increments = Vec::new();
     for operation in history.operations() {
-        let Op::Key { key: its_key, op } = &operation.input else { continue };
+        let Op::Key { key: its_key, op } = &operation.input else {
+            continue;
+        };
         if its_key != key || KeyModel::observes_only(op, operation.output.as_ref()) {
             continue;
         }
-        let delta = if let KeyOp::Incr(delta) = op { u64::try_from(*delta).ok() } else { None };
-        let Some(delta) = delta else { return Err(NotACounter(op.clone())) };
+        let delta = if let KeyOp::Incr(delta) = op {
+            u64::try_from(*delta).ok()
+        } else {
+            None
+        };
+        let Some(delta) = delta else {
+            return Err(NotACounter(op.clone()));
+        };
         increments.push(match (&operation.output, operation.ret) {
-            (Some(Ret::Number(value)), _) => Increment::Answered { delta, value: i128::from(*value) },
+            (Some(Ret::Number(value)), _) => Increment::Answered {
+                delta,
+                value: i128::from(*value),
+            },
             (_, Some(_)) => Increment::Executed { delta },
             (_, None) => Increment::Unknown { delta },
         });
@@ -244,18 +311,29 @@ impl Model for KeyModel {
 
     fn observes_only(op: &KeyOp, ret: Option<&Ret>) -> bool {
         match ret {
-            Some(Ret::Refused | Ret::Mismatch(_) | Ret::NotANumber | Ret::Overflow | Ret::Deleted(false)) => true,
+            Some(
+                Ret::Refused
+                | Ret::Mismatch(_)
+                | Ret::NotANumber
+                | Ret::Overflow
+                | Ret::Deleted(false),
+            ) => true,
             Some(_) | None => matches!(op, KeyOp::Get | KeyOp::Exists),
         }
     }
 
     fn overwrites(op: &KeyOp, ret: Option<&Ret>) -> bool {
-        matches!((op, ret), (KeyOp::Set(_), Some(Ret::Stored) | None) | (KeyOp::Del, None))
+        matches!(
+            (op, ret),
+            (KeyOp::Set(_), Some(Ret::Stored) | None) | (KeyOp::Del, None)
+        )
     }
 
     fn needs(op: &KeyOp, ret: &Ret) -> Option<Option<Bytes>> {
         match (op, ret) {
-            (KeyOp::Get, Ret::Value(value)) | (KeyOp::Cas { .. }, Ret::Mismatch(value)) => Some(value.clone()),
+            (KeyOp::Get, Ret::Value(value)) | (KeyOp::Cas { .. }, Ret::Mismatch(value)) => {
+                Some(value.clone())
+            }
             (KeyOp::Exists, Ret::Exists(false)) | (KeyOp::Del, Ret::Deleted(false)) => Some(None),
             (KeyOp::Cas { expect, .. }, Ret::Swapped) => Some(expect.clone()),
             (KeyOp::Incr(delta), Ret::Number(sum)) => {
@@ -270,10 +348,14 @@ impl Model for KeyModel {
     fn leaves(op: &KeyOp, ret: Option<&Ret>) -> Leaves<Option<Bytes>> {
         match (op, ret) {
             _ if Self::observes_only(op, ret) => Leaves::Unchanged,
-            (KeyOp::Set(value) | KeyOp::Cas { new: value, .. }, _) => Leaves::Only(Some(value.clone())),
+            (KeyOp::Set(value) | KeyOp::Cas { new: value, .. }, _) => {
+                Leaves::Only(Some(value.clone()))
+            }
             (KeyOp::Del, _) => Leaves::Only(None),
             (KeyOp::Incr(_), Some(Ret::Number(sum))) => Leaves::Only(Some(sum.to_string().into())),
-            (KeyOp::Incr(_) | KeyOp::Get | KeyOp::Exists, _) => Leaves::Among(|state| number(state).is_some()),
+            (KeyOp::Incr(_) | KeyOp::Get | KeyOp::Exists, _) => {
+                Leaves::Among(|state| number(state).is_some())
+            }
         }
     }
 }
@@ -300,7 +382,9 @@ impl Model for MapModel {
             (_, Some(Ret::Refused)) | (Op::Scan { .. }, None) => true,
             (Op::Key { key, op }, _) => {
                 let before = state.get(key).cloned();
-                let Some(after) = KeyModel::step(&before, op, ret) else { return false };
+                let Some(after) = KeyModel::step(&before, op, ret) else {
+                    return false;
+                };
                 if after != before {
                     let pairs = Arc::make_mut(state);
                     match after {
@@ -315,7 +399,10 @@ impl Model for MapModel {
                 // range.
                 let mut expected = range(state, start, end.as_ref());
                 has_possible_shape(op, page)
-                    && page.pairs.iter().all(|(key, value)| expected.next() == Some((key, value)))
+                    && page
+                        .pairs
+                        .iter()
+                        .all(|(key, value)| expected.next() == Some((key, value)))
                     && expected.next().map(|(key, _)| key) == page.next.as_ref()
             }
             (Op::Scan { .. }, Some(_)) => false,
@@ -376,7 +463,9 @@ fn has_possible_page(operation: &Operation<Op, Ret>) -> bool {
 /// Whether a page is sorted, within the scan's range and limit, and makes progress: a page without
 /// pairs must be the last one.
 fn has_possible_shape(scan: &Op, page: &Page) -> bool {
-    let Op::Scan { start, end, limit } = scan else { return false };
+    let Op::Scan { start, end, limit } = scan else {
+        return false;
+    };
     let is_in_range = |key: &Bytes| key >= start && end.as_ref().is_none_or(|end| key < end);
     let keys = || page.pairs.iter().map(|(key, _)| key).chain(&page.next);
     keys().all(is_in_range)
@@ -402,7 +491,12 @@ impl Partition {
         for (source, operation) in operations.iter().enumerate() {
             match (&operation.input, &operation.output) {
                 (Op::Key { key, op }, output) => {
-                    all.entry(key.clone()).or_default().push(source, operation, op.clone(), output.clone());
+                    all.entry(key.clone()).or_default().push(
+                        source,
+                        operation,
+                        op.clone(),
+                        output.clone(),
+                    );
                 }
                 (Op::Scan { .. }, Some(Ret::Page(page))) => {
                     // A key that only a scan returned needs a partition too, or an invented key
@@ -415,11 +509,15 @@ impl Partition {
         }
         let mut scanned = 0;
         for (source, operation) in operations.iter().enumerate() {
-            let (Op::Scan { start, end, .. }, Some(Ret::Page(page))) = (&operation.input, &operation.output) else {
+            let (Op::Scan { start, end, .. }, Some(Ret::Page(page))) =
+                (&operation.input, &operation.output)
+            else {
                 continue;
             };
             let mut pairs = page.pairs.iter().peekable();
-            for (key, partition) in all.range_mut::<Bytes, _>((Bound::Included(start), Bound::Unbounded)) {
+            for (key, partition) in
+                all.range_mut::<Bytes, _>((Bound::Included(start), Bound::Unbounded))
+            {
                 if end.as_ref().is_some_and(|end| key >= end) {
                     break;
                 }
@@ -431,16 +529,32 @@ impl Partition {
                     partition.push(source, operation, KeyOp::Exists, Some(Ret::Exists(true)));
                     break;
                 }
-                let value = pairs.next_if(|(seen, _)| seen == key).map(|(_, value)| value.clone());
+                let value = pairs
+                    .next_if(|(seen, _)| seen == key)
+                    .map(|(_, value)| value.clone());
                 partition.push(source, operation, KeyOp::Get, Some(Ret::Value(value)));
             }
         }
         Some(all)
     }
 
-    fn push(&mut self, source: usize, operation: &Operation<Op, Ret>, input: KeyOp, output: Option<Ret>) {
-        let &Operation { client, call, ret, .. } = operation;
-        self.operations.push(Operation { client, call, ret, input, output });
+    fn push(
+        &mut self,
+        source: usize,
+        operation: &Operation<Op, Ret>,
+        input: KeyOp,
+        output: Option<Ret>,
+    ) {
+        let &Operation {
+            client, call, ret, ..
+        } = operation;
+        self.operations.push(Operation {
+            client,
+            call,
+            ret,
+            input,
+            output,
+        });
         self.sources.push(source);
     }
 }

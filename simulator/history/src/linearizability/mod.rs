@@ -95,7 +95,11 @@ pub trait Model {
     /// always correct. A more precise result, together with [`Model::needs`], lets the search
     /// backtrack earlier.
     fn leaves(op: &Self::Op, ret: Option<&Self::Ret>) -> Leaves<Self::State> {
-        if Self::observes_only(op, ret) { Leaves::Unchanged } else { Leaves::Among(|_| true) }
+        if Self::observes_only(op, ret) {
+            Leaves::Unchanged
+        } else {
+            Leaves::Among(|_| true)
+        }
     }
 }
 
@@ -193,12 +197,29 @@ impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Linearizable => write!(f, "linearizable"),
-            Self::NotLinearizable(Violation { key, operations, excerpt }) => {
-                write!(f, "not linearizable ({}, {operations} operations)\n{excerpt}", part_name(key.as_ref()))
+            Self::NotLinearizable(Violation {
+                key,
+                operations,
+                excerpt,
+            }) => {
+                write!(
+                    f,
+                    "not linearizable ({}, {operations} operations)\n{excerpt}",
+                    part_name(key.as_ref())
+                )
             }
-            Self::Undecided(Undecided { key, operations, explored, excerpt }) => {
+            Self::Undecided(Undecided {
+                key,
+                operations,
+                explored,
+                excerpt,
+            }) => {
                 let part = part_name(key.as_ref());
-                write!(f, "undecided after {explored} states ({part}, {operations} operations)\n{excerpt}")
+                write!(
+                    f,
+                    "undecided after {explored} states ({part}, {operations} \
+                     operations)\n{excerpt}"
+                )
             }
         }
     }
@@ -206,7 +227,10 @@ impl fmt::Display for Verdict {
 
 /// Names a partition in a message.
 fn part_name(key: Option<&Bytes>) -> String {
-    key.map_or_else(|| "the whole history".to_owned(), |key| format!("key {key:?}"))
+    key.map_or_else(
+        || "the whole history".to_owned(),
+        |key| format!("key {key:?}"),
+    )
 }
 
 /// Checks a whole history without splitting it. `budget` is the number of states that the search
@@ -214,7 +238,12 @@ fn part_name(key: Option<&Bytes>) -> String {
 pub fn check<M: Model>(history: &History<M::Op, M::Ret>, budget: u64) -> Report {
     let operations: Vec<_> = history.operations().collect();
     let part = check_part::<M>(None, &operations, budget);
-    Report { verdict: part.verdict, partitions: 1, explored: part.explored, ..Report::unchecked(history) }
+    Report {
+        verdict: part.verdict,
+        partitions: 1,
+        explored: part.explored,
+        ..Report::unchecked(history)
+    }
 }
 
 /// Checks a history for which the caller knows the order in which the operations took effect. If
@@ -224,13 +253,20 @@ pub fn check<M: Model>(history: &History<M::Op, M::Ret>, budget: u64) -> Report 
 /// `order` may omit operations that change nothing, such as reads. Omit them rather than guess
 /// their position: one wrong position spoils the proof, and no search can order dozens of
 /// concurrent writes whose replies are lost. For a counter, that is the subset sum problem.
-pub fn check_in_order<M: Model>(history: &History<M::Op, M::Ret>, order: &[Ticket], budget: u64) -> Report {
+pub fn check_in_order<M: Model>(
+    history: &History<M::Op, M::Ret>,
+    order: &[Ticket],
+    budget: u64,
+) -> Report {
     let operations: Vec<_> = history.operations().collect();
     let order = completion::complete::<M>(&operations, &history.places(order));
     if certificate::replay::<M>(&operations, &order).is_err() {
         return check::<M>(history, budget);
     }
-    Report { partitions: 1, ..Report::unchecked(history) }
+    Report {
+        partitions: 1,
+        ..Report::unchecked(history)
+    }
 }
 
 /// The result for one partition.
@@ -242,7 +278,11 @@ struct PartReport {
     order: Vec<usize>,
 }
 
-fn check_part<M: Model>(key: Option<&Bytes>, operations: &[&Operation<M::Op, M::Ret>], budget: u64) -> PartReport {
+fn check_part<M: Model>(
+    key: Option<&Bytes>,
+    operations: &[&Operation<M::Op, M::Ret>],
+    budget: u64,
+) -> PartReport {
     let search::Found { outcome, explored } = search::search::<M>(operations, budget);
     let mut order = Vec::new();
     let verdict = match outcome {
@@ -265,7 +305,11 @@ fn check_part<M: Model>(key: Option<&Bytes>, operations: &[&Operation<M::Op, M::
             excerpt: excerpt::around::<M>(operations, &stuck),
         }),
     };
-    PartReport { verdict, explored, order }
+    PartReport {
+        verdict,
+        explored,
+        order,
+    }
 }
 
 #[cfg(test)]

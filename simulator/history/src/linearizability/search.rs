@@ -69,16 +69,29 @@ pub(super) struct Stuck<S> {
     pub(super) states: Vec<S>,
 }
 
-pub(super) fn search<M: Model>(operations: &[&Operation<M::Op, M::Ret>], budget: u64) -> Found<M::State> {
+pub(super) fn search<M: Model>(
+    operations: &[&Operation<M::Op, M::Ret>],
+    budget: u64,
+) -> Found<M::State> {
     let sequence = Sequence::<M>::new(operations);
     if let Some(zones::Contradiction { at, because }) = zones::contradiction(&sequence) {
         let because = because.into_iter().map(|index| index as usize).collect();
-        let stuck = Stuck { at: at as usize, because, states: Vec::new() };
-        return Found { outcome: Outcome::Stuck(stuck), explored: 0 };
+        let stuck = Stuck {
+            at: at as usize,
+            because,
+            states: Vec::new(),
+        };
+        return Found {
+            outcome: Outcome::Stuck(stuck),
+            explored: 0,
+        };
     }
     let mut search = Search::new(&sequence);
     let outcome = search.run(budget);
-    Found { outcome, explored: search.explored }
+    Found {
+        outcome,
+        explored: search.explored,
+    }
 }
 
 /// A backtracking point of the search: the `event` at which the operation `awaited` returns,
@@ -139,7 +152,11 @@ struct Merits {
 
 impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     fn new(sequence: &'t Sequence<'a, M>) -> Self {
-        let cursor = Cursor { event: 0, in_flight: vec![NONE; sequence.slots], offered: 0 };
+        let cursor = Cursor {
+            event: 0,
+            in_flight: vec![NONE; sequence.slots],
+            offered: 0,
+        };
         Self {
             sequence,
             cursor,
@@ -153,8 +170,21 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     }
 
     fn run(&mut self, budget: u64) -> Outcome<M::State> {
-        let merit = Merit { used: Bits::default(), seen: Bits::default(), hidden_before: 0, freedom: Freedom::All };
-        let mut arrived = Some((0, Node { state: M::init(), placed: Bits::default(), merit, trace: NONE }));
+        let merit = Merit {
+            used: Bits::default(),
+            seen: Bits::default(),
+            hidden_before: 0,
+            freedom: Freedom::All,
+        };
+        let mut arrived = Some((
+            0,
+            Node {
+                state: M::init(),
+                placed: Bits::default(),
+                merit,
+                trace: NONE,
+            },
+        ));
         let mut frames: Vec<Frame<M::State>> = Vec::new();
         loop {
             if let Some((event, node)) = arrived.take() {
@@ -174,7 +204,8 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                 frames.pop();
                 continue;
             };
-            let (event, awaited) = (frame.event, frame.awaited);
+            let event = frame.event;
+            let awaited = frame.awaited;
             let item = self.sequence.item(awaited);
             if node.placed.contains(item.bit) || node.merit.seen.contains(item.bit) {
                 arrived = frame.nodes.pop_front().map(|node| (event, node));
@@ -203,7 +234,11 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     /// cannot pass unchanged. Returns `None` if an equal or better configuration is already known
     /// there. Returns the configuration as an error if there is no such return, which means that
     /// the search has succeeded.
-    fn advance(&mut self, event: u32, mut node: Node<M::State>) -> Result<Option<Frame<M::State>>, Node<M::State>> {
+    fn advance(
+        &mut self,
+        event: u32,
+        mut node: Node<M::State>,
+    ) -> Result<Option<Frame<M::State>>, Node<M::State>> {
         node.merit.freedom = Freedom::All;
         for event in event.. {
             match self.sequence.events.get(event as usize) {
@@ -224,8 +259,14 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                             return Ok(None);
                         }
                         self.remember_deepest(event, &node.state);
-                        let (nodes, next) = (VecDeque::from([node]), Attempt::Place);
-                        return Ok(Some(Frame { event, awaited: index, nodes, next }));
+                        let nodes = VecDeque::from([node]);
+                        let next = Attempt::Place;
+                        return Ok(Some(Frame {
+                            event,
+                            awaited: index,
+                            nodes,
+                            next,
+                        }));
                     }
                 }
             }
@@ -235,10 +276,20 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
 
     /// Adds to `nodes` every new configuration that results from placing one more operation in the
     /// order of `node`, before the operation `awaited`.
-    fn expand(&mut self, awaited: u32, node: &Node<M::State>, nodes: &mut VecDeque<Node<M::State>>) {
+    fn expand(
+        &mut self,
+        awaited: u32,
+        node: &Node<M::State>,
+        nodes: &mut VecDeque<Node<M::State>>,
+    ) {
         let sequence = self.sequence;
-        let may_follow = |item: &Item<'_, M>| !item.overwrites || node.merit.freedom != Freedom::Unseen;
-        let candidates = self.cursor.in_flight.iter().filter(|&&index| index != NONE && index != awaited);
+        let may_follow =
+            |item: &Item<'_, M>| !item.overwrites || node.merit.freedom != Freedom::Unseen;
+        let candidates = self
+            .cursor
+            .in_flight
+            .iter()
+            .filter(|&&index| index != NONE && index != awaited);
         let mut candidates: Vec<u32> = candidates.copied().collect();
         // An operation that returns earlier was more likely executed earlier.
         candidates.sort_unstable_by_key(|&index| sequence.item(index).end);
@@ -257,7 +308,9 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         }
         for number in 0..self.cursor.offered {
             let equal = sequence.equal_before[number as usize];
-            if node.merit.used.contains(number) || (equal != NONE && !node.merit.used.contains(equal)) {
+            if node.merit.used.contains(number)
+                || (equal != NONE && !node.merit.used.contains(equal))
+            {
                 continue;
             }
             let index = sequence.unknown[number as usize];
@@ -284,7 +337,12 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
             return None;
         }
         let state = M::step(&node.state, item.op, item.ret)?;
-        let mut child = Node { state, placed: node.placed.clone(), merit: node.merit.clone(), trace: node.trace };
+        let mut child = Node {
+            state,
+            placed: node.placed.clone(),
+            merit: node.merit.clone(),
+            trace: node.trace,
+        };
         if item.unknown {
             child.merit.used.insert(item.bit);
         } else {
@@ -308,7 +366,11 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                 self.step(&mut child, index, false);
             }
         }
-        let left = self.sequence.needed.get(&node.state).filter(|_| child.state != node.state);
+        let left = self
+            .sequence
+            .needed
+            .get(&node.state)
+            .filter(|_| child.state != node.state);
         if left.is_some_and(|&left| self.is_starved(left, &node.state, &child)) {
             return None;
         }
@@ -319,7 +381,9 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     /// blind write in the order, where no operation observes it. `None` if that is impossible.
     fn hide(&mut self, index: u32, node: &Node<M::State>) -> Option<Node<M::State>> {
         let item = self.sequence.item(index);
-        let is_possible = node.merit.freedom == Freedom::All && item.overwrites && item.call < node.merit.hidden_before;
+        let is_possible = node.merit.freedom == Freedom::All
+            && item.overwrites
+            && item.call < node.merit.hidden_before;
         if !is_possible {
             return None;
         }
@@ -346,7 +410,8 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     }
 
     fn starved(&self, number: u32, state: &M::State, node: &Node<M::State>) -> Option<u32> {
-        let (sequence, event) = (self.sequence, self.cursor.event);
+        let sequence = self.sequence;
+        let event = self.cursor.event;
         let need = &sequence.needs[number as usize];
         if need.last_left >= event {
             return None;
@@ -358,22 +423,42 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                 true
             } else {
                 let is_in_flight = self.cursor.in_flight[item.bit as usize];
-                let is_in_flight = is_in_flight != NONE && std::ptr::eq(sequence.item(is_in_flight), item);
-                is_in_flight && !node.placed.contains(item.bit) && !node.merit.seen.contains(item.bit)
+                let is_in_flight =
+                    is_in_flight != NONE && std::ptr::eq(sequence.item(is_in_flight), item);
+                is_in_flight
+                    && !node.placed.contains(item.bit)
+                    && !node.merit.seen.contains(item.bit)
             }
         };
         let in_flight = || {
-            let in_flight = self.cursor.in_flight.iter().copied().filter(|&index| index != NONE);
-            in_flight.map(|index| (index, sequence.item(index))).filter(|(_, item)| is_open(item))
+            let in_flight = self
+                .cursor
+                .in_flight
+                .iter()
+                .copied()
+                .filter(|&index| index != NONE);
+            in_flight
+                .map(|index| (index, sequence.item(index)))
+                .filter(|(_, item)| is_open(item))
         };
         let later = match sequence.events[need.last_needed as usize] {
             Event::Call(index) if need.last_needed >= event => Some(index),
             _ => None,
         };
-        let needed = later.or_else(|| in_flight().find(|(_, item)| item.needs == number).map(|(index, _)| index))?;
+        let needed = later.or_else(|| {
+            in_flight()
+                .find(|(_, item)| item.needs == number)
+                .map(|(index, _)| index)
+        })?;
         let can_come = in_flight().any(|(_, item)| item.leaves == number)
-            || need.unknown.iter().any(|&index| is_open(sequence.item(index)))
-            || sequence.wild.iter().any(|&(index, is_possible)| is_possible(state) && is_open(sequence.item(index)));
+            || need
+                .unknown
+                .iter()
+                .any(|&index| is_open(sequence.item(index)))
+            || sequence
+                .wild
+                .iter()
+                .any(|&(index, is_possible)| is_possible(state) && is_open(sequence.item(index)));
         (!can_come).then_some(needed)
     }
 
@@ -390,7 +475,11 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     fn step(&mut self, node: &mut Node<M::State>, index: u32, hidden: bool) {
         let number = self.steps.len() as u32;
         assert!(number < NONE, "steps are numbered with 32 bits");
-        self.steps.push(Step { previous: node.trace, index, hidden });
+        self.steps.push(Step {
+            previous: node.trace,
+            index,
+            hidden,
+        });
         node.trace = number;
     }
 
@@ -402,14 +491,24 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         let in_flight = self.cursor.in_flight.iter().filter(|&&index| index != NONE);
         let hideable = in_flight
             .map(|&index| self.sequence.item(index))
-            .filter(|item| item.overwrites && item.call < node.merit.hidden_before && !node.placed.contains(item.bit));
+            .filter(|item| {
+                item.overwrites
+                    && item.call < node.merit.hidden_before
+                    && !node.placed.contains(item.bit)
+            });
         node.merit.hidden_before = hideable.map(|item| item.call + 1).max().unwrap_or(0);
 
         self.explored += 1;
         let key = (self.cursor.event, node.placed.clone(), node.state.clone());
         let merit = &node.merit;
         let Some(known) = self.found.get_mut(&key) else {
-            self.found.insert(key, Merits { first: merit.clone(), more: Vec::new() });
+            self.found.insert(
+                key,
+                Merits {
+                    first: merit.clone(),
+                    more: Vec::new(),
+                },
+            );
             return true;
         };
         if known.first.covers(merit) || known.more.iter().any(|known| known.covers(merit)) {
@@ -443,8 +542,16 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         };
         let states = mem::take(&mut self.deepest_states);
         match self.deepest_starved {
-            Some(starved) => Stuck { at: starved as usize, because: vec![awaited], states },
-            None => Stuck { at: awaited, because: Vec::new(), states },
+            Some(starved) => Stuck {
+                at: starved as usize,
+                because: vec![awaited],
+                states,
+            },
+            None => Stuck {
+                at: awaited,
+                because: Vec::new(),
+                states,
+            },
         }
     }
 
@@ -473,6 +580,9 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                 }
             }
         }
-        groups.into_iter().flat_map(|(index, hidden)| hidden.into_iter().chain([index])).collect()
+        groups
+            .into_iter()
+            .flat_map(|(index, hidden)| hidden.into_iter().chain([index]))
+            .collect()
     }
 }

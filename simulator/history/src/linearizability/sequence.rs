@@ -83,18 +83,34 @@ pub(super) enum Event {
 
 impl<'a, M: Model> Sequence<'a, M> {
     pub(super) fn new(operations: &[&'a Operation<M::Op, M::Ret>]) -> Self {
-        assert!(operations.len() < NONE as usize / 2, "the search numbers operations with 31 bits");
+        assert!(
+            operations.len() < NONE as usize / 2,
+            "the search numbers operations with 31 bits"
+        );
         let mut items = Vec::with_capacity(operations.len());
         // Invocations sort before returns at the same instant, because operations that touch in
         // time count as concurrent.
         let mut points = Vec::with_capacity(2 * operations.len());
         for (index, operation) in (0_u32..).zip(operations) {
-            let (op, ret) = (&operation.input, operation.output.as_ref());
+            let op = &operation.input;
+            let ret = operation.output.as_ref();
             let observes = M::observes_only(op, ret);
             let overwrites = !observes && M::overwrites(op, ret);
             let unknown = operation.ret.is_none();
-            let (needs, leaves) = (NONE, NONE);
-            items.push(Item { op, ret, call: 0, end: NONE, bit: 0, unknown, observes, overwrites, needs, leaves });
+            let needs = NONE;
+            let leaves = NONE;
+            items.push(Item {
+                op,
+                ret,
+                call: 0,
+                end: NONE,
+                bit: 0,
+                unknown,
+                observes,
+                overwrites,
+                needs,
+                leaves,
+            });
             match operation.ret {
                 Some(end) => points.extend([(operation.call, false, index), (end, true, index)]),
                 // A read without a reply changes nothing, and its result is not known. It can be
@@ -106,8 +122,11 @@ impl<'a, M: Model> Sequence<'a, M> {
         points.sort_unstable();
 
         let mut events = Vec::with_capacity(points.len());
-        let (mut unknown, mut equal_before, mut latest_equal) = (Vec::new(), Vec::new(), HashMap::new());
-        let (mut slots, mut free) = (0, Vec::new());
+        let mut unknown = Vec::new();
+        let mut equal_before = Vec::new();
+        let mut latest_equal = HashMap::new();
+        let mut slots = 0;
+        let mut free = Vec::new();
         for (event, (_, returns, index)) in (0_u32..).zip(points) {
             let item: &mut Item<'_, M> = &mut items[index as usize];
             if returns {
@@ -128,8 +147,19 @@ impl<'a, M: Model> Sequence<'a, M> {
                 events.push(Event::Offer);
             }
         }
-        let (needed, needs, wild) = (HashMap::new(), Vec::new(), Vec::new());
-        let mut sequence = Self { items, events, unknown, equal_before, slots: slots as usize, needed, needs, wild };
+        let needed = HashMap::new();
+        let needs = Vec::new();
+        let wild = Vec::new();
+        let mut sequence = Self {
+            items,
+            events,
+            unknown,
+            equal_before,
+            slots: slots as usize,
+            needed,
+            needs,
+            wild,
+        };
         sequence.find_needs();
         sequence
     }
@@ -168,11 +198,15 @@ impl<'a, M: Model> Sequence<'a, M> {
                 Leaves::Among(is_possible) => self.wild.push((index, is_possible)),
             }
         }
-        self.wild.sort_unstable_by_key(|&(index, _)| self.items[index as usize].call);
+        self.wild
+            .sort_unstable_by_key(|&(index, _)| self.items[index as usize].call);
     }
 
     /// The states that some operation needs, with their numbers, in no particular order.
-    #[expect(clippy::disallowed_methods, reason = "callers treat each state independently of the others")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "callers treat each state independently of the others"
+    )]
     pub(super) fn needed_states(&self) -> impl Iterator<Item = (&M::State, &u32)> {
         self.needed.iter()
     }

@@ -45,15 +45,31 @@ impl Model for Register {
 pub(super) type RegisterOperation = Operation<Option<u32>, u32>;
 
 pub(super) fn write(value: u32, call: u64, ret: u64) -> RegisterOperation {
-    Operation { ret: Some(at(ret)), output: Some(0), ..unknown_write(value, call) }
+    Operation {
+        ret: Some(at(ret)),
+        output: Some(0),
+        ..unknown_write(value, call)
+    }
 }
 
 pub(super) fn unknown_write(value: u32, call: u64) -> RegisterOperation {
-    Operation { client: u64::from(value), call: at(call), ret: None, input: Some(value), output: None }
+    Operation {
+        client: u64::from(value),
+        call: at(call),
+        ret: None,
+        input: Some(value),
+        output: None,
+    }
 }
 
 pub(super) fn read(value: u32, call: u64, ret: u64) -> RegisterOperation {
-    Operation { client: 0, call: at(call), ret: Some(at(ret)), input: None, output: Some(value) }
+    Operation {
+        client: 0,
+        call: at(call),
+        ret: Some(at(ret)),
+        input: None,
+        output: Some(value),
+    }
 }
 
 fn at(nanos: u64) -> Instant {
@@ -80,7 +96,13 @@ fn an_empty_history_passes() {
 
 #[test]
 fn sequential_operations_pass() {
-    passes([read(0, 0, 1), write(1, 2, 3), read(1, 4, 5), write(2, 6, 7), read(2, 8, 9)]);
+    passes([
+        read(0, 0, 1),
+        write(1, 2, 3),
+        read(1, 4, 5),
+        write(2, 6, 7),
+        read(2, 8, 9),
+    ]);
 }
 
 #[test]
@@ -107,9 +129,17 @@ fn operations_that_touch_at_one_instant_are_concurrent() {
 #[test]
 fn reads_must_agree_on_the_order_of_concurrent_writes() {
     let writes = [write(1, 0, 100), write(2, 0, 100)];
-    passes(writes.into_iter().chain([read(1, 10, 11), read(2, 12, 13), read(2, 14, 15)]));
+    passes(
+        writes
+            .into_iter()
+            .chain([read(1, 10, 11), read(2, 12, 13), read(2, 14, 15)]),
+    );
     let writes = [write(1, 0, 100), write(2, 0, 100)];
-    fails(writes.into_iter().chain([read(1, 10, 11), read(2, 12, 13), read(1, 14, 15)]));
+    fails(
+        writes
+            .into_iter()
+            .chain([read(1, 10, 11), read(2, 12, 13), read(1, 14, 15)]),
+    );
     let writes = [write(1, 0, 100), write(2, 0, 100)];
     fails(writes.into_iter().chain([read(1, 10, 11), read(0, 12, 13)]));
 }
@@ -117,38 +147,80 @@ fn reads_must_agree_on_the_order_of_concurrent_writes() {
 #[test]
 fn unread_concurrent_writes_can_come_first() {
     // 2 and 3 return before the read of 1, so both must come before 1, although 1 returned first.
-    passes([write(2, 0, 20), write(3, 0, 21), write(1, 0, 10), read(1, 30, 31)]);
+    passes([
+        write(2, 0, 20),
+        write(3, 0, 21),
+        write(1, 0, 10),
+        read(1, 30, 31),
+    ]);
     // 2 was invoked after 1 returned, so it cannot come before 1.
     fails([write(1, 0, 10), write(2, 11, 20), read(1, 30, 31)]);
     // Only one of the two writes can be the last.
-    fails([write(1, 0, 10), write(2, 0, 10), read(1, 30, 31), read(2, 32, 33)]);
+    fails([
+        write(1, 0, 10),
+        write(2, 0, 10),
+        read(1, 30, 31),
+        read(2, 32, 33),
+    ]);
 }
 
 #[test]
 fn an_unknown_write_takes_effect_later_or_never() {
-    passes([write(1, 0, 1), unknown_write(2, 2), read(1, 10, 11), read(2, 12, 13), read(2, 14, 15)]);
-    passes([write(1, 0, 1), unknown_write(2, 2), read(1, 10, 11), write(3, 12, 13), read(3, 14, 15)]);
+    passes([
+        write(1, 0, 1),
+        unknown_write(2, 2),
+        read(1, 10, 11),
+        read(2, 12, 13),
+        read(2, 14, 15),
+    ]);
+    passes([
+        write(1, 0, 1),
+        unknown_write(2, 2),
+        read(1, 10, 11),
+        write(3, 12, 13),
+        read(3, 14, 15),
+    ]);
     // An unknown write takes effect at most once, and not before it was invoked.
-    fails([write(1, 0, 1), unknown_write(2, 2), read(2, 10, 11), write(1, 12, 13), read(2, 14, 15)]);
+    fails([
+        write(1, 0, 1),
+        unknown_write(2, 2),
+        read(2, 10, 11),
+        write(1, 12, 13),
+        read(2, 14, 15),
+    ]);
     fails([read(2, 0, 1), unknown_write(2, 2)]);
 }
 
 #[test]
 fn a_write_with_a_lost_reply_must_take_effect() {
-    let executed = |value, call, ret| Operation { ret: Some(at(ret)), ..unknown_write(value, call) };
+    let executed = |value, call, ret| Operation {
+        ret: Some(at(ret)),
+        ..unknown_write(value, call)
+    };
     passes([executed(1, 0, 10), read(0, 5, 6), read(1, 11, 12)]);
     fails([executed(1, 0, 10), read(0, 11, 12)]);
 }
 
 #[test]
 fn running_out_of_budget_is_undecided() {
-    let operations = || [write(2, 0, 20), write(3, 0, 21), write(1, 0, 10), read(1, 30, 31)].into_iter().collect();
+    let operations = || {
+        [
+            write(2, 0, 20),
+            write(3, 0, 21),
+            write(1, 0, 10),
+            read(1, 30, 31),
+        ]
+        .into_iter()
+        .collect()
+    };
     let enough = check::<Register>(&operations(), BUDGET_DEFAULT);
     assert_eq!(enough.verdict, Verdict::Linearizable);
     let exact = check::<Register>(&operations(), enough.explored);
     assert_eq!(exact.verdict, Verdict::Linearizable);
     let short = check::<Register>(&operations(), enough.explored - 1);
-    let Verdict::Undecided(undecided) = &short.verdict else { panic!("{}", short.verdict) };
+    let Verdict::Undecided(undecided) = &short.verdict else {
+        panic!("{}", short.verdict)
+    };
     assert_eq!(undecided.operations, 4);
     assert!(undecided.explored >= enough.explored);
     assert!(!short.verdict.is_linearizable());
@@ -160,58 +232,90 @@ fn a_report_counts_operations() {
     let refused = history.call(9, at(3), Some(9));
     history.not_executed(refused);
     let report = check::<Register>(&history, BUDGET_DEFAULT);
-    assert_eq!((report.operations, report.unknown, report.not_executed, report.partitions), (2, 1, 1, 1));
+    assert_eq!(
+        (
+            report.operations,
+            report.unknown,
+            report.not_executed,
+            report.partitions
+        ),
+        (2, 1, 1, 1)
+    );
 }
 
 #[test]
 fn a_failure_names_the_operation() {
     // Two writes of 7 prevent the shortcut without a search (see `zones.rs`).
-    let operations = [write(7, 0, 1), write(7, 0, 1), write(1, 2, 3), read(7, 4, 5)];
+    let operations = [
+        write(7, 0, 1),
+        write(7, 0, 1),
+        write(1, 2, 3),
+        read(7, 4, 5),
+    ];
     let Verdict::NotLinearizable(violation) = verdict(operations) else {
         panic!("the read of the overwritten 7 must fail")
     };
     assert_eq!(
         violation.excerpt,
-        "before:\n\
-         \x20 0.000000000s .. 0.000000001s client 7: Some(7) -> 0\n\
-         \x20 0.000000000s .. 0.000000001s client 7: Some(7) -> 0\n\
-         no order explains:\n\
-         \x20 0.000000004s .. 0.000000005s client 0: None -> 7\n\
-         together with:\n\
-         \x20 0.000000002s .. 0.000000003s client 1: Some(1) -> 0\n\
-         reachable state just before: 7\n"
+        "before:\n\x20 0.000000000s .. 0.000000001s client 7: Some(7) -> 0\n\x20 0.000000000s .. \
+         0.000000001s client 7: Some(7) -> 0\nno order explains:\n\x20 0.000000004s .. \
+         0.000000005s client 0: None -> 7\ntogether with:\n\x20 0.000000002s .. 0.000000003s \
+         client 1: Some(1) -> 0\nreachable state just before: 7\n"
     );
     // Both swaps need the value 0, but only one of them can find it.
-    let swap =
-        |client, new| Operation { client, call: at(0), ret: Some(at(9)), input: BusyOp::Swap(0, new), output: Some(1) };
-    let verdict = check::<Busy>(&[swap(1, 1), swap(2, 2)].into_iter().collect(), BUDGET_DEFAULT).verdict;
-    let Verdict::NotLinearizable(violation) = verdict else { panic!("a lost update must fail") };
+    let swap = |client, new| Operation {
+        client,
+        call: at(0),
+        ret: Some(at(9)),
+        input: BusyOp::Swap(0, new),
+        output: Some(1),
+    };
+    let verdict = check::<Busy>(
+        &[swap(1, 1), swap(2, 2)].into_iter().collect(),
+        BUDGET_DEFAULT,
+    )
+    .verdict;
+    let Verdict::NotLinearizable(violation) = verdict else {
+        panic!("a lost update must fail")
+    };
     assert_eq!(
         violation.excerpt,
-        "no order explains:\n\
-         \x20 0.000000000s .. 0.000000009s client 2: Swap(0, 2) -> 1\n\
-         together with:\n\
-         \x20 0.000000000s .. 0.000000009s client 1: Swap(0, 1) -> 1\n\
-         reachable state just before: 0\n"
+        "no order explains:\n\x20 0.000000000s .. 0.000000009s client 2: Swap(0, 2) -> \
+         1\ntogether with:\n\x20 0.000000000s .. 0.000000009s client 1: Swap(0, 1) -> \
+         1\nreachable state just before: 0\n"
     );
 }
 
 /// Checks `operations` with a budget of 0, given the positions of some of them in their order.
-fn is_proven_by<M: Model>(operations: impl IntoIterator<Item = Operation<M::Op, M::Ret>>, order: &[usize]) -> bool {
+fn is_proven_by<M: Model>(
+    operations: impl IntoIterator<Item = Operation<M::Op, M::Ret>>,
+    order: &[usize],
+) -> bool {
     let order: Vec<_> = order.iter().copied().map(Ticket).collect();
-    check_in_order::<M>(&operations.into_iter().collect(), &order, 0).verdict.is_linearizable()
+    check_in_order::<M>(&operations.into_iter().collect(), &order, 0)
+        .verdict
+        .is_linearizable()
 }
 
 #[test]
 fn an_order_of_the_writes_needs_no_search_for_the_reads() {
     let writes = || [write(1, 0, 100), write(2, 0, 100), write(1, 0, 100)].into_iter();
     // The last read would be correct after the first write too, but must follow the read of 2.
-    let reads = [read(1, 14, 15), read(2, 12, 13), read(1, 10, 11), read(0, 0, 200), read(1, 101, 102)];
+    let reads = [
+        read(1, 14, 15),
+        read(2, 12, 13),
+        read(1, 10, 11),
+        read(0, 0, 200),
+        read(1, 101, 102),
+    ];
     assert!(is_proven_by::<Register>(writes().chain(reads), &[0, 1, 2]));
 
     let stale = [read(1, 10, 11), read(0, 12, 13)];
     assert!(!is_proven_by::<Register>(writes().chain(stale), &[0, 1, 2]));
-    assert!(!is_proven_by::<Register>(writes().chain([read(2, 101, 102)]), &[0, 1, 2]));
+    assert!(!is_proven_by::<Register>(
+        writes().chain([read(2, 101, 102)]),
+        &[0, 1, 2]
+    ));
 }
 
 /// A register with every kind of operation that a model can have: blind writes, reads, failed and
@@ -283,7 +387,10 @@ impl Model for Busy {
 /// Tries every order, with every subset of the operations with an unknown outcome.
 fn some_order_explains(operations: &[Operation<BusyOp, i8>], placed: u32, state: i8) -> bool {
     let is_open = |index: &usize| placed & (1 << index) == 0;
-    if (0..operations.len()).filter(is_open).all(|index| operations[index].ret.is_none()) {
+    if (0..operations.len())
+        .filter(is_open)
+        .all(|index| operations[index].ret.is_none())
+    {
         return true;
     }
     (0..operations.len()).filter(is_open).any(|index| {
@@ -291,9 +398,12 @@ fn some_order_explains(operations: &[Operation<BusyOp, i8>], placed: u32, state:
         let is_first = (0..operations.len()).filter(is_open).all(|other| {
             // An operation can come first only if no remaining operation returned before it was
             // invoked.
-            operations[other].ret.is_none_or(|ret| ret >= operation.call)
+            operations[other]
+                .ret
+                .is_none_or(|ret| ret >= operation.call)
         });
-        let after = Busy::step(&state, &operation.input, operation.output.as_ref()).filter(|_| is_first);
+        let after =
+            Busy::step(&state, &operation.input, operation.output.as_ref()).filter(|_| is_first);
         after.is_some_and(|after| some_order_explains(operations, placed | 1 << index, after))
     })
 }
@@ -312,31 +422,39 @@ fn busy_op() -> impl Strategy<Value = BusyOp> {
 fn busy_operations() -> impl Strategy<Value = Vec<Operation<BusyOp, i8>>> {
     // Time of execution, time from invocation to execution, time from execution to return,
     // operation, choice of the outcome, change of the reply.
-    let operation = (0..12_u64, 0..8_u64, 0..8_u64, busy_op(), 0..10_u8, prop_oneof![9 => Just(0_i8), 1 => -2..3_i8]);
+    let operation = (
+        0..12_u64,
+        0..8_u64,
+        0..8_u64,
+        busy_op(),
+        0..10_u8,
+        prop_oneof![9 => Just(0_i8), 1 => -2..3_i8],
+    );
     proptest::collection::vec(operation, 0..9).prop_map(|mut operations| {
         operations.sort_by_key(|operation| operation.0);
         let mut state = 0;
-        let execute = |(moment, before, after, op, fate, change): (u64, u64, u64, BusyOp, u8, i8)| {
-            let moment = moment + 10;
-            let mut operation = Operation {
-                client: 0,
-                call: at(moment - before),
-                ret: Some(at(moment + after)),
-                input: op,
-                output: None,
+        let execute =
+            |(moment, before, after, op, fate, change): (u64, u64, u64, BusyOp, u8, i8)| {
+                let moment = moment + 10;
+                let mut operation = Operation {
+                    client: 0,
+                    call: at(moment - before),
+                    ret: Some(at(moment + after)),
+                    input: op,
+                    output: None,
+                };
+                if fate != 0 {
+                    let output;
+                    (state, output) = operation.input.execute(state);
+                    operation.output = Some(output + change);
+                }
+                match fate {
+                    0 | 1 => (operation.ret, operation.output) = (None, None),
+                    2 => operation.output = None,
+                    _ => {}
+                }
+                operation
             };
-            if fate != 0 {
-                let output;
-                (state, output) = operation.input.execute(state);
-                operation.output = Some(output + change);
-            }
-            match fate {
-                0 | 1 => (operation.ret, operation.output) = (None, None),
-                2 => operation.output = None,
-                _ => {}
-            }
-            operation
-        };
         operations.into_iter().map(execute).collect()
     })
 }

@@ -39,7 +39,10 @@ impl Zone {
         because.retain(|&index| index != NONE && index != self.last);
         because.sort_unstable();
         because.dedup();
-        Contradiction { at: self.last, because }
+        Contradiction {
+            at: self.last,
+            because,
+        }
     }
 }
 
@@ -48,7 +51,10 @@ pub(super) fn contradiction<M: Model>(sequence: &Sequence<'_, M>) -> Option<Cont
     let initial = sequence.needed.get(&M::init()).copied();
     let mut is_predictable = vec![true; sequence.needs.len()];
     for (state, &number) in sequence.needed_states() {
-        is_predictable[number as usize] = !sequence.wild.iter().any(|&(_, is_possible)| is_possible(state));
+        is_predictable[number as usize] = !sequence
+            .wild
+            .iter()
+            .any(|&(_, is_possible)| is_possible(state));
     }
     let mut zones = Vec::new();
     for (number, need) in (0_u32..).zip(&sequence.needs) {
@@ -56,16 +62,32 @@ pub(super) fn contradiction<M: Model>(sequence: &Sequence<'_, M>) -> Option<Cont
         if is_predictable[number as usize] && is_once {
             // An empty zone, which ends before it begins, until an operation extends it.
             let from = if initial == Some(number) { 0 } else { NONE };
-            zones.push(Zone { from, to: 0, state: number, first: NONE, last: NONE });
+            zones.push(Zone {
+                from,
+                to: 0,
+                state: number,
+                first: NONE,
+                last: NONE,
+            });
         } else {
-            zones.push(Zone { from: NONE, to: 0, state: NONE, first: NONE, last: NONE });
+            zones.push(Zone {
+                from: NONE,
+                to: 0,
+                state: NONE,
+                first: NONE,
+                last: NONE,
+            });
         }
     }
     for (index, item) in (0_u32..).zip(&sequence.items) {
         if item.needs != NONE && is_predictable[item.needs as usize] {
-            let is_possible = initial == Some(item.needs) || sequence.needs[item.needs as usize].first_left < item.end;
+            let is_possible = initial == Some(item.needs)
+                || sequence.needs[item.needs as usize].first_left < item.end;
             if !is_possible {
-                return Some(Contradiction { at: index, because: Vec::new() });
+                return Some(Contradiction {
+                    at: index,
+                    because: Vec::new(),
+                });
             }
         }
         for number in [item.needs, item.leaves] {
@@ -88,9 +110,14 @@ pub(super) fn contradiction<M: Model>(sequence: &Sequence<'_, M>) -> Option<Cont
         return Some(both[0].contradicts([both[1].first, both[1].last]));
     }
     // An operation lies within a zone but is impossible in the zone's state.
-    for (index, item) in (0_u32..).zip(&sequence.items).filter(|(_, item)| item.end != NONE) {
+    for (index, item) in (0_u32..)
+        .zip(&sequence.items)
+        .filter(|(_, item)| item.end != NONE)
+    {
         let after = zones.partition_point(|zone| zone.from <= item.call);
-        let Some(zone) = after.checked_sub(1).map(|at| &zones[at]) else { continue };
+        let Some(zone) = after.checked_sub(1).map(|at| &zones[at]) else {
+            continue;
+        };
         let needs_other = item.needs != NONE && item.needs != zone.state;
         let leaves_other = item.overwrites && item.leaves != zone.state;
         if item.end < zone.to && (needs_other || leaves_other) {
@@ -110,12 +137,23 @@ mod tests {
     }
 
     fn found(operations: &[RegisterOperation]) -> Option<Contradiction> {
-        contradiction(&Sequence::<Register>::new(&operations.iter().collect::<Vec<_>>()))
+        contradiction(&Sequence::<Register>::new(
+            &operations.iter().collect::<Vec<_>>(),
+        ))
     }
 
     #[test]
     fn a_linearizable_history_has_no_contradiction() {
-        assert_eq!(culprit(&[read(0, 0, 1), write(1, 0, 5), read(1, 6, 7), write(2, 6, 9), read(2, 10, 11)]), None);
+        assert_eq!(
+            culprit(&[
+                read(0, 0, 1),
+                write(1, 0, 5),
+                read(1, 6, 7),
+                write(2, 6, 9),
+                read(2, 10, 11)
+            ]),
+            None
+        );
     }
 
     #[test]
@@ -128,16 +166,47 @@ mod tests {
 
     #[test]
     fn a_read_of_a_value_after_a_read_of_its_successor_is_found() {
-        assert_eq!(culprit(&[write(1, 0, 1), write(2, 0, 9), read(2, 2, 3), read(1, 4, 5), read(2, 6, 7)]), Some(3));
+        assert_eq!(
+            culprit(&[
+                write(1, 0, 1),
+                write(2, 0, 9),
+                read(2, 2, 3),
+                read(1, 4, 5),
+                read(2, 6, 7)
+            ]),
+            Some(3)
+        );
         assert_eq!(culprit(&[write(1, 0, 1), read(0, 4, 5)]), Some(1));
     }
 
     #[test]
     fn a_read_of_an_overwritten_value_is_found() {
         let operations = [write(1, 0, 1), write(2, 2, 3), read(1, 4, 5)];
-        assert_eq!(found(&operations), Some(Contradiction { at: 2, because: vec![0, 1] }));
-        assert_eq!(culprit(&[unknown_write(1, 0), read(1, 0, 1), write(2, 2, 3), read(1, 4, 5)]), Some(3));
+        assert_eq!(
+            found(&operations),
+            Some(Contradiction {
+                at: 2,
+                because: vec![0, 1]
+            })
+        );
+        assert_eq!(
+            culprit(&[
+                unknown_write(1, 0),
+                read(1, 0, 1),
+                write(2, 2, 3),
+                read(1, 4, 5)
+            ]),
+            Some(3)
+        );
         // The unknown write may have restored the value.
-        assert_eq!(culprit(&[write(1, 0, 1), write(2, 2, 3), read(1, 4, 5), unknown_write(1, 0)]), None);
+        assert_eq!(
+            culprit(&[
+                write(1, 0, 1),
+                write(2, 2, 3),
+                read(1, 4, 5),
+                unknown_write(1, 0)
+            ]),
+            None
+        );
     }
 }

@@ -7,7 +7,9 @@ mod random;
 mod value;
 
 use bytes::Bytes;
-use hovercraft_core::service::{Bytewise, IntoStateMachine, Message, Typed, Valuewise, decode, encode};
+use hovercraft_core::service::{
+    Bytewise, IntoStateMachine, Message, Typed, Valuewise, decode, encode,
+};
 use hovercraft_core::{Service, StateMachine};
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -118,15 +120,21 @@ impl<S: Service> Subject<Valuewise> for S {
     }
 
     fn reply_value(bytes: &[u8]) -> Option<Value> {
-        decode::<<S as Service>::Reply>(bytes).ok().map(|value| Value::of(&value))
+        decode::<<S as Service>::Reply>(bytes)
+            .ok()
+            .map(|value| Value::of(&value))
     }
 
     fn event_value(bytes: &[u8]) -> Option<Value> {
-        decode::<S::Event>(bytes).ok().map(|value| Value::of(&value))
+        decode::<S::Event>(bytes)
+            .ok()
+            .map(|value| Value::of(&value))
     }
 
     fn state_value(bytes: &[u8]) -> Option<Value> {
-        Typed::<S>::from_snapshot(bytes).ok().map(|typed| Value::of(&typed.0))
+        Typed::<S>::from_snapshot(bytes)
+            .ok()
+            .map(|typed| Value::of(&typed.0))
     }
 }
 
@@ -191,6 +199,14 @@ fn text<T: Message>(bytes: &[u8]) -> String {
 }
 
 fn hexadecimal(bytes: &[u8]) -> String {
-    let text: String = bytes.iter().take(200).map(|byte| format!("{byte:02x}")).collect();
-    if text.is_empty() { "nothing".to_owned() } else { shorten(&text) }
+    let text: String = bytes
+        .iter()
+        .take(200)
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    if text.is_empty() {
+        "nothing".to_owned()
+    } else {
+        shorten(&text)
+    }
 }

@@ -7,8 +7,8 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use serde::de::value::{Error, U32Deserializer};
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error as _, MapAccess, SeqAccess, VariantAccess,
-    Visitor,
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error as _, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
 };
 
 /// Maximum number of items of a list or map.
@@ -52,7 +52,10 @@ impl Random<'_> {
         if self.depth >= TOO_DEEP {
             return Err(Error::custom("the type contains itself without an end"));
         }
-        Ok(Random { rng: self.rng, depth: self.depth + 1 })
+        Ok(Random {
+            rng: self.rng,
+            depth: self.depth + 1,
+        })
     }
 
     /// Draws a number below 100, which fits into every integer type.
@@ -68,11 +71,19 @@ impl Random<'_> {
     /// Draws a short text, or 16 bytes. A UUID accepts no other length.
     fn bytes(&mut self) -> &'static [u8] {
         const IDS: [[u8; 16]; 4] = [[1; 16], [2; 16], [3; 16], [4; 16]];
-        if self.rng.random() { self.text().as_bytes() } else { &IDS[self.rng.random_range(0..IDS.len())] }
+        if self.rng.random() {
+            self.text().as_bytes()
+        } else {
+            &IDS[self.rng.random_range(0..IDS.len())]
+        }
     }
 
     fn len(&mut self) -> usize {
-        if self.depth >= DEPTH_MAX { 0 } else { self.rng.random_range(0..=ITEMS_MAX) }
+        if self.depth >= DEPTH_MAX {
+            0
+        } else {
+            self.rng.random_range(0..=ITEMS_MAX)
+        }
     }
 }
 
@@ -125,30 +136,52 @@ impl<'de> Deserializer<'de> for Random<'_> {
         visitor.visit_unit()
     }
 
-    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Drawn<V::Value> {
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Drawn<V::Value> {
         visitor.visit_unit()
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(mut self, _: &'static str, visitor: V) -> Drawn<V::Value> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        mut self,
+        _: &'static str,
+        visitor: V,
+    ) -> Drawn<V::Value> {
         visitor.visit_newtype_struct(self.part()?)
     }
 
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Drawn<V::Value> {
         let left = self.len();
-        visitor.visit_seq(Items { random: self.part()?, left })
+        visitor.visit_seq(Items {
+            random: self.part()?,
+            left,
+        })
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(mut self, len: usize, visitor: V) -> Drawn<V::Value> {
-        visitor.visit_seq(Items { random: self.part()?, left: len })
+        visitor.visit_seq(Items {
+            random: self.part()?,
+            left: len,
+        })
     }
 
-    fn deserialize_tuple_struct<V: Visitor<'de>>(self, _: &'static str, len: usize, visitor: V) -> Drawn<V::Value> {
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        len: usize,
+        visitor: V,
+    ) -> Drawn<V::Value> {
         self.deserialize_tuple(len, visitor)
     }
 
     fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Drawn<V::Value> {
         let left = self.len();
-        visitor.visit_map(Items { random: self.part()?, left })
+        visitor.visit_map(Items {
+            random: self.part()?,
+            left,
+        })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -170,7 +203,10 @@ impl<'de> Deserializer<'de> for Random<'_> {
             return Err(Error::custom("the type has no values"));
         }
         let variant = self.rng.random_range(0..variants.len()) as u32;
-        visitor.visit_enum(Variant { random: self.part()?, variant })
+        visitor.visit_enum(Variant {
+            random: self.part()?,
+            variant,
+        })
     }
 
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Drawn<V::Value> {
@@ -196,7 +232,9 @@ impl<'de> SeqAccess<'de> for Items<'_> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Drawn<Option<T::Value>> {
-        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
+        let Some(left) = self.left.checked_sub(1) else {
+            return Ok(None);
+        };
         self.left = left;
         seed.deserialize(self.random.part()?).map(Some)
     }
@@ -224,7 +262,10 @@ impl<'de> EnumAccess<'de> for Variant<'_> {
     type Variant = Self;
 
     fn variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Drawn<(T::Value, Self)> {
-        Ok((seed.deserialize(U32Deserializer::<Error>::new(self.variant))?, self))
+        Ok((
+            seed.deserialize(U32Deserializer::<Error>::new(self.variant))?,
+            self,
+        ))
     }
 }
 
@@ -243,7 +284,11 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
         self.random.deserialize_tuple(len, visitor)
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Drawn<V::Value> {
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Drawn<V::Value> {
         self.random.deserialize_tuple(fields.len(), visitor)
     }
 }
@@ -260,7 +305,11 @@ mod tests {
 
     #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
     enum Order {
-        Place { price: i64, owner: Option<String>, tags: Vec<char> },
+        Place {
+            price: i64,
+            owner: Option<String>,
+            tags: Vec<char>,
+        },
         Cancel(NonZeroU8),
         Both(Box<Self>, Box<Self>),
         Clear,
@@ -282,7 +331,10 @@ mod tests {
         for _ in 0..200 {
             let order: Order = value(rng).unwrap();
             kinds.insert(kind(&order));
-            assert_eq!(hovercraft_core::service::decode(&hovercraft_core::service::encode(&order)), Ok(order));
+            assert_eq!(
+                hovercraft_core::service::decode(&hovercraft_core::service::encode(&order)),
+                Ok(order)
+            );
         }
         assert_eq!(kinds.len(), 4);
     }
@@ -298,6 +350,10 @@ mod tests {
     fn a_type_without_values_is_an_error() {
         #[derive(Debug, Deserialize)]
         enum Never {}
-        assert!(value::<Never>(&mut SmallRng::seed_from_u64(1)).unwrap_err().contains("no values"));
+        assert!(
+            value::<Never>(&mut SmallRng::seed_from_u64(1))
+                .unwrap_err()
+                .contains("no values")
+        );
     }
 }

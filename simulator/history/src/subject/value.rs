@@ -38,7 +38,9 @@ const TEXT_MAX: usize = 300;
 impl Value {
     /// Returns the tree of a value, or a leaf with the error of its `Serialize` implementation.
     pub fn of<T: Serialize + ?Sized>(value: &T) -> Self {
-        value.serialize(Tree).unwrap_or_else(|error| Self::Leaf(format!("<{error}>")))
+        value
+            .serialize(Tree)
+            .unwrap_or_else(|error| Self::Leaf(format!("<{error}>")))
     }
 
     /// Returns the text of the value, cut to a length that fits a message.
@@ -64,13 +66,26 @@ impl Value {
         };
         match (self, other) {
             _ if self == other => None,
-            (Self::Struct(name, one), Self::Struct(same, two)) if name == same && one.len() == two.len() => {
+            (Self::Struct(name, one), Self::Struct(same, two))
+                if name == same && one.len() == two.len() =>
+            {
                 let mut fields = one.iter().zip(two);
                 fields.find_map(|((name, one), (_, two))| part(one, two, &format!(".{name}")))
             }
-            (Self::Tuple(name, one), Self::Tuple(same, two)) if name == same && one.len() == two.len() => {
-                let step = |at: usize| if one.len() == 1 { String::new() } else { format!(".{at}") };
-                one.iter().zip(two).enumerate().find_map(|(at, (one, two))| part(one, two, &step(at)))
+            (Self::Tuple(name, one), Self::Tuple(same, two))
+                if name == same && one.len() == two.len() =>
+            {
+                let step = |at: usize| {
+                    if one.len() == 1 {
+                        String::new()
+                    } else {
+                        format!(".{at}")
+                    }
+                };
+                one.iter()
+                    .zip(two)
+                    .enumerate()
+                    .find_map(|(at, (one, two))| part(one, two, &step(at)))
             }
             (Self::List(one), Self::List(two)) => {
                 if sorted(one) == sorted(two) {
@@ -82,20 +97,30 @@ impl Value {
                 found.or_else(|| Some(self.here(other, path)))
             }
             (Self::Map(one), Self::Map(two)) => {
-                let (one, two) = (by_key(one), by_key(two));
-                let keys = |map: &[(String, &Self)]| map.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>();
+                let one = by_key(one);
+                let two = by_key(two);
+                let keys = |map: &[(String, &Self)]| {
+                    map.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>()
+                };
                 if keys(&one) != keys(&two) {
-                    let (only_one, only_two) = (missing(&one, &two), missing(&two, &one));
+                    let only_one = missing(&one, &two);
+                    let only_two = missing(&two, &one);
                     let (key, _) = only_one.clone().or(only_two.clone())?;
                     let is_there = |only: &Option<(String, &Self)>| match only {
                         Some((other, value)) if *other == key => value.short(),
                         _ => "nothing".to_owned(),
                     };
                     let found = [is_there(&only_one), is_there(&only_two)];
-                    return Some(Difference { path: format!("{path}[{}]", shorten(&key)), found, is_order: false });
+                    return Some(Difference {
+                        path: format!("{path}[{}]", shorten(&key)),
+                        found,
+                        is_order: false,
+                    });
                 }
                 let mut entries = one.iter().zip(&two);
-                let found = entries.find_map(|((key, one), (_, two))| part(one, two, &format!("[{}]", shorten(key))));
+                let found = entries.find_map(|((key, one), (_, two))| {
+                    part(one, two, &format!("[{}]", shorten(key)))
+                });
                 found.or_else(|| Some(self.order(other, path)))
             }
             _ => Some(self.here(other, path)),
@@ -103,11 +128,18 @@ impl Value {
     }
 
     fn here(&self, other: &Self, path: &str) -> Difference {
-        Difference { path: path.to_owned(), found: [self.short(), other.short()], is_order: false }
+        Difference {
+            path: path.to_owned(),
+            found: [self.short(), other.short()],
+            is_order: false,
+        }
     }
 
     fn order(&self, other: &Self, path: &str) -> Difference {
-        Difference { is_order: true, ..self.here(other, path) }
+        Difference {
+            is_order: true,
+            ..self.here(other, path)
+        }
     }
 }
 
@@ -120,8 +152,13 @@ pub fn shorten(text: &str) -> String {
 }
 
 /// Returns the first entry of `of` whose key is not in `from`.
-fn missing<'a>(of: &[(String, &'a Value)], from: &[(String, &'a Value)]) -> Option<(String, &'a Value)> {
-    of.iter().find(|(key, _)| from.iter().all(|(other, _)| other != key)).cloned()
+fn missing<'a>(
+    of: &[(String, &'a Value)],
+    from: &[(String, &'a Value)],
+) -> Option<(String, &'a Value)> {
+    of.iter()
+        .find(|(key, _)| from.iter().all(|(other, _)| other != key))
+        .cloned()
 }
 
 fn sorted(items: &[Value]) -> Vec<String> {
@@ -131,7 +168,10 @@ fn sorted(items: &[Value]) -> Vec<String> {
 }
 
 fn by_key(map: &[(Value, Value)]) -> Vec<(String, &Value)> {
-    let mut entries: Vec<_> = map.iter().map(|(key, value)| (key.to_string(), value)).collect();
+    let mut entries: Vec<_> = map
+        .iter()
+        .map(|(key, value)| (key.to_string(), value))
+        .collect();
     entries.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
     entries
 }
@@ -146,10 +186,14 @@ impl fmt::Display for Value {
                 list(f, ["(", ")"], items, |f, item| write!(f, "{item}"))
             }
             Self::List(items) => list(f, ["[", "]"], items, |f, item| write!(f, "{item}")),
-            Self::Map(entries) => list(f, ["{", "}"], entries, |f, (key, value)| write!(f, "{key}: {value}")),
+            Self::Map(entries) => list(f, ["{", "}"], entries, |f, (key, value)| {
+                write!(f, "{key}: {value}")
+            }),
             Self::Struct(name, fields) => {
                 write!(f, "{name} ")?;
-                list(f, ["{ ", " }"], fields, |f, (name, value)| write!(f, "{name}: {value}"))
+                list(f, ["{ ", " }"], fields, |f, (name, value)| {
+                    write!(f, "{name}: {value}")
+                })
             }
         }
     }
@@ -227,7 +271,11 @@ impl Serializer for Tree {
         Ok(Value::Leaf(variant.to_owned()))
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &'static str, value: &T) -> Result {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        name: &'static str,
+        value: &T,
+    ) -> Result {
         Ok(Value::Tuple(name, vec![value.serialize(self)?]))
     }
 
@@ -242,31 +290,64 @@ impl Serializer for Tree {
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Parts> {
-        Ok(Parts { name: None, items: Vec::new() })
+        Ok(Parts {
+            name: None,
+            items: Vec::new(),
+        })
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Parts> {
-        Ok(Parts { name: Some(""), items: Vec::new() })
+        Ok(Parts {
+            name: Some(""),
+            items: Vec::new(),
+        })
     }
 
     fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts> {
-        Ok(Parts { name: Some(name), items: Vec::new() })
+        Ok(Parts {
+            name: Some(name),
+            items: Vec::new(),
+        })
     }
 
-    fn serialize_tuple_variant(self, _: &'static str, _: u32, variant: &'static str, _: usize) -> Result<Parts> {
-        Ok(Parts { name: Some(variant), items: Vec::new() })
+    fn serialize_tuple_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+        _: usize,
+    ) -> Result<Parts> {
+        Ok(Parts {
+            name: Some(variant),
+            items: Vec::new(),
+        })
     }
 
     fn serialize_map(self, _: Option<usize>) -> Result<Entries> {
-        Ok(Entries { entries: Vec::new(), key: None })
+        Ok(Entries {
+            entries: Vec::new(),
+            key: None,
+        })
     }
 
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Fields> {
-        Ok(Fields { name, fields: Vec::new() })
+        Ok(Fields {
+            name,
+            fields: Vec::new(),
+        })
     }
 
-    fn serialize_struct_variant(self, _: &'static str, _: u32, variant: &'static str, _: usize) -> Result<Fields> {
-        Ok(Fields { name: variant, fields: Vec::new() })
+    fn serialize_struct_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+        _: usize,
+    ) -> Result<Fields> {
+        Ok(Fields {
+            name: variant,
+            fields: Vec::new(),
+        })
     }
 
     /// Returns true, so that a UUID or an address appears as text and not as bytes.
@@ -322,7 +403,10 @@ impl ser::SerializeMap for Entries {
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
-        let key = self.key.take().ok_or_else(|| ser::Error::custom("a map has a value without a key"))?;
+        let key = self
+            .key
+            .take()
+            .ok_or_else(|| ser::Error::custom("a map has a value without a key"))?;
         self.entries.push((key, value.serialize(Tree)?));
         Ok(())
     }
@@ -380,8 +464,14 @@ mod tests {
     #[test]
     fn text_is_that_of_debug() {
         let all = [
-            Order::Place { price: -3, owner: Some("a\"b".to_owned()) },
-            Order::Place { price: 1, owner: None },
+            Order::Place {
+                price: -3,
+                owner: Some("a\"b".to_owned()),
+            },
+            Order::Place {
+                price: 1,
+                owner: None,
+            },
             Order::Cancel(7),
             Order::Move(1, 2),
             Order::Clear,
@@ -389,24 +479,37 @@ mod tests {
         for order in &all {
             assert_eq!(Value::of(order).to_string(), format!("{order:?}"));
         }
-        let book = Book { orders: [((1, 2), vec![3, 4]), ((5, 6), vec![])].into(), last: 9 };
+        let book = Book {
+            orders: [((1, 2), vec![3, 4]), ((5, 6), vec![])].into(),
+            last: 9,
+        };
         assert_eq!(Value::of(&book).to_string(), format!("{book:?}"));
-        assert_eq!(Value::of(&"x".repeat(1000)).short().chars().count(), TEXT_MAX + 1);
+        assert_eq!(
+            Value::of(&"x".repeat(1000)).short().chars().count(),
+            TEXT_MAX + 1
+        );
     }
 
     #[test]
     fn the_first_difference_has_a_path() {
-        let book = Book { orders: [((1, 2), vec![3, 4]), ((5, 6), vec![7])].into(), last: 9 };
+        let book = Book {
+            orders: [((1, 2), vec![3, 4]), ((5, 6), vec![7])].into(),
+            last: 9,
+        };
         let differs = |change: fn(&mut Book)| {
             let mut other = book.clone();
             change(&mut other);
             let found = Value::of(&book).difference(&Value::of(&other)).unwrap();
             (found.path, found.found.join(" / "), found.is_order)
         };
-        let case = |path: &str, found: &str, is_order| (path.to_owned(), found.to_owned(), is_order);
+        let case =
+            |path: &str, found: &str, is_order| (path.to_owned(), found.to_owned(), is_order);
         assert_eq!(Value::of(&book).difference(&Value::of(&book)), None);
         assert_eq!(differs(|book| book.last = 1), case(".last", "9 / 1", false));
-        assert_eq!(differs(|book| _ = book.orders.remove(&(5, 6))), case(".orders[(5, 6)]", "[7] / nothing", false));
+        assert_eq!(
+            differs(|book| _ = book.orders.remove(&(5, 6))),
+            case(".orders[(5, 6)]", "[7] / nothing", false)
+        );
         assert_eq!(
             differs(|book| _ = book.orders.insert((0, 0), vec![])),
             case(".orders[(0, 0)]", "nothing / []", false)
@@ -414,14 +517,25 @@ mod tests {
         let set = |book: &mut Book| book.orders.get_mut(&(1, 2)).unwrap()[1] = 5;
         assert_eq!(differs(set), case(".orders[(1, 2)][1]", "4 / 5", false));
         let push = |book: &mut Book| book.orders.get_mut(&(5, 6)).unwrap().push(8);
-        assert_eq!(differs(push), case(".orders[(5, 6)]", "[7] / [7, 8]", false));
+        assert_eq!(
+            differs(push),
+            case(".orders[(5, 6)]", "[7] / [7, 8]", false)
+        );
         let swap = |book: &mut Book| book.orders.get_mut(&(1, 2)).unwrap().reverse();
-        assert_eq!(differs(swap), case(".orders[(1, 2)]", "[3, 4] / [4, 3]", true));
+        assert_eq!(
+            differs(swap),
+            case(".orders[(1, 2)]", "[3, 4] / [4, 3]", true)
+        );
     }
 
     #[test]
     fn maps_with_the_same_entries_differ_in_their_order() {
-        let map = |keys: [u8; 2]| Value::Map(keys.map(|key| (Value::of(&key), Value::of(&(key * 2)))).into());
+        let map = |keys: [u8; 2]| {
+            Value::Map(
+                keys.map(|key| (Value::of(&key), Value::of(&(key * 2))))
+                    .into(),
+            )
+        };
         let found = map([1, 2]).difference(&map([2, 1])).unwrap();
         assert!(found.is_order && found.path.is_empty(), "{found:?}");
     }

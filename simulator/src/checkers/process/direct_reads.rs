@@ -71,18 +71,22 @@ struct Leadership {
 
 impl Leadership {
     fn has_quorum(&self, node: &Node, asker: MemberId, round: u64) -> bool {
-        let has_confirmed = |id| id == node.me() || id == asker || self.confirmations.get(&id) >= Some(&round);
+        let has_confirmed =
+            |id| id == node.me() || id == asker || self.confirmations.get(&id) >= Some(&round);
         node.membership().is_quorum(has_confirmed)
     }
 
     /// Whether the leader may execute its own `read` after the entry `dispatched`.
     fn allows(&self, read: &DirectRead, dispatched: LogIndex) -> bool {
-        let earlier = self.proposals.partition_point(|(at, _)| *at < read.received);
+        let earlier = self
+            .proposals
+            .partition_point(|(at, _)| *at < read.received);
         let needed = match read.leader_time {
             Some(_) => self.proposals.get(earlier.saturating_sub(1)),
             None => self.proposals.get(earlier),
         };
-        self.confirmed_at >= Some(read.received) && needed.is_some_and(|(_, index)| *index <= dispatched)
+        self.confirmed_at >= Some(read.received)
+            && needed.is_some_and(|(_, index)| *index <= dispatched)
     }
 }
 
@@ -105,35 +109,68 @@ impl DirectReads {
     /// # Errors
     /// The node releases a read index that is too low or has no quorum, or confirms a term although
     /// its store is stale.
-    pub fn sends(&mut self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) -> Result {
+    pub fn sends(
+        &mut self,
+        now: Instant,
+        node: &Node,
+        envelope: &Envelope,
+        message: &Message,
+    ) -> Result {
         match message {
             Message::ReadAck(ack) => {
                 if let Some(query) = ack.query {
-                    self.sent
-                        .get_or_insert_with(query.number, || SentQuery { at: now, needs_entry: query.needs_entry });
+                    self.sent.get_or_insert_with(query.number, || SentQuery {
+                        at: now,
+                        needs_entry: query.needs_entry,
+                    });
                 }
-                let rule = "a process with a stale store confirms no term (docs/internals/protocol/normal-case.md#direct-reads)";
-                require(node.stale_store().is_none(), node, rule, || format!("sends {ack:?}"))
+                let rule = "a process with a stale store confirms no term \
+                            (docs/internals/protocol/normal-case.md#direct-reads)";
+                require(node.stale_store().is_none(), node, rule, || {
+                    format!("sends {ack:?}")
+                })
             }
             Message::ReadRound(message) if envelope.term == self.led.term => {
                 if let Some(round) = message.round.filter(|round| *round > self.led.last_round) {
                     self.led.last_round = round;
                     push_bounded(&mut self.led.open_rounds, (now, round));
                 }
-                message.replies.iter().try_for_each(|reply| self.check_reply(node, reply))
+                message
+                    .replies
+                    .iter()
+                    .try_for_each(|reply| self.check_reply(node, reply))
             }
             _ => Ok(()),
         }
     }
 
     fn check_reply(&self, node: &Node, reply: &ReadIndex) -> Result {
-        let query = self.received.get(&(self.led.term, reply.node, reply.process, reply.query));
-        let sends = || format!("answers {query:?} with {reply:?}; confirmed are {:?}", self.led.confirmations);
+        let query = self
+            .received
+            .get(&(self.led.term, reply.node, reply.process, reply.query));
+        let sends = || {
+            format!(
+                "answers {query:?} with {reply:?}; confirmed are {:?}",
+                self.led.confirmations
+            )
+        };
 
-        let rule = "a read index is at least the leader's last index (docs/internals/protocol/normal-case.md#direct-reads)";
-        require(query.is_some_and(|query| reply.index >= query.index), node, rule, sends)?;
-        let rule = "a read index needs a quorum that confirms the term after its query (docs/internals/protocol/normal-case.md#direct-reads)";
-        require(query.is_some_and(|query| self.led.has_quorum(node, query.from, query.round)), node, rule, sends)
+        let rule = "a read index is at least the leader's last index \
+                    (docs/internals/protocol/normal-case.md#direct-reads)";
+        require(
+            query.is_some_and(|query| reply.index >= query.index),
+            node,
+            rule,
+            sends,
+        )?;
+        let rule = "a read index needs a quorum that confirms the term after its query \
+                    (docs/internals/protocol/normal-case.md#direct-reads)";
+        require(
+            query.is_some_and(|query| self.led.has_quorum(node, query.from, query.round)),
+            node,
+            rule,
+            sends,
+        )
     }
 
     /// Records a message that the node has received.
@@ -145,7 +182,12 @@ impl DirectReads {
                     *confirmed = round.max(*confirmed);
                 }
                 if let Some(query) = ack.query {
-                    let key = (envelope.term, envelope.from.node(), envelope.process, query.number);
+                    let key = (
+                        envelope.term,
+                        envelope.from.node(),
+                        envelope.process,
+                        query.number,
+                    );
                     self.received.get_or_insert_with(key, || ReceivedQuery {
                         from: envelope.from,
                         index: node.consensus().log().last() + u64::from(query.needs_entry),
@@ -154,11 +196,18 @@ impl DirectReads {
                 }
             }
             Message::ReadRound(message) => {
-                let is_mine = |reply: &&ReadIndex| reply.node == self.node && reply.process == self.process;
+                let is_mine =
+                    |reply: &&ReadIndex| reply.node == self.node && reply.process == self.process;
                 if let Some(reply) = message.replies.iter().find(is_mine)
                     && let Some(&query) = self.sent.get(&reply.query)
                 {
-                    push_bounded(&mut self.grants, Grant { query, index: reply.index });
+                    push_bounded(
+                        &mut self.grants,
+                        Grant {
+                            query,
+                            index: reply.index,
+                        },
+                    );
                 }
             }
             _ => {}
@@ -168,7 +217,10 @@ impl DirectReads {
     /// Records an entry that this process has proposed as the leader of `term`.
     pub fn proposed(&mut self, now: Instant, index: LogIndex, term: Term) {
         if term != self.led.term {
-            self.led = Leadership { term, ..Leadership::default() };
+            self.led = Leadership {
+                term,
+                ..Leadership::default()
+            };
         }
         push_bounded(&mut self.led.proposals, (now, index));
     }
@@ -201,12 +253,14 @@ impl DirectReads {
                         && *index <= self.dispatched
                         && (query.needs_entry || read.leader_time.is_some())
                 };
-                let is_allowed = self.led.allows(read, self.dispatched) || self.grants.iter().rev().any(allows);
-                let rule = "a direct read needs a confirmed read index from after its arrival (docs/internals/protocol/normal-case.md#direct-reads)";
+                let is_allowed =
+                    self.led.allows(read, self.dispatched) || self.grants.iter().rev().any(allows);
+                let rule = "a direct read needs a confirmed read index from after its arrival \
+                            (docs/internals/protocol/normal-case.md#direct-reads)";
                 return require(is_allowed, node, rule, || {
                     format!(
-                        "executes one from {:?} after entry {}; its last read index is {:?}, and it was confirmed as \
-                         the leader at {:?}",
+                        "executes one from {:?} after entry {}; its last read index is {:?}, and \
+                         it was confirmed as the leader at {:?}",
                         read.received,
                         self.dispatched,
                         self.grants.back(),

@@ -35,7 +35,11 @@ struct Reading {
 impl LeaderTime {
     /// Creates the checker for a process that has received no heartbeat yet.
     pub fn new(config: &NodeConfig) -> Self {
-        Self { leaderless_max: config.timing.leaderless_max, heard: None, elected: None }
+        Self {
+            leaderless_max: config.timing.leaderless_max,
+            heard: None,
+            elected: None,
+        }
     }
 
     /// Records a message of the present term that the node has accepted.
@@ -43,7 +47,11 @@ impl LeaderTime {
         if let Message::Heartbeat(heartbeat) = message
             && node.consensus().other_leader() == Some(envelope.from)
         {
-            self.heard = Some(Reading { term: envelope.term, time: heartbeat.time, at: now });
+            self.heard = Some(Reading {
+                term: envelope.term,
+                time: heartbeat.time,
+                at: now,
+            });
         }
     }
 
@@ -51,16 +59,27 @@ impl LeaderTime {
     /// earlier terms.
     pub fn leads(&mut self, now: Instant, node: &Node, before: LogIndex) {
         let log = node.consensus().log();
-        let heard = self.heard.filter(|heard| Some(heard.term) >= log.term_at(before));
-        let continued = heard.map_or(Instant::ZERO, |heard| heard.time + now.since(heard.at).min(self.leaderless_max));
-        self.elected =
-            Some(Reading { term: node.consensus().term(), time: continued.max(log.time_at(before)), at: now });
+        let heard = self
+            .heard
+            .filter(|heard| Some(heard.term) >= log.term_at(before));
+        let continued = heard.map_or(Instant::ZERO, |heard| {
+            heard.time + now.since(heard.at).min(self.leaderless_max)
+        });
+        self.elected = Some(Reading {
+            term: node.consensus().term(),
+            time: continued.max(log.time_at(before)),
+            at: now,
+        });
     }
 
     /// Records that the process is no longer the leader. Does nothing if it was not the leader.
     pub fn steps_down(&mut self, now: Instant) {
         if let Some(Reading { term, time, at }) = self.elected.take() {
-            self.heard = Some(Reading { term, time: time + now.since(at), at: now });
+            self.heard = Some(Reading {
+                term,
+                time: time + now.since(at),
+                at: now,
+            });
         }
     }
 
@@ -70,14 +89,24 @@ impl LeaderTime {
     /// The time is not the log time at the election plus the time that has passed since.
     pub fn proposes(&self, now: Instant, node: &Node, entry: &Entry) -> Result {
         let has_no_time = entry.kind == EntryKind::TermStart && entry.time == Instant::ZERO;
-        if has_no_time { Ok(()) } else { self.states(now, node, entry.time) }
+        if has_no_time {
+            Ok(())
+        } else {
+            self.states(now, node, entry.time)
+        }
     }
 
     /// Checks the log time in a heartbeat that the node sends. Ignores other messages.
     ///
     /// # Errors
     /// The time is not the log time at the election plus the time that has passed since.
-    pub fn sends(&self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) -> Result {
+    pub fn sends(
+        &self,
+        now: Instant,
+        node: &Node,
+        envelope: &Envelope,
+        message: &Message,
+    ) -> Result {
         match message {
             Message::Heartbeat(heartbeat) if envelope.term == node.consensus().term() => {
                 self.states(now, node, heartbeat.time)
@@ -87,8 +116,13 @@ impl LeaderTime {
     }
 
     fn states(&self, now: Instant, node: &Node, time: Instant) -> Result {
-        let expected = self.elected.map_or(time, |elected| elected.time + now.since(elected.at));
-        let rule = "log time continues from the last heartbeat, after at most 1 s without a leader (docs/internals/protocol/sessions.md)";
-        require(time == expected, node, rule, || format!("states {time:?} in place of {expected:?}"))
+        let expected = self
+            .elected
+            .map_or(time, |elected| elected.time + now.since(elected.at));
+        let rule = "log time continues from the last heartbeat, after at most 1 s without a \
+                    leader (docs/internals/protocol/sessions.md)";
+        require(time == expected, node, rule, || {
+            format!("states {time:?} in place of {expected:?}")
+        })
     }
 }

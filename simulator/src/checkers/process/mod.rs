@@ -93,18 +93,32 @@ impl ProcessCheckers {
     ) -> Result {
         self.statements.receives(node, envelope, message);
         self.restart.receives(now, node, envelope, message);
-        let (before, commit) = (ignored(node), node.consensus().commit());
+        let before = ignored(node);
+        let commit = node.consensus().commit();
         deliver(node);
         self.observe(now, node)?;
         // Votes and their replies name a committed entry with its term, which holds in any term. A
         // PeerHelloAck has no term, and may permit an early commit.
-        let is_timeless = matches!(message, Message::Vote(_) | Message::VoteReply(_) | Message::PeerHelloAck(_));
+        let is_timeless = matches!(
+            message,
+            Message::Vote(_) | Message::VoteReply(_) | Message::PeerHelloAck(_)
+        );
         let may_commit = is_timeless || envelope.term == node.consensus().term();
-        let rule = "a message of another term commits nothing (docs/internals/protocol/invariants.md#notices-commit-only-verified-entries)";
-        require(may_commit || node.consensus().commit() == commit, node, rule, || format!("follows {message:?}"))?;
+        let rule = "a message of another term commits nothing \
+                    (docs/internals/protocol/invariants.md#notices-commit-only-verified-entries)";
+        require(
+            may_commit || node.consensus().commit() == commit,
+            node,
+            rule,
+            || format!("follows {message:?}"),
+        )?;
         self.reads.received(node, envelope, message);
         let is_of_member = envelope.from != node.me() && envelope.from.node() != NodeId::NONE;
-        if ignored(node) > before || node.is_stopped() || node.stale_store().is_some() || !is_of_member {
+        if ignored(node) > before
+            || node.is_stopped()
+            || node.stale_store().is_some()
+            || !is_of_member
+        {
             return Ok(());
         }
         if envelope.term == node.consensus().term() {
@@ -134,14 +148,17 @@ impl ProcessCheckers {
         if !self.is_replicated {
             return Ok(());
         }
-        let (raft, log) = (node.consensus(), node.consensus().log());
+        let raft = node.consensus();
+        let log = node.consensus().log();
         self.restart.observe(node)?;
         let term = raft.is_leader().then(|| raft.term());
         if term != self.leads.map(|(term, _)| term) {
             self.time.steps_down(now);
             self.leads = None;
             if let Some(term) = term {
-                let before = (0..log.last()).rfind(|index| log.term_at(*index) != Some(term)).unwrap_or(0);
+                let before = (0..log.last())
+                    .rfind(|index| log.term_at(*index) != Some(term))
+                    .unwrap_or(0);
                 self.leads = Some((term, before));
                 self.statements.leads(term);
                 self.time.leads(now, node, before);
@@ -152,7 +169,9 @@ impl ProcessCheckers {
         if let Some((term, checked)) = &mut self.leads {
             for index in std::mem::replace(checked, log.last()) + 1..=log.last() {
                 self.reads.proposed(now, index, *term);
-                let Some(record) = log.get(index) else { continue };
+                let Some(record) = log.get(index) else {
+                    continue;
+                };
                 self.time.proposes(now, node, &record.entry)?;
                 self.proposals.proposes(now, node, index, &record.entry)?;
             }
@@ -181,7 +200,9 @@ impl ProcessCheckers {
         self.restart.executed(applied);
         match output {
             Output::Peers { to, packet } => {
-                let Some((envelope, message)) = message(packet) else { return Ok(()) };
+                let Some((envelope, message)) = message(packet) else {
+                    return Ok(());
+                };
                 self.sends(now, node, stored, (*to, &envelope, &message))
             }
             Output::Apply(work) => self.gives_work(node, work),
@@ -196,7 +217,8 @@ impl ProcessCheckers {
             Output::Timeout(due, _) => {
                 self.statements.settled(node)?;
                 if *due > now {
-                    self.witness.settled(now, node, self.statements.promised())?;
+                    self.witness
+                        .settled(now, node, self.statements.promised())?;
                 }
                 self.restart.settled(node)
             }
@@ -212,7 +234,9 @@ impl ProcessCheckers {
         (to, envelope, message): (Destination, &Envelope, &Message),
     ) -> Result {
         self.statements.sends(node, to, envelope, message)?;
-        stored.map_or(Ok(()), |stored| self.statements.of_disk(node, stored, to, message))?;
+        stored.map_or(Ok(()), |stored| {
+            self.statements.of_disk(node, stored, to, message)
+        })?;
         self.time.sends(now, node, envelope, message)?;
         self.reads.sends(now, node, envelope, message)?;
         self.witness.sends(to, envelope);

@@ -70,7 +70,11 @@ impl Proposals {
             follower.heard = now;
             if let Message::AppendAck(ack) = message {
                 follower.applied = ack.applied;
-                follower.fingerprint = if ack.version > 0 { ack.fingerprint } else { follower.fingerprint };
+                follower.fingerprint = if ack.version > 0 {
+                    ack.fingerprint
+                } else {
+                    follower.fingerprint
+                };
             }
         }
     }
@@ -80,14 +84,21 @@ impl Proposals {
     /// # Errors
     /// The leader has not received the acknowledgements that this kind of entry requires.
     pub fn proposes(&self, now: Instant, node: &Node, index: LogIndex, entry: &Entry) -> Result {
-        let (me, log) = (node.me(), node.consensus().log());
+        let me = node.me();
+        let log = node.consensus().log();
         let members = log.membership_at(index);
         let is_heard = |id| id == me || self.fresh(now, id).is_some();
-        let proposes = || format!("proposes entry {index} at {now:?}, and has heard {:?}", self.followers);
+        let proposes = || {
+            format!(
+                "proposes entry {index} at {now:?}, and has heard {:?}",
+                self.followers
+            )
+        };
         match entry.kind {
             EntryKind::TermStart => Ok(()),
             EntryKind::Membership => {
-                let rule = "a membership needs a quorum of its voters that the leader hears (docs/internals/protocol/membership.md#membership)";
+                let rule = "a membership needs a quorum of its voters that the leader hears \
+                            (docs/internals/protocol/membership.md#membership)";
                 require(members.is_quorum(is_heard), node, rule, proposes)
             }
             EntryKind::Settings => {
@@ -97,13 +108,23 @@ impl Proposals {
             _ => {
                 // The votes for the leader count as long as acknowledgements do.
                 let is_new = now.since(self.elected) <= self.election_timeout;
-                let rule = "a leader that hears no quorum orders nothing (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss)";
+                let rule = "a leader that hears no quorum orders nothing \
+                            (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss)";
                 require(is_new || members.is_quorum(is_heard), node, rule, proposes)?;
-                let is_fresh =
-                    |id| self.followers.get(&id).is_some_and(|it| now.since(it.heard) <= self.replier_timeout);
+                let is_fresh = |id| {
+                    self.followers
+                        .get(&id)
+                        .is_some_and(|it| now.since(it.heard) <= self.replier_timeout)
+                };
                 let is_eligible = |id: MemberId| id.node() == entry.replier && is_fresh(id);
-                let rule = "the replier is the leader, or a voter that it has lately heard (docs/internals/protocol/normal-case.md#order-and-replier)";
-                require(entry.replier == me.node() || members.incoming().any(is_eligible), node, rule, proposes)
+                let rule = "the replier is the leader, or a voter that it has lately heard \
+                            (docs/internals/protocol/normal-case.md#order-and-replier)";
+                require(
+                    entry.replier == me.node() || members.incoming().any(is_eligible),
+                    node,
+                    rule,
+                    proposes,
+                )
             }
         }
     }
@@ -111,39 +132,78 @@ impl Proposals {
     /// Returns the last report of follower `id`, if the leader received it within the last election
     /// timeout.
     fn fresh(&self, now: Instant, id: MemberId) -> Option<&Follower> {
-        self.followers.get(&id).filter(|follower| now.since(follower.heard) <= self.election_timeout)
+        self.followers
+            .get(&id)
+            .filter(|follower| now.since(follower.heard) <= self.election_timeout)
     }
 
     fn check_upgrade(&self, now: Instant, node: &Node, index: LogIndex) -> Result {
         let log = node.consensus().log();
-        let (before, after, members) = (log.settings_at(index - 1), log.settings_at(index), log.membership_at(index));
-        let [old, new] = [before, after].map(|settings| (settings.service_version(), settings.service.format()));
+        let before = log.settings_at(index - 1);
+        let after = log.settings_at(index);
+        let members = log.membership_at(index);
+        let [old, new] =
+            [before, after].map(|settings| (settings.service_version(), settings.service.format()));
         if old == new || old.0 == 0 {
             return Ok(());
         }
         // Only an operator can end a hold, or leave out members that are silent.
-        let agrees = |id| id == node.me() || self.fresh(now, id).is_some_and(|it| it.fingerprint == self.fingerprint);
+        let agrees = |id| {
+            id == node.me()
+                || self
+                    .fresh(now, id)
+                    .is_some_and(|it| it.fingerprint == self.fingerprint)
+        };
         let is_permitted = match self.is_commanded {
             true => members.is_quorum(agrees),
             false => {
-                !before.is_upgrade_held && members.awaited.is_empty() && members.members.keys().copied().all(agrees)
+                !before.is_upgrade_held
+                    && members.awaited.is_empty()
+                    && members.members.keys().copied().all(agrees)
             }
         };
-        let rule = "the version rises when all members have lately stated the new program (docs/internals/protocol/upgrades.md#rolling-upgrade)";
-        require(is_permitted && new.0 >= old.0 && new.1 >= old.1, node, rule, || {
-            format!("changes {old:?} to {new:?} at index {index} and {now:?}, and has heard {:?}", self.followers)
-        })
+        let rule = "the version rises when all members have lately stated the new program \
+                    (docs/internals/protocol/upgrades.md#rolling-upgrade)";
+        require(
+            is_permitted && new.0 >= old.0 && new.1 >= old.1,
+            node,
+            rule,
+            || {
+                format!(
+                    "changes {old:?} to {new:?} at index {index} and {now:?}, and has heard {:?}",
+                    self.followers
+                )
+            },
+        )
     }
 
     fn check_skips(&self, node: &Node, index: LogIndex) -> Result {
         let log = node.consensus().log();
-        let (before, after, members) = (log.settings_at(index - 1), log.settings_at(index), log.membership_at(index));
-        let Some(&skipped) = after.skipped.keys().find(|at| !before.skip(**at).covers(after.skip(**at))) else {
+        let before = log.settings_at(index - 1);
+        let after = log.settings_at(index);
+        let members = log.membership_at(index);
+        let Some(&skipped) = after
+            .skipped
+            .keys()
+            .find(|at| !before.skip(**at).covers(after.skip(**at)))
+        else {
             return Ok(());
         };
-        let applied = |id| if id == node.me() { Some(node.applied()) } else { Some(self.followers.get(&id)?.applied) };
-        let is_open = members.members.keys().all(|id| applied(*id).is_some_and(|applied| applied < skipped));
-        let rule = "an entry is skipped only if each member reports that it has not executed it (docs/internals/protocol/divergence.md#panics)";
-        require(is_open, node, rule, || format!("skips entry {skipped}, and has heard {:?}", self.followers))
+        let applied = |id| {
+            if id == node.me() {
+                Some(node.applied())
+            } else {
+                Some(self.followers.get(&id)?.applied)
+            }
+        };
+        let is_open = members
+            .members
+            .keys()
+            .all(|id| applied(*id).is_some_and(|applied| applied < skipped));
+        let rule = "an entry is skipped only if each member reports that it has not executed it \
+                    (docs/internals/protocol/divergence.md#panics)";
+        require(is_open, node, rule, || {
+            format!("skips entry {skipped}, and has heard {:?}", self.followers)
+        })
     }
 }

@@ -49,7 +49,10 @@ impl Witness {
             heard: stored.peers.clone(),
             written: stored.peers.clone(),
             told: 0,
-            round: (config.timing.election_min() + config.timing.tick, Instant::ZERO),
+            round: (
+                config.timing.election_min() + config.timing.tick,
+                Instant::ZERO,
+            ),
             due: Default::default(),
         }
     }
@@ -60,18 +63,38 @@ impl Witness {
     /// The sender has another boot id than before, or lacks a write batch that it has earlier
     /// reported to this node.
     pub fn accepted(&mut self, node: &Node, envelope: &Envelope, message: &Message) -> Result {
-        let Envelope { from: member, boot_id, process, stored, .. } = *envelope;
-        let known = self.heard.iter().copied().find(|known| known.member == member && known.stored > 0);
+        let Envelope {
+            from: member,
+            boot_id,
+            process,
+            stored,
+            ..
+        } = *envelope;
+        let known = self
+            .heard
+            .iter()
+            .copied()
+            .find(|known| known.member == member && known.stored > 0);
         let has_data = known.is_none_or(|known| match message {
             _ if known.process == process => true,
             Message::MembersQuery(query) => has_batch(&query.starts, known),
             _ => false,
         });
         let is_same = *self.boot_ids.entry(member).or_insert(boot_id) == boot_id;
-        let rule = "a witness accepts no process that has forgotten a promise (docs/internals/protocol/restart.md)";
-        require(is_same && has_data, node, rule, || format!("knows {known:?}, and accepts {envelope:?}"))?;
+        let rule = "a witness accepts no process that has forgotten a promise \
+                    (docs/internals/protocol/restart.md)";
+        require(is_same && has_data, node, rule, || {
+            format!("knows {known:?}, and accepts {envelope:?}")
+        })?;
         if known.is_none_or(|known| known.process != process || known.stored < stored) {
-            PeerStorage::update(&mut self.heard, &[PeerStorage { member, process, stored }]);
+            PeerStorage::update(
+                &mut self.heard,
+                &[PeerStorage {
+                    member,
+                    process,
+                    stored,
+                }],
+            );
         }
         Ok(())
     }
@@ -101,24 +124,41 @@ impl Witness {
         self.round.1 = now + self.round.0;
         let (heard, promised) = std::mem::replace(&mut self.due[0], (self.heard.clone(), promised));
         self.due.rotate_left(1);
-        let rule = "members learn and store within 300 ms how much a node has stored (docs/internals/protocol/restart.md)";
+        let rule = "members learn and store within 300 ms how much a node has stored \
+                    (docs/internals/protocol/restart.md)";
         let is_written = |news: &&PeerStorage| {
-            let written = self.written.iter().find(|written| written.member == news.member);
-            news.stored == 0 || written.is_some_and(|it| it.process != news.process || it.stored >= news.stored)
+            let written = self
+                .written
+                .iter()
+                .find(|written| written.member == news.member);
+            news.stored == 0
+                || written.is_some_and(|it| it.process != news.process || it.stored >= news.stored)
         };
-        let lost = heard.iter().find(|news| node.membership().get(news.member).is_some() && !is_written(news));
-        require(lost.is_none(), node, rule, || format!("has not stored {lost:?}"))?;
+        let lost = heard
+            .iter()
+            .find(|news| node.membership().get(news.member).is_some() && !is_written(news));
+        require(lost.is_none(), node, rule, || {
+            format!("has not stored {lost:?}")
+        })?;
         // A leader's heartbeats tell the members, and an earlier leader begins to tell in this
         // round.
         let may_be_silent = node.counters().elections_won > 0 || node.consensus().term() == 0;
-        require(may_be_silent || self.told >= promised, node, rule, || format!("has not told of batch {promised}"))
+        require(may_be_silent || self.told >= promised, node, rule, || {
+            format!("has not told of batch {promised}")
+        })
     }
 }
 
 /// Returns whether a store with the history of process starts `starts` contains the batch `known`,
 /// written by the process that `known` names.
 fn has_batch(starts: &Starts, known: PeerStorage) -> bool {
-    let writer = starts.iter().filter(|start| start.loaded < known.stored).last();
-    starts.iter().last().is_some_and(|newest| newest.loaded >= known.stored)
+    let writer = starts
+        .iter()
+        .filter(|start| start.loaded < known.stored)
+        .last();
+    starts
+        .iter()
+        .last()
+        .is_some_and(|newest| newest.loaded >= known.stored)
         && writer.is_none_or(|writer| writer.process == known.process)
 }

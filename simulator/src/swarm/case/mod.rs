@@ -21,7 +21,10 @@ pub struct Case {
 impl Case {
     /// Returns the unchanged run of a seed.
     pub fn of(seed: u64) -> Self {
-        Self { seed, overrides: Overrides::default() }
+        Self {
+            seed,
+            overrides: Overrides::default(),
+        }
     }
 
     /// Returns the options of the run.
@@ -35,13 +38,18 @@ impl Case {
     /// # Errors
     /// An option or its value is unknown, or the seed is missing.
     pub(super) fn parse(features: &[&'static str], text: &str) -> Result<Self, String> {
-        let (mut seed, mut overrides) = (None, Overrides::default());
+        let mut seed = None;
+        let mut overrides = Overrides::default();
         let words: Vec<&str> = text.split_whitespace().collect();
         for pair in words.chunks(2) {
-            let [option, value] = pair else { return Err(format!("{} needs a value", pair[0])) };
+            let [option, value] = pair else {
+                return Err(format!("{} needs a value", pair[0]));
+            };
             for item in value.split(',') {
                 match *option {
-                    "--seed" => seed = Some(item.parse().map_err(|_| format!("{item} is not a seed"))?),
+                    "--seed" => {
+                        seed = Some(item.parse().map_err(|_| format!("{item} is not a seed"))?)
+                    }
                     "--mode" => {
                         let mode = MODES.into_iter().find(|mode| mode.name() == item);
                         overrides.set_mode(mode.ok_or_else(|| format!("{item} is not a mode"))?);
@@ -54,12 +62,20 @@ impl Case {
                 }
             }
         }
-        Ok(Self { seed: seed.ok_or("--seed is missing")?, overrides })
+        Ok(Self {
+            seed: seed.ok_or("--seed is missing")?,
+            overrides,
+        })
     }
 }
 
 /// All replication modes, for the lookup of a mode by its name.
-const MODES: [Mode; 4] = [Mode::Unreplicated, Mode::Raft, Mode::Hovercraft, Mode::HovercraftPlusPlus];
+const MODES: [Mode; 4] = [
+    Mode::Unreplicated,
+    Mode::Raft,
+    Mode::Hovercraft,
+    Mode::HovercraftPlusPlus,
+];
 
 impl fmt::Display for Case {
     /// Formats the run as command-line arguments.
@@ -75,17 +91,33 @@ mod tests {
 
     #[test]
     fn printed_overrides_can_be_parsed() {
-        let parse = |text: &str| Case::parse(&feature_names(), &format!("--seed 1 {text}")).map(|case| case.overrides);
+        let parse = |text: &str| {
+            Case::parse(&feature_names(), &format!("--seed 1 {text}")).map(|case| case.overrides)
+        };
         for text in [
             "",
-            " --mode raft --without loss,splits --with fault-time=120000us,nodes=3 --faults pause1,kill2",
+            " --mode raft --without loss,splits --with fault-time=120000us,nodes=3 --faults \
+             pause1,kill2",
             " --faults none",
         ] {
             assert_eq!(parse(text).unwrap().to_string(), text);
         }
-        assert_eq!(parse("--with fault-time=120ms"), parse("--with fault-time=120000us"));
-        let wrong = ["--without snow", "--with nodes=10", "--with nodes=0", "--with nodes", "--with fault-time=3"];
-        for wrong in wrong.into_iter().chain(["--with snow=1", "--faults snow1", "--with fault-time=99999999999999s"]) {
+        assert_eq!(
+            parse("--with fault-time=120ms"),
+            parse("--with fault-time=120000us")
+        );
+        let wrong = [
+            "--without snow",
+            "--with nodes=10",
+            "--with nodes=0",
+            "--with nodes",
+            "--with fault-time=3",
+        ];
+        for wrong in wrong.into_iter().chain([
+            "--with snow=1",
+            "--faults snow1",
+            "--with fault-time=99999999999999s",
+        ]) {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
     }
@@ -94,13 +126,23 @@ mod tests {
     fn printed_runs_can_be_parsed() {
         for text in [
             "--seed 7",
-            "--seed 18446744073709551615 --mode hovercraft++ --without loss,splits --with fault-time=120000us,nodes=3 \
-             --faults pause1,kill2",
+            "--seed 18446744073709551615 --mode hovercraft++ --without loss,splits --with \
+             fault-time=120000us,nodes=3 --faults pause1,kill2",
             "--seed 0 --faults none",
         ] {
-            assert_eq!(Case::parse(&feature_names(), text).unwrap().to_string(), text);
+            assert_eq!(
+                Case::parse(&feature_names(), text).unwrap().to_string(),
+                text
+            );
         }
-        for wrong in ["", "--without loss", "--seed", "--seed x", "--seed 1 --snow 2", "--seed 1 --mode snow"] {
+        for wrong in [
+            "",
+            "--without loss",
+            "--seed",
+            "--seed x",
+            "--seed 1 --snow 2",
+            "--seed 1 --mode snow",
+        ] {
             assert!(Case::parse(&feature_names(), wrong).is_err(), "{wrong}");
         }
     }

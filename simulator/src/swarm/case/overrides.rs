@@ -36,7 +36,9 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("loopback", |o| o.network.loopback = false),
     feature("pauses", |o| o.processes.pauses = false),
     feature("kills", |o| o.processes.kills = 0),
-    feature("unreliable-ends", |o| o.processes.ends = ExitDetectionConfig::default()),
+    feature("unreliable-ends", |o| {
+        o.processes.ends = ExitDetectionConfig::default()
+    }),
     feature("breaks", |o| o.processes.breaks = false),
     feature("joins", |o| o.operator.joins = false),
     feature("leaves", |o| o.operator.leaves = false),
@@ -63,7 +65,9 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("panics", |o| o.service.panics = false),
     feature("damaged-state", |o| o.service.damaged_state = false),
     feature("laggards", |o| o.partitions.laggards = false),
-    feature("snapshot-commands", |o| o.operator.snapshot_commands = false),
+    feature("snapshot-commands", |o| {
+        o.operator.snapshot_commands = false
+    }),
     feature("intruder", |o| o.security.intruder = false),
     feature("anonymous", |o| o.sessions.anonymous = false),
     feature("abandons", |o| o.sessions.abandons = false),
@@ -99,7 +103,9 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("key-reloads", |o| o.security.key_reloads = false),
     feature("forgeries", |o| o.security.forgeries = false),
     feature("moves", |o| o.network.moves = false),
-    feature("multicast-failures", |o| o.network.multicast_failures = false),
+    feature("multicast-failures", |o| {
+        o.network.multicast_failures = false
+    }),
     feature("nats", |o| o.network.nats = false),
     feature("imposters", |o| o.security.imposters = 0.0),
     feature("gateway-crashes", |o| o.frontend.crashes = false),
@@ -117,22 +123,32 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("file-crashes", |o| o.disks.file_crashes = false),
     feature("install-crashes", |o| o.disks.install_crashes = false),
     feature("start-crashes", |o| o.disks.storage.start_crashes = false),
-    feature("small-segments", |o| o.disks.storage.segment_bytes = 1 << 20),
+    feature("small-segments", |o| {
+        o.disks.storage.segment_bytes = 1 << 20
+    }),
     feature("small-disks", |o| o.disks.storage.is_small = false),
     feature("durability-os", |o| o.disks.storage.syncs = true),
-    feature("overwrites-in-place", |o| o.disks.storage.overwrites_in_place = false),
+    feature("overwrites-in-place", |o| {
+        o.disks.storage.overwrites_in_place = false
+    }),
     feature("blackouts", |o| o.disks.blackouts = false),
     feature("disk-faults", |o| o.disks.failures = false),
     feature("slow-disks", |o| o.disks.slowdowns = false),
     feature("loss", |o| o.network.links.loss = 0.0),
     feature("duplicates", |o| o.network.links.duplicate = 0.0),
     feature("corruption", |o| o.network.links.corrupt = 0.0),
-    feature("jitter", |o| o.network.links.latency = NetworkConfig::default().latency),
+    feature("jitter", |o| {
+        o.network.links.latency = NetworkConfig::default().latency
+    }),
     feature("spikes", |o| o.network.links.spikes = 0.0),
     feature("reordering", |o| o.network.links.reorder = 0.0),
     feature("bandwidth", |o| o.network.links.bandwidth = None),
-    feature("processing", |o| (o.network.links.processing, o.network.slow) = (Duration::ZERO, None)),
-    feature("small-sockets", |o| o.network.links.socket_max = NetworkConfig::default().socket_max),
+    feature("processing", |o| {
+        (o.network.links.processing, o.network.slow) = (Duration::ZERO, None)
+    }),
+    feature("small-sockets", |o| {
+        o.network.links.socket_max = NetworkConfig::default().socket_max
+    }),
     feature("receiver-loss", |o| o.network.receiver_loss.fill(0.0)),
     feature("deaf", |o| o.network.deaf = None),
     feature("plain-clients", |o| o.clients.plain = 0),
@@ -140,7 +156,9 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("large", |o| o.workload.large = 0.0),
     feature("oversized", |o| o.workload.oversized = 0.0),
     feature("long-replies", |o| o.workload.long_replies = 0.0),
-    feature("wrong-kinds", |o| (o.workload.wrong_kinds, o.clients.policy) = (0.0, None)),
+    feature("wrong-kinds", |o| {
+        (o.workload.wrong_kinds, o.clients.policy) = (0.0, None)
+    }),
     feature("lasting", |o| o.schedule.lasting = None),
     feature("steady-state", |o| o.ending.steady_state = false),
     feature("idle", |o| o.ending.idle = false),
@@ -159,8 +177,12 @@ pub(crate) const FEATURES: &[Feature] = &[
         o.sessions.reply_cache_bytes_max = ENOUGH_FOR_ALL_REPLIES;
         o.sessions.seq_window = limits.seq_window;
     }),
-    feature("short-log", |o| o.limits.retained_entries_max = hovercraft_core::Limits::default().retention.entries_max),
-    feature("snapshots", |o| o.limits.snapshot_after = hovercraft_core::Limits::default().snapshots.after_entries),
+    feature("short-log", |o| {
+        o.limits.retained_entries_max = hovercraft_core::Limits::default().retention.entries_max
+    }),
+    feature("snapshots", |o| {
+        o.limits.snapshot_after = hovercraft_core::Limits::default().snapshots.after_entries
+    }),
     feature("small-limits", |o| {
         let limits = hovercraft_core::Limits::default();
         o.limits.replier_queue_max = limits.replier_queue_max;
@@ -211,12 +233,48 @@ pub(crate) const QUANTITIES: &[Quantity] = &[
         get: |o| o.schedule.fault_time.as_micros() as u64,
         set: |o, micros| o.schedule.fault_time = Duration::from_micros(micros),
     },
-    count("operations", 1, 100_000, |o| o.workload.operations as u64, |o, n| o.workload.operations = n as usize),
-    count("clients", 1, 100, |o| o.clients.with_sessions as u64, |o, n| o.clients.with_sessions = n as usize),
-    count("nodes", 1, 9, |o| o.cluster.nodes.into(), |o, n| o.set_nodes(n as u16)),
-    count("spares", 0, 5, |o| o.cluster.spares.into(), |o, n| o.cluster.spares = n as u16),
-    count("pipeline", 1, 1_000, |o| o.workload.pipeline as u64, |o, n| o.workload.pipeline = n as usize),
-    count("registers", 1, 1_000, |o| o.workload.registers, |o, n| o.workload.registers = n),
+    count(
+        "operations",
+        1,
+        100_000,
+        |o| o.workload.operations as u64,
+        |o, n| o.workload.operations = n as usize,
+    ),
+    count(
+        "clients",
+        1,
+        100,
+        |o| o.clients.with_sessions as u64,
+        |o, n| o.clients.with_sessions = n as usize,
+    ),
+    count(
+        "nodes",
+        1,
+        9,
+        |o| o.cluster.nodes.into(),
+        |o, n| o.set_nodes(n as u16),
+    ),
+    count(
+        "spares",
+        0,
+        5,
+        |o| o.cluster.spares.into(),
+        |o, n| o.cluster.spares = n as u16,
+    ),
+    count(
+        "pipeline",
+        1,
+        1_000,
+        |o| o.workload.pipeline as u64,
+        |o, n| o.workload.pipeline = n as usize,
+    ),
+    count(
+        "registers",
+        1,
+        1_000,
+        |o| o.workload.registers,
+        |o, n| o.workload.registers = n,
+    ),
 ];
 
 const fn count(
@@ -226,7 +284,14 @@ const fn count(
     get: fn(&Options) -> u64,
     set: fn(&mut Options, u64),
 ) -> Quantity {
-    Quantity { name, unit: "", least, most, get, set }
+    Quantity {
+        name,
+        unit: "",
+        least,
+        most,
+        get,
+        set,
+    }
 }
 
 /// Changes to the options that a seed draws.
@@ -256,10 +321,20 @@ impl Overrides {
             self.without.extend(known);
             return Ok(());
         }
-        let feature = known.iter().find(|known| **known == name.trim_start_matches('+'));
-        let feature =
-            feature.ok_or_else(|| format!("unknown feature '{name}'; use `all` or one of: {}", known.join(", ")))?;
-        _ = if name.starts_with('+') { self.without.remove(feature) } else { self.without.insert(feature) };
+        let feature = known
+            .iter()
+            .find(|known| **known == name.trim_start_matches('+'));
+        let feature = feature.ok_or_else(|| {
+            format!(
+                "unknown feature '{name}'; use `all` or one of: {}",
+                known.join(", ")
+            )
+        })?;
+        _ = if name.starts_with('+') {
+            self.without.remove(feature)
+        } else {
+            self.without.insert(feature)
+        };
         Ok(())
     }
 
@@ -273,14 +348,31 @@ impl Overrides {
     /// # Errors
     /// There is no quantity of this name, or the value is out of range.
     pub fn set(&mut self, text: &str) -> Result<(), String> {
-        let (name, value) = text.split_once('=').ok_or_else(|| format!("expected name=value, not '{text}'"))?;
+        let (name, value) = text
+            .split_once('=')
+            .ok_or_else(|| format!("expected name=value, not '{text}'"))?;
         let at = QUANTITIES.iter().position(|quantity| quantity.name == name);
-        let names = || QUANTITIES.iter().map(|quantity| quantity.name).collect::<Vec<_>>().join(", ");
+        let names = || {
+            QUANTITIES
+                .iter()
+                .map(|quantity| quantity.name)
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
         let at = at.ok_or_else(|| format!("unknown quantity '{name}'; use one of: {}", names()))?;
-        let Quantity { unit, least, most, .. } = QUANTITIES[at];
-        let parsed = if unit.is_empty() { value.parse().ok() } else { parse_micros(value) };
+        let Quantity {
+            unit, least, most, ..
+        } = QUANTITIES[at];
+        let parsed = if unit.is_empty() {
+            value.parse().ok()
+        } else {
+            parse_micros(value)
+        };
         let value = parsed.filter(|value| (least..=most).contains(value));
-        self.with.insert(at, value.ok_or_else(|| format!("{name} must be from {least}{unit} to {most}{unit}"))?);
+        self.with.insert(
+            at,
+            value.ok_or_else(|| format!("{name} must be from {least}{unit} to {most}{unit}"))?,
+        );
         Ok(())
     }
 
@@ -304,7 +396,10 @@ impl Overrides {
         if let Some(mode) = self.mode {
             options.set_mode(mode);
         }
-        for feature in FEATURES.iter().filter(|feature| self.leaves_out(feature.name)) {
+        for feature in FEATURES
+            .iter()
+            .filter(|feature| self.leaves_out(feature.name))
+        {
             (feature.leave_out)(&mut options);
         }
         options.schedule.only = self.faults.clone();
@@ -320,7 +415,10 @@ impl Overrides {
 
     /// Returns a copy of these overrides that leaves out no feature.
     pub(crate) fn with_all_features(&self) -> Self {
-        Self { without: BTreeSet::new(), ..self.clone() }
+        Self {
+            without: BTreeSet::new(),
+            ..self.clone()
+        }
     }
 
     /// Returns a copy of these overrides that sets a quantity to `value`. `quantity` is an index
@@ -333,7 +431,10 @@ impl Overrides {
 
     /// Returns a copy of these overrides that keeps only these temporary faults.
     pub(crate) fn only(&self, faults: BTreeSet<FaultId>) -> Self {
-        Self { faults: Some(faults), ..self.clone() }
+        Self {
+            faults: Some(faults),
+            ..self.clone()
+        }
     }
 }
 
@@ -344,16 +445,29 @@ impl fmt::Display for Overrides {
             write!(f, " --mode {}", mode.name())?;
         }
         let list = |f: &mut fmt::Formatter<'_>, name, items: Vec<String>| {
-            if items.is_empty() { Ok(()) } else { write!(f, " --{name} {}", items.join(",")) }
+            if items.is_empty() {
+                Ok(())
+            } else {
+                write!(f, " --{name} {}", items.join(","))
+            }
         };
-        list(f, "without", self.without.iter().map(ToString::to_string).collect())?;
-        let quantity =
-            |(at, value): (&usize, &u64)| format!("{}={value}{}", QUANTITIES[*at].name, QUANTITIES[*at].unit);
+        list(
+            f,
+            "without",
+            self.without.iter().map(ToString::to_string).collect(),
+        )?;
+        let quantity = |(at, value): (&usize, &u64)| {
+            format!("{}={value}{}", QUANTITIES[*at].name, QUANTITIES[*at].unit)
+        };
         list(f, "with", self.with.iter().map(quantity).collect())?;
         match &self.faults {
             None => Ok(()),
             Some(faults) if faults.is_empty() => write!(f, " --faults none"),
-            Some(faults) => list(f, "faults", faults.iter().map(ToString::to_string).collect()),
+            Some(faults) => list(
+                f,
+                "faults",
+                faults.iter().map(ToString::to_string).collect(),
+            ),
         }
     }
 }
@@ -392,8 +506,17 @@ mod tests {
         overrides.set("nodes=2").unwrap();
         for seed in 0..200 {
             let options = overrides.draw(seed);
-            assert!(options.processes.kills == 0 && options.network.deaf.is_none_or(|id| id <= options.cluster.nodes));
-            assert_eq!(options.network.receiver_loss.len(), usize::from(options.cluster.nodes));
+            assert!(
+                options.processes.kills == 0
+                    && options
+                        .network
+                        .deaf
+                        .is_none_or(|id| id <= options.cluster.nodes)
+            );
+            assert_eq!(
+                options.network.receiver_loss.len(),
+                usize::from(options.cluster.nodes)
+            );
         }
         overrides.set_mode(Mode::Unreplicated);
         overrides.leave_out(&feature_names(), "router").unwrap();

@@ -21,18 +21,25 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
             world.host_mut(id).volume_mut().rot_while_stopped();
         }
         if rng.random_bool(0.5) {
-            world.host_mut(id).volume_mut().rot_after_start(rng.random());
+            world
+                .host_mut(id)
+                .volume_mut()
+                .rot_after_start(rng.random());
         } else {
             (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().rot_at_seal());
         }
         return Some(());
     }
     // The node may have yet to replay the entries that only its journal has.
-    let last = world.node(id).map(|node| node.applied().max(node.consensus().log().first() - 1))?;
+    let last = world
+        .node(id)
+        .map(|node| node.applied().max(node.consensus().log().first() - 1))?;
     let volume = world.host_mut(id).volume_mut();
     let base = volume.stored()?.log.base().0;
     if last > base && rng.random_bool(0.5) {
-        volume.damage_record(rng.random_range(base + 1..=last)).then_some(())
+        volume
+            .damage_record(rng.random_range(base + 1..=last))
+            .then_some(())
     } else {
         volume.damage_snapshot(rng.random()).then_some(())
     }
@@ -44,7 +51,12 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
 /// them.
 pub(crate) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
     let waiting = |id: &u16| world.leader().is_none() && is_lost(world, *id, affected);
-    for id in world.running().into_iter().filter(waiting).collect::<Vec<_>>() {
+    for id in world
+        .running()
+        .into_iter()
+        .filter(waiting)
+        .collect::<Vec<_>>()
+    {
         world.node_mut(id).kill();
         world.host_mut(id).volume_mut().return_lost_data();
         world.node_mut(id).start();
@@ -52,11 +64,20 @@ pub(crate) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
 }
 
 fn is_lost(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
-    let Some((node, index)) = world.node(id).and_then(|node| Some((node, node.damaged_at()?))) else { return false };
+    let Some((node, index)) = world
+        .node(id)
+        .and_then(|node| Some((node, node.damaged_at()?)))
+    else {
+        return false;
+    };
     let log = world.host(id).volume().stored().map(|stored| &stored.log);
-    let (term, needs_snapshot) = (log.and_then(|log| log.term_at(index)), log.is_some_and(|log| index <= log.base().0));
+    let term = log.and_then(|log| log.term_at(index));
+    let needs_snapshot = log.is_some_and(|log| index <= log.base().0);
     let can_send = |other: u16| {
-        let Some(peer) = world.node(other).filter(|peer| node.membership().get(peer.me()).is_some()) else {
+        let Some(peer) = world
+            .node(other)
+            .filter(|peer| node.membership().get(peer.me()).is_some())
+        else {
             return false;
         };
         let has_entry = world.host(other).volume().intact_term_at(index) == term;
@@ -65,5 +86,8 @@ fn is_lost(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
                 || world.host(other).volume().checkpoint() >= Some(index)
                 || has_entry && (!needs_snapshot || peer.damaged_at().is_none()))
     };
-    !world.running().into_iter().any(|other| other != id && !affected.contains(&other) && can_send(other))
+    !world
+        .running()
+        .into_iter()
+        .any(|other| other != id && !affected.contains(&other) && can_send(other))
 }

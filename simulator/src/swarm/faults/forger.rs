@@ -53,10 +53,12 @@ impl Forger {
             let mut heard = heard.borrow_mut();
             match (flight.what, flight.from, flight.to) {
                 ("request", Party::Client(number), Party::Gateway) => {
-                    let header = Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet));
-                    heard
-                        .requests
-                        .extend(header.map(|header| RpcId { client: client_address(number), rid: header.rid }));
+                    let header = Packet::new_checked(&flight.packet[..])
+                        .and_then(|packet| Header::parse(&packet));
+                    heard.requests.extend(header.map(|header| RpcId {
+                        client: client_address(number),
+                        rid: header.rid,
+                    }));
                     if heard.requests.len() > REQUESTS {
                         heard.requests.pop_front();
                     }
@@ -85,31 +87,54 @@ impl Forger {
     /// Sends forged messages, based on those that it observed.
     pub fn forge(&self, world: &mut World, has_keys: bool, rng: &mut SmallRng) {
         let heard = self.0.borrow();
-        let (mut forged, mut captured) = (Vec::new(), Vec::new());
+        let mut forged = Vec::new();
+        let mut captured = Vec::new();
         for &RpcId { client, rid } in &heard.requests {
             forged.push((gateway_address(), write_feedback(&Feedback { rid, client })));
         }
         if !heard.requests.is_empty() {
-            let here = NodeAddresses { requests: STRANGER, group_requests: STRANGER };
-            forged.push((gateway_address(), write_nodes(0, rng.random_range(0..1 << 20), 0, std::iter::once(here))));
+            let here = NodeAddresses {
+                requests: STRANGER,
+                group_requests: STRANGER,
+            };
+            forged.push((
+                gateway_address(),
+                write_nodes(0, rng.random_range(0..1 << 20), 0, std::iter::once(here)),
+            ));
         }
         if let Some((envelope, ack)) = &heard.acknowledged {
-            let all = Message::AppendAck(AppendAck { matched: heard.last, ..*ack });
+            let all = Message::AppendAck(AppendAck {
+                matched: heard.last,
+                ..*ack
+            });
             forged.push((aggregator_address(), internal(envelope, &all)));
-            let straight = Message::AppendAck(AppendAck { matched: heard.last, arm: 0, epoch: 0, ..*ack });
+            let straight = Message::AppendAck(AppendAck {
+                matched: heard.last,
+                arm: 0,
+                epoch: 0,
+                ..*ack
+            });
             forged.extend(nodes(world).map(|at| (at, internal(envelope, &straight))));
         }
         if let Some((envelope, said)) = &heard.announced {
             let mut said = said.clone();
             said.commit = heard.last;
-            said.members.iter_mut().for_each(|figures| figures.matched = heard.last);
+            said.members
+                .iter_mut()
+                .for_each(|figures| figures.matched = heard.last);
             let packet = internal(envelope, &Message::AggCommit(said));
             forged.extend(nodes(world).map(|at| (at, packet.clone())));
-            captured.extend(nodes(world).filter(|_| has_keys).map(|at| (at, packet.clone())));
+            captured.extend(
+                nodes(world)
+                    .filter(|_| has_keys)
+                    .map(|at| (at, packet.clone())),
+            );
         }
         drop(heard);
         for (to, packet) in captured {
-            world.network_mut().send_raw(aggregator_address(), to, packet);
+            world
+                .network_mut()
+                .send_raw(aggregator_address(), to, packet);
         }
         for (to, packet) in forged {
             world.network_mut().send_raw(STRANGER, to, packet);
@@ -123,5 +148,7 @@ fn nodes(world: &World) -> impl Iterator<Item = Address> + use<> {
 
 fn internal(envelope: &Envelope, message: &Message) -> Bytes {
     // A longer message is split, and only its last packet is sent. That is a valid test too.
-    internal_packets(&message.emit(envelope)).pop().unwrap_or_default()
+    internal_packets(&message.emit(envelope))
+        .pop()
+        .unwrap_or_default()
 }

@@ -10,8 +10,8 @@ use rand::{Rng, SeedableRng};
 use super::damage;
 use super::forger::Forger;
 use super::partitions::{
-    aggregator_pairs, around_leader, around_leader_and_clients, around_minority, between_all, gateway_pairs, pairs,
-    sides, with_operators,
+    aggregator_pairs, around_leader, around_leader_and_clients, around_minority, between_all,
+    gateway_pairs, pairs, sides, with_operators,
 };
 use super::paths::PathFaults;
 use super::seals::{self, SealFaults};
@@ -118,17 +118,27 @@ impl Injector {
             world.host_mut(slow).settings_mut().processing = Some(processing);
         }
         if let Some((distant, one_way)) = options.network.distant {
-            world.network_mut().set_distance(Party::Node(distant), one_way);
+            world
+                .network_mut()
+                .set_distance(Party::Node(distant), one_way);
         }
-        (1..=world.hosts()).for_each(|id| world.host_mut(id).settings_mut().service_time = options.time_of_service());
-        let mut injector =
-            Self { operator: Operator::new(options), rollout: Rollout::new(options, world), ..Self::default() };
+        (1..=world.hosts()).for_each(|id| {
+            world.host_mut(id).settings_mut().service_time = options.time_of_service()
+        });
+        let mut injector = Self {
+            operator: Operator::new(options),
+            rollout: Rollout::new(options, world),
+            ..Self::default()
+        };
         world.network_mut().impersonate(options.security.imposters);
         if options.security.forgeries {
             injector.forger.listen(world);
         }
         if options.archives() {
-            injector.archiving.insert(Archiving::random(options.seed)).start(world);
+            injector
+                .archiving
+                .insert(Archiving::random(options.seed))
+                .start(world);
         }
         injector.end = world.now() + options.schedule.fault_time;
         for fault in options.faults() {
@@ -153,7 +163,9 @@ impl Injector {
 
     /// Returns when the next fault starts or ends.
     pub(crate) fn next(&self) -> Instant {
-        self.due.first_key_value().map_or(Instant::FAR_FUTURE, |((at, _), _)| *at)
+        self.due
+            .first_key_value()
+            .map_or(Instant::FAR_FUTURE, |((at, _), _)| *at)
     }
 
     /// Returns the nodes with a fault that never ends.
@@ -181,7 +193,9 @@ impl Injector {
         }
         self.operator.act(world);
         self.backups.act(world);
-        self.archiving.iter_mut().for_each(|archiving| archiving.act(world));
+        self.archiving
+            .iter_mut()
+            .for_each(|archiving| archiving.act(world));
         self.stragglers.act(world);
         self.late_commands.act(world);
         self.traps.act(world, &self.operator);
@@ -191,7 +205,10 @@ impl Injector {
             match self.due.pop_first() {
                 Some((_, FaultChange::Start(fault))) => self.start_fault(options, world, fault),
                 Some((_, FaultChange::Pause(id, node))) => {
-                    if self.cuts.contains_key(&id) && world.node(node).is_some() && !self.paused.contains_key(&node) {
+                    if self.cuts.contains_key(&id)
+                        && world.node(node).is_some()
+                        && !self.paused.contains_key(&node)
+                    {
                         self.paused.insert(node, id);
                         world.node_mut(node).pause();
                     }
@@ -203,7 +220,9 @@ impl Injector {
                         self.wants_burst = true;
                     }
                 }
-                Some((_, FaultChange::ReplaceTail(id, tail))) => self.replace_tail(options, world, id, tail),
+                Some((_, FaultChange::ReplaceTail(id, tail))) => {
+                    self.replace_tail(options, world, id, tail)
+                }
                 Some((_, FaultChange::End(id))) => self.end_fault(options, world, id),
                 None => return,
             }
@@ -211,9 +230,14 @@ impl Injector {
     }
 
     fn replace_tail(&mut self, options: &Options, world: &mut World, id: FaultId, tail: Tail) {
-        let Some(pairs) = self.cuts.get_mut(&id) else { return };
+        let Some(pairs) = self.cuts.get_mut(&id) else {
+            return;
+        };
         if !tail.compact_successor(world) {
-            self.schedule(world.now() + options.cluster.tick, FaultChange::ReplaceTail(id, tail));
+            self.schedule(
+                world.now() + options.cluster.tick,
+                FaultChange::ReplaceTail(id, tail),
+            );
             return;
         }
 
@@ -240,18 +264,36 @@ impl Injector {
     fn inject(&mut self, options: &Options, world: &mut World, fault: Fault) -> Option<()> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         match fault.id.kind {
-            FaultKind::Split => {
-                self.cut(world, fault.id, with_operators(sides(options, world.hosts(), rng, true), world, rng))
-            }
-            FaultKind::OneWay => {
-                self.cut(world, fault.id, with_operators(sides(options, world.hosts(), rng, false), world, rng))
-            }
-            FaultKind::Partial => self.cut(world, fault.id, with_operators(pairs(world.hosts(), rng), world, rng)),
+            FaultKind::Split => self.cut(
+                world,
+                fault.id,
+                with_operators(sides(options, world.hosts(), rng, true), world, rng),
+            ),
+            FaultKind::OneWay => self.cut(
+                world,
+                fault.id,
+                with_operators(sides(options, world.hosts(), rng, false), world, rng),
+            ),
+            FaultKind::Partial => self.cut(
+                world,
+                fault.id,
+                with_operators(pairs(world.hosts(), rng), world, rng),
+            ),
             FaultKind::Isolation => {
-                self.cut(world, fault.id, with_operators(around_leader(world, rng), world, rng));
+                self.cut(
+                    world,
+                    fault.id,
+                    with_operators(around_leader(world, rng), world, rng),
+                );
                 if options.operator.leaves {
                     // The next leader replaces this membership.
-                    self.operator.enqueue(Fault { id: FaultId { kind: FaultKind::Leave, ..fault.id }, ..fault });
+                    self.operator.enqueue(Fault {
+                        id: FaultId {
+                            kind: FaultKind::Leave,
+                            ..fault.id
+                        },
+                        ..fault
+                    });
                 }
             }
             FaultKind::Pause => {
@@ -260,7 +302,8 @@ impl Injector {
                 world.node_mut(id).pause();
             }
             FaultKind::Kill => {
-                let spared = |id: &u16| !options.changes_members() || self.operator.can_spare(world, *id);
+                let spared =
+                    |id: &u16| !options.changes_members() || self.operator.can_spare(world, *id);
                 let id = victim(world, rng).filter(spared)?;
                 self.operator.mark_dead(id);
                 world.node_mut(id).kill();
@@ -275,7 +318,9 @@ impl Injector {
             }
             FaultKind::Jump => {
                 let party = clock_owner(options, world, rng)?;
-                world.clocks_mut().jump(party, up_to(options.clocks.jump_max, rng));
+                world
+                    .clocks_mut()
+                    .jump(party, up_to(options.clocks.jump_max, rng));
             }
             FaultKind::Leap => leaps::inject(world, rng),
             FaultKind::LateCommand => {
@@ -285,13 +330,16 @@ impl Injector {
                     0 => late_commands::recover_beside_leader(world, id),
                     // This makes the command outdated within the same term.
                     1 => settings::change_seed(world),
-                    2 | 3 => (1..=world.hosts()).for_each(|host| _ = late_commands::join_late(world, host)),
+                    2 | 3 => (1..=world.hosts())
+                        .for_each(|host| _ = late_commands::join_late(world, host)),
                     _ => {}
                 }
             }
             FaultKind::Stall => {
                 let party = clock_owner(options, world, rng)?;
-                world.clocks_mut().set_back(party, up_to(options.clocks.stall_max, rng));
+                world
+                    .clocks_mut()
+                    .set_back(party, up_to(options.clocks.stall_max, rng));
             }
             FaultKind::Crash => {
                 let id = victim(world, rng)?;
@@ -299,7 +347,9 @@ impl Injector {
                 if rng.random_bool(0.3) {
                     world.node_mut(id).resign();
                 }
-                world.host_mut(id).crash_after(rng.random_range(0..OUTPUTS_MAX));
+                world
+                    .host_mut(id)
+                    .crash_after(rng.random_range(0..OUTPUTS_MAX));
             }
             FaultKind::FileCrash => Traps::crash_soon(victim(world, rng)?, world, rng),
             FaultKind::InstallCrash => {
@@ -309,7 +359,10 @@ impl Injector {
             FaultKind::FailedSync => {
                 let id = victim(world, rng)?;
                 self.down.insert(fault.id, vec![id]);
-                world.host_mut(id).volume_mut().set_trap(DiskTrap::FailedSync);
+                world
+                    .host_mut(id)
+                    .volume_mut()
+                    .set_trap(DiskTrap::FailedSync);
             }
             FaultKind::Blackout => {
                 let all = world.running();
@@ -324,12 +377,22 @@ impl Injector {
             FaultKind::SlowDisks => {
                 let latency = Duration::from_micros(rng.random_range(1_000..50_000));
                 if rng.random_bool(0.5) {
-                    world.cluster_mut().set_disks(DiskConfig { latency, jitter: latency });
+                    world.cluster_mut().set_disks(DiskConfig {
+                        latency,
+                        jitter: latency,
+                    });
                 } else {
                     // This disk hangs, or is only slower than the others.
                     let id = victim(world, rng)?;
-                    let latency = if rng.random_bool(0.6) { latency * 100 } else { latency };
-                    world.host_mut(id).volume_mut().set_speed(DiskConfig { latency, jitter: Duration::ZERO });
+                    let latency = if rng.random_bool(0.6) {
+                        latency * 100
+                    } else {
+                        latency
+                    };
+                    world.host_mut(id).volume_mut().set_speed(DiskConfig {
+                        latency,
+                        jitter: Duration::ZERO,
+                    });
                 }
             }
             FaultKind::Setting => {
@@ -346,34 +409,53 @@ impl Injector {
             FaultKind::SlowService => {
                 let id = victim(world, rng)?;
                 self.impaired.insert(fault.id, id);
-                world.host_mut(id).settings_mut().service_delay = fault.lasts / (1 << rng.random_range(0..8));
+                world.host_mut(id).settings_mut().service_delay =
+                    fault.lasts / (1 << rng.random_range(0..8));
             }
             FaultKind::SlowApplications => world.cluster_mut().slow_applications(true),
             FaultKind::SnapshotStoreFull => {
                 let id = victim(world, rng)?;
                 self.impaired.insert(fault.id, id);
-                world.host_mut(id).volume_mut().set_snapshot_store_full(true);
+                world
+                    .host_mut(id)
+                    .volume_mut()
+                    .set_snapshot_store_full(true);
             }
             FaultKind::Squeeze => {
                 let id = victim(world, rng)?;
                 // Half of these last until the operator frees the space.
-                let until =
-                    if rng.random() { world.now() + fault.lasts.min(STEP_DELAY_MAX) } else { Instant::FAR_FUTURE };
-                let squeeze =
-                    if rng.random_ratio(1, 3) { Squeeze::Tight } else { Squeeze::Leaves(rng.random_range(0..56)) };
+                let until = if rng.random() {
+                    world.now() + fault.lasts.min(STEP_DELAY_MAX)
+                } else {
+                    Instant::FAR_FUTURE
+                };
+                let squeeze = if rng.random_ratio(1, 3) {
+                    Squeeze::Tight
+                } else {
+                    Squeeze::Leaves(rng.random_range(0..56))
+                };
                 world.host_mut(id).volume_mut().squeeze(squeeze, until);
                 if squeeze == Squeeze::Tight {
-                    let others = (1..=world.hosts()).filter(|other| *other != id).map(Party::Node);
-                    self.cut(world, fault.id, others.map(|other| (other, Party::Node(id))).collect());
+                    let others = (1..=world.hosts())
+                        .filter(|other| *other != id)
+                        .map(Party::Node);
+                    self.cut(
+                        world,
+                        fault.id,
+                        others.map(|other| (other, Party::Node(id))).collect(),
+                    );
                 }
             }
             FaultKind::BitRot => damage::flip_bit(world, victim(world, rng)?, rng)?,
-            FaultKind::VoteRot if options.changes_members() && rng.random() => self.operator.enqueue(fault),
+            FaultKind::VoteRot if options.changes_members() && rng.random() => {
+                self.operator.enqueue(fault)
+            }
             FaultKind::VoteRot => (1..=world.hosts())
                 .filter(|_| rng.random())
                 .for_each(|id| world.host_mut(id).volume_mut().rot_at_vote()),
             FaultKind::LateReplies => {
-                let client = options.clients.plain + rng.random_range(0..options.clients.with_sessions);
+                let client =
+                    options.clients.plain + rng.random_range(0..options.clients.with_sessions);
                 self.stragglers.start_replies(world, fault.id, client);
             }
             FaultKind::SlowStep => match STEPS[rng.random_range(0..STEPS.len())] {
@@ -391,8 +473,9 @@ impl Injector {
                     }
                 }
                 None => {
-                    let id =
-                        victim(world, rng).filter(|id| world.config().node.durable && !self.paused.contains_key(id))?;
+                    let id = victim(world, rng).filter(|id| {
+                        world.config().node.durable && !self.paused.contains_key(id)
+                    })?;
                     self.operator.restart(world, id);
                     self.paused.insert(id, fault.id);
                     world.node_mut(id).pause();
@@ -420,11 +503,18 @@ impl Injector {
                 }
                 self.cut(world, fault.id, pairs);
                 self.wants_burst = world.leader().is_some();
-                let compacts_early = world.config().node.durable && options.log_entries_max() <= RETAINED_MAX;
+                let compacts_early =
+                    world.config().node.durable && options.log_entries_max() <= RETAINED_MAX;
                 if compacts_early && let Some(tail) = Tail::begin(world) {
-                    self.schedule(world.now() + options.cluster.tick, FaultChange::ReplaceTail(fault.id, tail));
+                    self.schedule(
+                        world.now() + options.cluster.tick,
+                        FaultChange::ReplaceTail(fault.id, tail),
+                    );
                 } else if fault.id.number % 2 == 1 {
-                    self.schedule(world.now() + fault.lasts / 2, FaultChange::FreeClients(fault.id));
+                    self.schedule(
+                        world.now() + fault.lasts / 2,
+                        FaultChange::FreeClients(fault.id),
+                    );
                 }
             }
             FaultKind::WrongDate => {
@@ -454,15 +544,18 @@ impl Injector {
             FaultKind::GatewayCrash => world.gateway_mut().kill(),
             FaultKind::GatewayPause => world.gateway_mut().pause(),
             FaultKind::GatewayCut => self.cut(world, fault.id, gateway_pairs(world.hosts(), rng)),
-            FaultKind::Join | FaultKind::Leave | FaultKind::Replace | FaultKind::Transfer | FaultKind::Rollback => {
+            FaultKind::Join
+            | FaultKind::Leave
+            | FaultKind::Replace
+            | FaultKind::Transfer
+            | FaultKind::Rollback => {
                 self.operator.enqueue(fault);
             }
             FaultKind::Restart | FaultKind::PowerLoss => self.operator.enqueue(fault),
             FaultKind::Backup => self.backups.begin(world, rng),
             FaultKind::ArchiverDown => self.archiving.as_mut()?.disturb(world, rng),
-            FaultKind::AggCrash => {
-                (0..world.config().aggregators).for_each(|number| world.aggregator_mut(number).kill())
-            }
+            FaultKind::AggCrash => (0..world.config().aggregators)
+                .for_each(|number| world.aggregator_mut(number).kill()),
             FaultKind::AggPause => {
                 world.aggregator_mut(0).pause();
                 if rng.random_bool(0.5) {
@@ -472,7 +565,11 @@ impl Injector {
             FaultKind::AggTwin => world.aggregator_mut(1).start(),
             FaultKind::AggCut => {
                 let number = rng.random_range(0..world.config().aggregators);
-                self.cut(world, fault.id, aggregator_pairs(number, world.hosts(), rng));
+                self.cut(
+                    world,
+                    fault.id,
+                    aggregator_pairs(number, world.hosts(), rng),
+                );
             }
         }
         Some(())
@@ -485,14 +582,22 @@ impl Injector {
         if self.cuts.remove(&id).is_some() {
             self.block(world);
         }
-        let freed: Vec<u16> = self.paused.iter().filter(|(_, by)| **by == id).map(|(node, _)| *node).collect();
+        let freed: Vec<u16> = self
+            .paused
+            .iter()
+            .filter(|(_, by)| **by == id)
+            .map(|(node, _)| *node)
+            .collect();
         for node in freed {
             self.paused.remove(&node);
             world.node_mut(node).resume();
         }
         match id.kind {
             FaultKind::SlowApplications => world.cluster_mut().slow_applications(false),
-            FaultKind::ArchiverDown => self.archiving.iter_mut().for_each(|archiving| archiving.start(world)),
+            FaultKind::ArchiverDown => self
+                .archiving
+                .iter_mut()
+                .for_each(|archiving| archiving.start(world)),
             FaultKind::AggCrash => world.aggregator_mut(0).start(),
             FaultKind::AggPause => world.aggregator_mut(0).resume(),
             FaultKind::AggTwin => world.aggregator_mut(1).kill(),
@@ -504,7 +609,9 @@ impl Injector {
             repair(world, node);
         }
         if id.kind == FaultKind::SlowDisks {
-            world.cluster_mut().set_disks(options.disks.speed.unwrap_or_default());
+            world
+                .cluster_mut()
+                .set_disks(options.disks.speed.unwrap_or_default());
         }
         for node in self.down.remove(&id).unwrap_or_default() {
             world.disk_mut(node).set_fault(None);
@@ -525,7 +632,9 @@ impl Injector {
             world.cluster_mut().set_disks(disk);
         }
         self.operator.heal();
-        self.rollout.iter_mut().for_each(|rollout| rollout.heal(world));
+        self.rollout
+            .iter_mut()
+            .for_each(|rollout| rollout.heal(world));
         self.due.clear();
         if world.config().aggregators > 0 {
             world.aggregator_mut(0).resume();
@@ -537,21 +646,27 @@ impl Injector {
         for id in 1..=world.hosts() {
             let settings = world.host_mut(id).settings_mut();
             (settings.processing, settings.service_time) = (None, Duration::ZERO);
-            world.network_mut().set_distance(Party::Node(id), Duration::ZERO);
+            world
+                .network_mut()
+                .set_distance(Party::Node(id), Duration::ZERO);
             repair(world, id);
             world.node_mut(id).resume();
             world.disk_mut(id).set_fault(None);
             world.host_mut(id).spare();
             // A worker whose crash is still due may have told the router that it leaves. A real
             // process always ends after that.
-            let is_stopping = options.router().is_some() && self.down.values().flatten().any(|down| *down == id);
+            let is_stopping =
+                options.router().is_some() && self.down.values().flatten().any(|down| *down == id);
             // A background job of a store may have met a fault of the disk. The node stops for that
             // only when it needs the result.
             let has_failed = self.down.iter().any(|(fault, down)| {
-                matches!(fault.kind, FaultKind::DiskFull | FaultKind::DiskFailure | FaultKind::FailedSync)
-                    && down.contains(&id)
+                matches!(
+                    fault.kind,
+                    FaultKind::DiskFull | FaultKind::DiskFailure | FaultKind::FailedSync
+                ) && down.contains(&id)
             });
-            let is_down = (options.disks.is_durable() || options.router().is_some()) && world.node(id).is_none();
+            let is_down = (options.disks.is_durable() || options.router().is_some())
+                && world.node(id).is_none();
             if is_down || is_stopping || has_failed {
                 self.operator.restart(world, id);
             }
@@ -564,7 +679,9 @@ impl Injector {
         self.stragglers.heal(world);
         self.traps.heal(world);
         self.service.heal(world);
-        self.archiving.iter_mut().for_each(|archiving| archiving.start(world));
+        self.archiving
+            .iter_mut()
+            .for_each(|archiving| archiving.start(world));
         self.operator.affected = lasting::begin(options, world);
         if !self.operator.affected.is_empty() {
             // The operator may be unable to reach the leader.
@@ -613,7 +730,10 @@ pub(crate) fn end_slow_steps(options: &Options, world: &mut World) {
 /// Ends the slow service and the full snapshot store of node `id`.
 fn repair(world: &mut World, id: u16) {
     world.host_mut(id).settings_mut().service_delay = Duration::ZERO;
-    world.host_mut(id).volume_mut().set_snapshot_store_full(false);
+    world
+        .host_mut(id)
+        .volume_mut()
+        .set_snapshot_store_full(false);
 }
 
 /// Asks about half of the nodes for a snapshot.
@@ -632,7 +752,11 @@ fn victim(world: &World, rng: &mut SmallRng) -> Option<u16> {
     let running = world.running();
     let at = rng.random_range(0..running.len().max(1));
     let anybody = running.get(at).copied();
-    if leader { world.leader().or(anybody) } else { anybody }
+    if leader {
+        world.leader().or(anybody)
+    } else {
+        anybody
+    }
 }
 
 /// Draws the party whose clock a fault changes: usually a node, otherwise a client.
@@ -656,16 +780,21 @@ fn lasting_rules(options: &Options, world: &mut World) {
             let id = at as u16 + 1;
             let mut rng = stream(options.seed, "receiver loss", id.into());
             let receiver = Party::Node(id);
-            world.network_mut().lose_when(move |flight| flight.to == receiver && rng.random_bool(share));
+            world
+                .network_mut()
+                .lose_when(move |flight| flight.to == receiver && rng.random_bool(share));
         }
     }
     if options.partitions.laggards {
         let mut rng = stream(options.seed, "chunk loss", 0);
-        world.network_mut().lose_when(move |flight| flight.what == "snapshot_chunk" && rng.random_bool(CHUNK_LOSS));
+        world.network_mut().lose_when(move |flight| {
+            flight.what == "snapshot_chunk" && rng.random_bool(CHUNK_LOSS)
+        });
     }
     if let Some(deaf) = options.network.deaf {
         world.network_mut().lose_when(move |flight| {
-            flight.to == Party::Node(deaf) && matches!(flight.from, Party::Client(_) | Party::Gateway)
+            flight.to == Party::Node(deaf)
+                && matches!(flight.from, Party::Client(_) | Party::Gateway)
         });
     }
 }

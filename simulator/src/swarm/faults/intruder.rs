@@ -26,7 +26,10 @@ use crate::swarm::options::Options;
 use crate::world::request_address;
 
 /// The intruder's key, which no other client has.
-const KEY: ClientKey = ClientKey { number: 777, rights: 0 };
+const KEY: ClientKey = ClientKey {
+    number: 777,
+    rights: 0,
+};
 /// The value that the intruder wants for the setting `timing.lease_wait_s`. No operator sets it.
 const LEASE_WAIT_S: u64 = 777;
 /// Maximum length of a write that the intruder copies, in bytes. It fits into one packet.
@@ -34,21 +37,36 @@ const BODY_MAX: usize = 512;
 
 /// Options of the intruder's sessions. They are anonymous, so the service sends them no messages.
 /// They expire soon, which frees their slots for honest clients.
-const TERMS: SessionTerms = SessionTerms { expiry: Duration::from_millis(200), is_anonymous: true };
+const TERMS: SessionTerms = SessionTerms {
+    expiry: Duration::from_millis(200),
+    is_anonymous: true,
+};
 
 /// Sends one request as the intruder, or lets the operator revoke the intruder's key or undo that.
 /// Returns `None` if nothing is sent.
 pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> Option<()> {
     let leader = world.leader()?;
-    let node = world.node(leader).filter(|node| node.cluster().is_complete())?;
-    let (log, cluster) = (node.consensus().log(), Some(node.cluster().0));
+    let node = world
+        .node(leader)
+        .filter(|node| node.cluster().is_complete())?;
+    let log = node.consensus().log();
+    let cluster = Some(node.cluster().0);
     if log.settings().timeline.lease_wait_s() == LEASE_WAIT_S {
-        world.report(Violation::WrongSettings { what: "a client without that right has changed one".to_owned() });
+        world.report(Violation::WrongSettings {
+            what: "a client without that right has changed one".to_owned(),
+        });
         return None;
     }
-    let of_intruder = Extensions { key: Some(KEY), cluster, ..Extensions::default() };
+    let of_intruder = Extensions {
+        key: Some(KEY),
+        cluster,
+        ..Extensions::default()
+    };
     let is_open = |id: &u64| {
-        world.applier(leader).and_then(|of| of.sessions().owner(*id)).is_some_and(|(_, key)| key == KEY.number)
+        world
+            .applier(leader)
+            .and_then(|of| of.sessions().owner(*id))
+            .is_some_and(|(_, key)| key == KEY.number)
     };
     let own = (log.first()..=log.last()).rev().find(is_open);
     let choice = rng.random_range(0..12);
@@ -62,28 +80,69 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
                 AdminCommand::Revoke(KEY.number)
             };
             (
-                Extensions { admin: true, key: None, ..of_intruder },
+                Extensions {
+                    admin: true,
+                    key: None,
+                    ..of_intruder
+                },
                 command.encode_with(node.members_report().precondition()),
             )
         }
         1 => {
-            let command = AdminCommand::Set(Setting { name: "timing.lease_wait_s".to_owned(), value: LEASE_WAIT_S });
-            (Extensions { admin: true, ..of_intruder }, command.encode_with(node.members_report().precondition()))
+            let command = AdminCommand::Set(Setting {
+                name: "timing.lease_wait_s".to_owned(),
+                value: LEASE_WAIT_S,
+            });
+            (
+                Extensions {
+                    admin: true,
+                    ..of_intruder
+                },
+                command.encode_with(node.members_report().precondition()),
+            )
         }
         6.. if own.is_none() => {
-            let nonce = Session { client: 0, seq: rng.random_range(1..1 << 40), first_unacked: TERMS.to_word() };
-            (Extensions { session: Some(nonce), ..of_intruder }, Bytes::new())
+            let nonce = Session {
+                client: 0,
+                seq: rng.random_range(1..1 << 40),
+                first_unacked: TERMS.to_word(),
+            };
+            (
+                Extensions {
+                    session: Some(nonce),
+                    ..of_intruder
+                },
+                Bytes::new(),
+            )
         }
         _ => {
             // The intruder knows no service, so it copies the last write of another client.
-            let mut records = (log.first()..=log.last()).rev().filter_map(|index| log.get(index));
-            let write = records.find(|of| of.entry.kind == EntryKind::Request && !of.entry.read_only)?;
-            let stolen = |own: Session| Session { seq: rng.random_range(1 << 40..1 << 41), first_unacked: 0, ..own };
-            let mut session = write.entry.request.session.filter(|_| choice < 4).map(stolen);
+            let mut records = (log.first()..=log.last())
+                .rev()
+                .filter_map(|index| log.get(index));
+            let write =
+                records.find(|of| of.entry.kind == EntryKind::Request && !of.entry.read_only)?;
+            let stolen = |own: Session| Session {
+                seq: rng.random_range(1 << 40..1 << 41),
+                first_unacked: 0,
+                ..own
+            };
+            let mut session = write
+                .entry
+                .request
+                .session
+                .filter(|_| choice < 4)
+                .map(stolen);
             if let (6.., Some(client)) = (choice, own) {
-                let (first_unacked, window) = (rng.random_range(1..3), log.settings().sessions.seq_window);
-                let seq = first_unacked + [0, window - 1, window, window + 1][rng.random_range(0..4)];
-                session = Some(Session { client, seq, first_unacked });
+                let first_unacked = rng.random_range(1..3);
+                let window = log.settings().sessions.seq_window;
+                let seq =
+                    first_unacked + [0, window - 1, window, window + 1][rng.random_range(0..4)];
+                session = Some(Session {
+                    client,
+                    seq,
+                    first_unacked,
+                });
             }
             // A clock that jumps far ahead makes a node forget sessionless requests too early.
             if write.body.len() > BODY_MAX
@@ -91,13 +150,29 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
             {
                 return None;
             }
-            let RequestHead { rid: first, bundling, .. } = write.entry.request;
-            let bundle = if let Bundling::Bundle { count, .. } = bundling { Some(count) } else { None };
+            let RequestHead {
+                rid: first,
+                bundling,
+                ..
+            } = write.entry.request;
+            let bundle = if let Bundling::Bundle { count, .. } = bundling {
+                Some(count)
+            } else {
+                None
+            };
             rid = bundle.map(|_| first);
-            (Extensions { session, bundle, ..of_intruder }, Bytes::clone(&write.body))
+            (
+                Extensions {
+                    session,
+                    bundle,
+                    ..of_intruder
+                },
+                Bytes::clone(&write.body),
+            )
         }
     };
-    let (from, is_command) = (Address::new([10, 9, 7, 7], 777), extensions.admin);
+    let from = Address::new([10, 9, 7, 7], 777);
+    let is_command = extensions.admin;
     let head = MessageHead {
         kind: MessageType::Request,
         policy: Policy::Replicated,
@@ -106,7 +181,9 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
     };
     let mut send = |packet| {
         if is_command {
-            world.network_mut().send_raw(from, request_address(leader), packet);
+            world
+                .network_mut()
+                .send_raw(from, request_address(leader), packet);
         } else {
             world.network_mut().send_raw_to_group(from, packet);
         }

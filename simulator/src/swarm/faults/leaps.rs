@@ -26,7 +26,10 @@ const FINAL_LEAPS: usize = 4;
 
 /// Leaps during the faults: to about the time of a distant timer, or else by a random time.
 pub(super) fn inject(world: &mut World, rng: &mut SmallRng) {
-    let distant: Vec<_> = pending_timers(world).into_iter().filter(|(_, wait)| *wait > SHORTEST / 60).collect();
+    let distant: Vec<_> = pending_timers(world)
+        .into_iter()
+        .filter(|(_, wait)| *wait > SHORTEST / 60)
+        .collect();
     // A leap past several deadlines ends the sessions first, which often cancels the timers. So the
     // earliest timer is preferred.
     let aim = match rng.random_range(0..4) {
@@ -38,7 +41,10 @@ pub(super) fn inject(world: &mut World, rng: &mut SmallRng) {
         // The timer fires in the following milliseconds, among requests and faults.
         Some((_, wait)) => *wait - Duration::from_micros(rng.random_range(0..20_000)),
         // Whole doublings, because floating-point functions differ between machines.
-        None => SHORTEST * (1 << rng.random_range(0..=DOUBLINGS)) + SHORTEST * rng.random_range(0..60) / 60,
+        None => {
+            SHORTEST * (1 << rng.random_range(0..=DOUBLINGS))
+                + SHORTEST * rng.random_range(0..60) / 60
+        }
     };
     world.clocks_mut().leap(by);
 }
@@ -48,12 +54,20 @@ pub(crate) fn fire_remaining_timers(world: &mut World) {
     for leap in 0..FINAL_LEAPS {
         // The earliest timer gets a leap of its own, so that it may fire while its session lives.
         let timers = pending_timers(world);
-        let Some(&(due, wait)) = (if leap == 0 { timers.first() } else { timers.last() }) else { return };
+        let Some(&(due, wait)) = (if leap == 0 {
+            timers.first()
+        } else {
+            timers.last()
+        }) else {
+            return;
+        };
         world.clocks_mut().leap(wait);
 
         let has_fired = |world: &mut World| {
             let applier = world.leader().and_then(|leader| world.applier(leader));
-            applier.is_some_and(|applier| applier.sessions().time() >= due || applier.timers().is_empty())
+            applier.is_some_and(|applier| {
+                applier.sessions().time() >= due || applier.timers().is_empty()
+            })
         };
         // An election during the leap limits the log time that passes. The next leap makes up for
         // it.
@@ -66,6 +80,9 @@ fn pending_timers(world: &World) -> Vec<(Instant, Duration)> {
     let Some(applier) = world.leader().and_then(|leader| world.applier(leader)) else {
         return Vec::new();
     };
-    let waits = applier.timers().iter().map(|(due, _)| (due, due.since(applier.sessions().time())));
+    let waits = applier
+        .timers()
+        .iter()
+        .map(|(due, _)| (due, due.since(applier.sessions().time())));
     waits.take_while(|(_, wait)| *wait <= HORIZON).collect()
 }

@@ -36,12 +36,21 @@ impl Neighbour {
             return None;
         }
         let mut config = WorldConfig::new(scramble(options.seed), 3);
-        (config.collect, config.client.needs_cluster, config.node.sessionless_clients) = (true, true, false);
+        (
+            config.collect,
+            config.client.needs_cluster,
+            config.node.sessionless_clients,
+        ) = (true, true, false);
         config.seals = options.security.seals;
         let mut world = World::new(config, Registers::default);
         world.elect();
         world.run_for(WRITE_EVERY);
-        Some(Self { ahead: world.now().since(Instant::ZERO), writes: 0, write_at: Instant::ZERO, world })
+        Some(Self {
+            ahead: world.now().since(Instant::ZERO),
+            writes: 0,
+            write_at: Instant::ZERO,
+            world,
+        })
     }
 
     /// Runs this cluster up to the current time of the cluster under test, `other`, and exchanges
@@ -57,17 +66,26 @@ impl Neighbour {
             other.report(Violation::ClustersMix { what });
         }
         (self.writes, self.write_at) = (self.writes + 1, other.now() + WRITE_EVERY);
-        self.world.client_mut(0).submit(Class::Write, Request::Add(0, STEP).encode());
+        self.world
+            .client_mut(0)
+            .submit(Class::Write, Request::Add(0, STEP).encode());
     }
 
     fn disturbance(&mut self) -> Option<String> {
         if let Some(violation) = self.world.observer().violation() {
             return Some(violation.to_string());
         }
-        if let Some(reason) = (1..=self.world.hosts()).find_map(|id| self.world.host(id).stopped()) {
+        if let Some(reason) = (1..=self.world.hosts()).find_map(|id| self.world.host(id).stopped())
+        {
             return Some(format!("a node has stopped: {reason}"));
         }
-        match self.world.client_mut(0).take_completions().pop().map(|(_, completion)| completion.outcome) {
+        match self
+            .world
+            .client_mut(0)
+            .take_completions()
+            .pop()
+            .map(|(_, completion)| completion.outcome)
+        {
             None if self.writes == 0 => None,
             Some(Outcome::Ok(reply)) if decode_reply(&reply) == Some(self.writes * STEP) => None,
             other => Some(format!("write {} has ended as {other:?}", self.writes)),

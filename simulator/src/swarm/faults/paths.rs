@@ -19,23 +19,44 @@ pub(super) struct PathFaults {
 
 impl PathFaults {
     /// Starts a fault. `victim` is the node that it affects, if it affects only one.
-    pub(super) fn start(&mut self, options: &Options, world: &mut World, id: FaultId, victim: u16, rng: &mut SmallRng) {
+    pub(super) fn start(
+        &mut self,
+        options: &Options,
+        world: &mut World,
+        id: FaultId,
+        victim: u16,
+        rng: &mut SmallRng,
+    ) {
         match id.kind {
             FaultKind::Move if rng.random_bool(0.2) => world.node_mut(victim).move_host_back(),
             FaultKind::Move => world.node_mut(victim).move_host(),
             FaultKind::Nat => {
                 // Clients without a session come first. They cannot retransmit.
-                let client = options.clients.plain + rng.random_range(0..options.clients.with_sessions);
+                let client =
+                    options.clients.plain + rng.random_range(0..options.clients.with_sessions);
                 // Replies to requests through a gateway do not pass a symmetric NAT
                 // (docs/internals/protocol/networks.md#clients-behind-nat).
-                let strictest = if options.frontend.gateway.is_some() { Nat::Cone } else { Nat::Symmetric };
-                world.network_mut().set_nat(client, [None, Some(Nat::Cone), Some(strictest)][rng.random_range(0..3)]);
+                let strictest = if options.frontend.gateway.is_some() {
+                    Nat::Cone
+                } else {
+                    Nat::Symmetric
+                };
+                world.network_mut().set_nat(
+                    client,
+                    [None, Some(Nat::Cone), Some(strictest)][rng.random_range(0..3)],
+                );
             }
             FaultKind::NoMulticast => {
-                let party = [None, None, Some(Party::Node(victim)), Some(Party::Aggregator(0)), Some(Party::Gateway)]
-                    [rng.random_range(0..5)];
+                let party = [
+                    None,
+                    None,
+                    Some(Party::Node(victim)),
+                    Some(Party::Aggregator(0)),
+                    Some(Party::Gateway),
+                ][rng.random_range(0..5)];
                 let rule = world.network_mut().lose_when(move |flight| {
-                    flight.via == Via::Group && party.is_none_or(|party| [flight.from, flight.to].contains(&party))
+                    flight.via == Via::Group
+                        && party.is_none_or(|party| [flight.from, flight.to].contains(&party))
                 });
                 self.rules.insert(id, rule);
             }

@@ -22,15 +22,24 @@ pub(super) struct SealFaults(BTreeMap<FaultId, (Party, i64)>);
 impl SealFaults {
     /// Lets time pass for all packet protectors, or makes the clock of one machine jump in either
     /// direction. Half of these clocks stay wrong for the rest of the run.
-    pub(super) fn jump(&mut self, world: &mut World, id: FaultId, rng: &mut SmallRng) -> Option<()> {
-        let (parties, most) = (parties(world), JUMPS.choose(rng)? * 1_000_000);
+    pub(super) fn jump(
+        &mut self,
+        world: &mut World,
+        id: FaultId,
+        rng: &mut SmallRng,
+    ) -> Option<()> {
+        let parties = parties(world);
+        let most = JUMPS.choose(rng)? * 1_000_000;
         let seals = world.seals_mut()?;
         if rng.random_bool(0.4) {
             let by = rng.random_range(0..=most);
-            parties.into_iter().for_each(|party| seals.shift_clock(party, by));
+            parties
+                .into_iter()
+                .for_each(|party| seals.shift_clock(party, by));
             return Some(());
         }
-        let (party, by) = (*parties.choose(rng)?, rng.random_range(-most..=most));
+        let party = *parties.choose(rng)?;
+        let by = rng.random_range(-most..=most);
         seals.shift_clock(party, by);
         if rng.random_bool(0.5) {
             self.0.insert(id, (party, by));
@@ -56,6 +65,12 @@ pub(super) fn reload(world: &mut World, rng: &mut SmallRng) -> Option<()> {
 
 fn parties(world: &World) -> Vec<Party> {
     let clients = (0..world.clients().count()).map(Party::Client);
-    let roles = (0..world.config().aggregators).map(Party::Aggregator).chain([Party::Gateway]);
-    (1..=world.hosts()).map(Party::Node).chain(clients).chain(roles).collect()
+    let roles = (0..world.config().aggregators)
+        .map(Party::Aggregator)
+        .chain([Party::Gateway]);
+    (1..=world.hosts())
+        .map(Party::Node)
+        .chain(clients)
+        .chain(roles)
+        .collect()
 }

@@ -33,7 +33,11 @@ impl ServiceFaults {
 
     /// Ends the fault phase. No later write damages a state.
     pub(super) fn heal(&self, world: &World) {
-        if let Some(service) = self.damaged.and_then(|id| world.applier(id)).and_then(Observed::of) {
+        if let Some(service) = self
+            .damaged
+            .and_then(|id| world.applier(id))
+            .and_then(Observed::of)
+        {
             service.set_next_write_damages(false);
         }
     }
@@ -42,21 +46,33 @@ impl ServiceFaults {
     /// panicked, or resolves differing states in favour of the leader.
     pub(super) fn act(&self, options: &Options, world: &mut World) {
         if options.panics()
-            && let Some(halt) = world.leader().and_then(|id| world.applier(id)).and_then(Applier::halt)
+            && let Some(halt) = world
+                .leader()
+                .and_then(|id| world.applier(id))
+                .and_then(Applier::halt)
         {
             // The leader refuses until all members have reported that they lack the entry.
-            _ = world.cluster_mut().command(|node, now| node.skip_entry(now, halt.index, halt.position));
+            _ = world
+                .cluster_mut()
+                .command(|node, now| node.skip_entry(now, halt.index, halt.position));
         }
         if self.damaged.is_some() && states(world).len() > 1 {
             // A node ignores the command unless it reports a dispute.
-            world.running().into_iter().for_each(|id| world.node_mut(id).accept_state_of_leader());
+            world
+                .running()
+                .into_iter()
+                .for_each(|id| world.node_mut(id).accept_state_of_leader());
         }
     }
 
     /// Describes a repair that is not finished, if any.
     pub(super) fn unfinished(&self, world: &World) -> Option<String> {
         let id = self.damaged?;
-        let is_diverged = |id: u16| world.node(id).is_some_and(|node| node.diverged_at().is_some());
+        let is_diverged = |id: u16| {
+            world
+                .node(id)
+                .is_some_and(|node| node.diverged_at().is_some())
+        };
         (states(world).len() > 1 || world.running().into_iter().any(is_diverged))
             .then(|| format!("the replicas have not repaired the damaged state of n{id}"))
     }
@@ -65,5 +81,8 @@ impl ServiceFaults {
 /// Returns the set of `is_damaged` values of the running replicas. It has two elements if some
 /// states are damaged and others are not.
 fn states(world: &World) -> BTreeSet<bool> {
-    (1..=world.hosts()).filter_map(|id| world.applier(id)).map(Observed::is_damaged).collect()
+    (1..=world.hosts())
+        .filter_map(|id| world.applier(id))
+        .map(Observed::is_damaged)
+        .collect()
 }

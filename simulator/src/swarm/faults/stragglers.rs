@@ -45,16 +45,38 @@ const KINDS: &[&[&str]] = &[
     &["vote", "vote_reply", "timeout_now"],
     &["append", "append_ack"],
     &["fetch", "bodies", "forward_ids"],
-    &["arm", "armed", "members", "members_query", "peer_hello_ack", "refused", "state_hash"],
-    &["behind", "snapshot_chunk", "snapshot_missing", "hold", "installed"],
+    &[
+        "arm",
+        "armed",
+        "members",
+        "members_query",
+        "peer_hello_ack",
+        "refused",
+        "state_hash",
+    ],
+    &[
+        "behind",
+        "snapshot_chunk",
+        "snapshot_missing",
+        "hold",
+        "installed",
+    ],
 ];
 
 /// Sender, receiver, packet and UDP payload of a datagram.
 type Datagram = (Party, Party, Bytes, Bytes);
 
 /// Kinds of datagrams that a `Filter` fault may drop.
-const FILTERED: &[&str] =
-    &["request", "response", "append", "append_ack", "heartbeat", "commit_notice", "bodies", "vote_reply"];
+const FILTERED: &[&str] = &[
+    "request",
+    "response",
+    "append",
+    "append_ack",
+    "heartbeat",
+    "commit_notice",
+    "bodies",
+    "vote_reply",
+];
 
 /// The active faults that delay or filter datagrams, each with the id of its loss rule and the
 /// datagrams that it holds.
@@ -84,12 +106,30 @@ impl Stragglers {
     /// Begins to hold back messages to a node, or copies of them.
     pub(super) fn start(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
         let is_brief = !id.number.is_multiple_of(2) && rng.random_bool(0.5);
-        world.host_mut(node).volume_mut().set_seal_delay(if is_brief { BRIEF_SEAL_DELAY } else { SEAL_DELAY });
-        let shared = Rc::new(RefCell::new(Held { node: Some(node), ..Held::default() }));
-        let (node, keeps_copies) = (Party::Node(node), rng.random_bool(0.3));
-        let mut kinds: Vec<_> = KINDS.iter().filter(|_| rng.random_bool(0.25)).flat_map(|kinds| *kinds).collect();
+        world
+            .host_mut(node)
+            .volume_mut()
+            .set_seal_delay(if is_brief {
+                BRIEF_SEAL_DELAY
+            } else {
+                SEAL_DELAY
+            });
+        let shared = Rc::new(RefCell::new(Held {
+            node: Some(node),
+            ..Held::default()
+        }));
+        let node = Party::Node(node);
+        let keeps_copies = rng.random_bool(0.3);
+        let mut kinds: Vec<_> = KINDS
+            .iter()
+            .filter(|_| rng.random_bool(0.25))
+            .flat_map(|kinds| *kinds)
+            .collect();
         // A follower that only lacks entries can still fetch a snapshot.
-        let lacks_entries = world.leader().is_none_or(|leader| Party::Node(leader) != node) && rng.random_bool(0.4);
+        let lacks_entries = world
+            .leader()
+            .is_none_or(|leader| Party::Node(leader) != node)
+            && rng.random_bool(0.4);
         let misses_commits = lacks_entries && id.number.is_multiple_of(2);
         if lacks_entries {
             kinds = if misses_commits {
@@ -111,13 +151,23 @@ impl Stragglers {
                 _ => false,
             };
             if misses_commits && is_affected && flight.what == "heartbeat" {
-                held.heartbeat.get_or_insert((flight.from, flight.to, flight.packet.clone(), flight.wire.clone()));
+                held.heartbeat.get_or_insert((
+                    flight.from,
+                    flight.to,
+                    flight.packet.clone(),
+                    flight.wire.clone(),
+                ));
                 held.owes_heartbeat = true;
                 return true;
             }
             let is_late = is_affected && kinds.contains(&&flight.what);
             if is_late && held.datagrams.len() < HELD_MAX {
-                held.datagrams.push((flight.from, flight.to, flight.packet.clone(), flight.wire.clone()));
+                held.datagrams.push((
+                    flight.from,
+                    flight.to,
+                    flight.packet.clone(),
+                    flight.wire.clone(),
+                ));
             }
             is_late && !keeps_copies || is_affected && held.is_deaf
         });
@@ -134,7 +184,12 @@ impl Stragglers {
                 && flight.to == Party::Client(client)
                 && datagrams.len() < REPLIES_MAX
             {
-                datagrams.push((flight.from, flight.to, flight.packet.clone(), flight.wire.clone()));
+                datagrams.push((
+                    flight.from,
+                    flight.to,
+                    flight.packet.clone(),
+                    flight.wire.clone(),
+                ));
             }
             false
         });
@@ -143,11 +198,14 @@ impl Stragglers {
 
     /// Begins to lose all datagrams of one kind, either from a node or to it.
     pub(super) fn filter(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
-        let (kind, is_outward) = (FILTERED[rng.random_range(0..FILTERED.len())], rng.random_bool(0.5));
+        let kind = FILTERED[rng.random_range(0..FILTERED.len())];
+        let is_outward = rng.random_bool(0.5);
         let rule = world.network_mut().lose_when(move |flight| {
-            flight.what == kind && Party::Node(node) == if is_outward { flight.from } else { flight.to }
+            flight.what == kind
+                && Party::Node(node) == if is_outward { flight.from } else { flight.to }
         });
-        self.0.insert(id, (rule, Rc::new(RefCell::new(Held::default()))));
+        self.0
+            .insert(id, (rule, Rc::new(RefCell::new(Held::default()))));
     }
 
     /// Delivers the held entries while their node verifies a received snapshot, which makes that
@@ -163,13 +221,18 @@ impl Stragglers {
             let heartbeat = held.borrow().heartbeat.clone().filter(|_| is_owed);
             deliver(world, heartbeat.into_iter().collect());
             // A durable leader offers a snapshot only for entries that have left its journal.
-            if let Some(leader) =
-                world.leader().filter(|id| is_owed && world.config().node.durable && !world.host(*id).is_paused())
+            if let Some(leader) = world
+                .leader()
+                .filter(|id| is_owed && world.config().node.durable && !world.host(*id).is_paused())
             {
                 world.node_mut(leader).take_snapshot();
             }
             let mut held = held.borrow_mut();
-            match (held.node.and_then(|node| world.host(node).volume().sealed_index()), held.is_deaf) {
+            match (
+                held.node
+                    .and_then(|node| world.host(node).volume().sealed_index()),
+                held.is_deaf,
+            ) {
                 (Some(index), false) if id.number.is_multiple_of(2) => {
                     held.is_deaf = true;
                     let is_early = |(.., packet, _): &mut Datagram| match message(packet) {
@@ -197,13 +260,22 @@ impl Stragglers {
     /// Ends the fault `id` and delivers the messages that it has held. Does nothing for faults of
     /// other kinds.
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
-        let Some((rule, held)) = self.0.remove(&id) else { return };
+        let Some((rule, held)) = self.0.remove(&id) else {
+            return;
+        };
         world.network_mut().remove_rule(rule);
         if let Some(node) = held.borrow().node {
-            world.host_mut(node).volume_mut().set_seal_delay(Duration::ZERO);
+            world
+                .host_mut(node)
+                .volume_mut()
+                .set_seal_delay(Duration::ZERO);
         }
 
-        let Held { mut datagrams, is_reversed, .. } = held.take();
+        let Held {
+            mut datagrams,
+            is_reversed,
+            ..
+        } = held.take();
         if is_reversed {
             datagrams.reverse();
         }
@@ -215,7 +287,11 @@ impl Stragglers {
 fn deliver(world: &mut World, datagrams: Vec<Datagram>) {
     for (from, to, packet, wire) in datagrams {
         let address = |party| {
-            if let Party::Node(id) = party { world.host(id).addresses().peers } else { aggregator_address() }
+            if let Party::Node(id) = party {
+                world.host(id).addresses().peers
+            } else {
+                aggregator_address()
+            }
         };
         let (from, to) = match (from, to) {
             (Party::Node(id), Party::Client(number)) => {

@@ -21,14 +21,21 @@ impl Tail {
     /// Returns the tail that the current leader is about to append, if there is a leader.
     pub(super) fn begin(world: &World) -> Option<Self> {
         let leader = world.leader()?;
-        Some(Self { leader, first: world.node(leader)?.consensus().log().last() + 1 })
+        Some(Self {
+            leader,
+            first: world.node(leader)?.consensus().log().last() + 1,
+        })
     }
 
     /// Takes one step towards a new leader that has compacted the entry at which the tail starts.
     /// Returns whether there is such a leader, so that only a snapshot can replace the tail.
     pub(super) fn compact_successor(self, world: &mut World) -> bool {
-        let Some(successor) = world.leader().filter(|id| *id != self.leader) else { return false };
-        let Some(log) = world.node(successor).map(|node| node.consensus().log()) else { return false };
+        let Some(successor) = world.leader().filter(|id| *id != self.leader) else {
+            return false;
+        };
+        let Some(log) = world.node(successor).map(|node| node.consensus().log()) else {
+            return false;
+        };
         if log.oldest() > self.first {
             return true;
         }

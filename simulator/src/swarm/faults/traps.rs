@@ -47,9 +47,13 @@ impl Traps {
     /// behind. Returns the (sender, receiver) pairs to block for that.
     pub(super) fn leave_behind(&mut self, id: u16, world: &mut World) -> Vec<(Party, Party)> {
         self.arm_until(Instant::FAR_FUTURE, world);
-        let others = (1..=world.hosts()).filter(|other| *other != id).map(Party::Node);
+        let others = (1..=world.hosts())
+            .filter(|other| *other != id)
+            .map(Party::Node);
         let others = others.chain((0..world.config().aggregators).map(Party::Aggregator));
-        others.flat_map(|other| [(Party::Node(id), other), (other, Party::Node(id))]).collect()
+        others
+            .flat_map(|other| [(Party::Node(id), other), (other, Party::Node(id))])
+            .collect()
     }
 
     /// Ends the fault phase. If nodes crash when they install a snapshot, they keep doing so for
@@ -62,7 +66,8 @@ impl Traps {
 
     /// Returns a description if nodes may still crash when they install a snapshot.
     pub(super) fn unfinished(&self) -> Option<String> {
-        self.leaves_behind_until.map(|_| "nodes still crash when they install a snapshot".to_owned())
+        self.leaves_behind_until
+            .map(|_| "nodes still crash when they install a snapshot".to_owned())
     }
 
     /// Restarts the nodes that a planned crash has killed. Also makes the leader take a snapshot
@@ -73,10 +78,17 @@ impl Traps {
                 operator.restart(world, id);
             }
         }
-        if self.leaves_behind_until.take_if(|until| *until <= world.now()).is_some() {
+        if self
+            .leaves_behind_until
+            .take_if(|until| *until <= world.now())
+            .is_some()
+        {
             (1..=world.hosts()).for_each(|id| world.host_mut(id).spare());
         }
-        if let Some(leader) = self.leaves_behind_until.and_then(|_| leader_with_needed_journal(world)) {
+        if let Some(leader) = self
+            .leaves_behind_until
+            .and_then(|_| leader_with_needed_journal(world))
+        {
             world.node_mut(leader).take_snapshot();
         }
     }
@@ -89,7 +101,15 @@ impl Traps {
 
 /// Returns the leader, if some node could catch up only from the leader's journal.
 fn leader_with_needed_journal(world: &World) -> Option<u16> {
-    let (leader, log) = (world.leader()?, |id| world.host(id).volume().stored().map(|stored| &stored.log));
-    let only_in_journal = log(leader)?.base().0..world.node(leader)?.applied().saturating_sub(RETAINED_MAX as u64);
-    (1..=world.hosts()).filter_map(log).any(|log| only_in_journal.contains(&log.last())).then_some(leader)
+    let leader = world.leader()?;
+    let log = |id| world.host(id).volume().stored().map(|stored| &stored.log);
+    let only_in_journal = log(leader)?.base().0
+        ..world
+            .node(leader)?
+            .applied()
+            .saturating_sub(RETAINED_MAX as u64);
+    (1..=world.hosts())
+        .filter_map(log)
+        .any(|log| only_in_journal.contains(&log.last()))
+        .then_some(leader)
 }

@@ -28,7 +28,10 @@ pub(crate) struct Backups {
 
 impl Default for Backups {
     fn default() -> Self {
-        Self { terminal: Terminal::new(Purpose::Backups), promised: 0 }
+        Self {
+            terminal: Terminal::new(Purpose::Backups),
+            promised: 0,
+        }
     }
 }
 
@@ -36,18 +39,34 @@ impl Backups {
     /// Begins a backup, unless one runs.
     pub(crate) fn begin(&mut self, world: &mut World, rng: &mut SmallRng) {
         if !self.terminal.is_busy() {
-            let from = world.running().choose(rng).copied().filter(|_| rng.random_bool(FROM_ANY_NODE));
+            let from = world
+                .running()
+                .choose(rng)
+                .copied()
+                .filter(|_| rng.random_bool(FROM_ANY_NODE));
             self.start(world, from);
         }
     }
 
     fn start(&mut self, world: &mut World, from: Option<u16>) {
-        self.promised = if from.is_none() { world.clients().acknowledged() } else { 0 };
-        self.terminal.start(world, "backup", from, async move |operator| {
-            let mut snapshot_store = MemorySnapshotStore::new();
-            let copied = operator.backup(from.map(NodeId), &mut snapshot_store, UNLIMITED, &mut |_, _| {}).await?;
-            Ok((copied, snapshot_store))
-        });
+        self.promised = if from.is_none() {
+            world.clients().acknowledged()
+        } else {
+            0
+        };
+        self.terminal
+            .start(world, "backup", from, async move |operator| {
+                let mut snapshot_store = MemorySnapshotStore::new();
+                let copied = operator
+                    .backup(
+                        from.map(NodeId),
+                        &mut snapshot_store,
+                        UNLIMITED,
+                        &mut |_, _| {},
+                    )
+                    .await?;
+                Ok((copied, snapshot_store))
+            });
     }
 
     /// Aborts the running backup.
@@ -57,7 +76,9 @@ impl Backups {
 
     /// Describes the backup that is not finished, if any.
     pub(crate) fn unfinished(&self) -> Option<String> {
-        self.terminal.is_busy().then(|| "a backup is not finished".to_owned())
+        self.terminal
+            .is_busy()
+            .then(|| "a backup is not finished".to_owned())
     }
 
     /// Polls the running backup, and checks it when it is complete.
@@ -65,10 +86,13 @@ impl Backups {
         let what = match self.terminal.poll(world) {
             None => return,
             Some(Ok((Copied { info, from, .. }, _))) if info.index < self.promised => format!(
-                "the backup of {from} ends with entry {}, but entry {} was acknowledged before it began",
+                "the backup of {from} ends with entry {}, but entry {} was acknowledged before it \
+                 began",
                 info.index, self.promised
             ),
-            Some(Ok((Copied { info, from, .. }, mut snapshot_store))) => match snapshot_store.open(info.id) {
+            Some(Ok((Copied { info, from, .. }, mut snapshot_store))) => match snapshot_store
+                .open(info.id)
+            {
                 Ok(Some(backup)) => return drop(world.cluster_mut().check_backup(from.0, backup)),
                 other => format!("the backup of {from} cannot be opened: {other:?}"),
             },
@@ -88,7 +112,9 @@ pub fn is_exempt(error: &BackupError) -> bool {
             | BackupError::NoSuchNode
             | BackupError::NotTaken(_)
             | BackupError::Operator(
-                OperatorError::NoReply { .. } | OperatorError::Waiting(_) | OperatorError::Refused { .. }
+                OperatorError::NoReply { .. }
+                    | OperatorError::Waiting(_)
+                    | OperatorError::Refused { .. }
             )
     )
 }

@@ -42,7 +42,8 @@ impl Supervisor {
 /// Frees space on the nodes that report a shortage, unless they are expected to do without.
 pub(crate) fn apply_remedy(world: &mut World, affected: &BTreeSet<u16>, are_clients_served: bool) {
     for id in 1..=world.hosts() {
-        let is_asking = world.host(id).volume().is_squeezed() && (has_exited(world, id) || reports_shortage(world, id));
+        let is_asking = world.host(id).volume().is_squeezed()
+            && (has_exited(world, id) || reports_shortage(world, id));
         if is_asking && (are_clients_served || !is_progress_promised(world, affected)) {
             world.tally_mut().count("disks_freed_by_operator");
             world.host_mut(id).volume_mut().free_space();
@@ -52,7 +53,8 @@ pub(crate) fn apply_remedy(world: &mut World, affected: &BTreeSet<u16>, are_clie
 
 /// Describes a node that is still down for lack of space.
 pub(crate) fn unfinished(world: &World, operator: &Operator) -> Option<String> {
-    let id = (1..=world.hosts()).find(|id| has_exited(world, *id) && operator.may_restart(world, *id))?;
+    let id = (1..=world.hosts())
+        .find(|id| has_exited(world, *id) && operator.may_restart(world, *id))?;
     Some(format!("n{id} has exited for lack of disk space"))
 }
 
@@ -60,9 +62,13 @@ pub(crate) fn unfinished(world: &World, operator: &Operator) -> Option<String> {
 fn is_progress_promised(world: &World, affected: &BTreeSet<u16>) -> bool {
     let is_healthy = |member: MemberId| {
         let id = member.node().0;
-        let is_running = world.node(id).is_some_and(|node| node.me() == member && has_intact_state(node));
+        let is_running = world
+            .node(id)
+            .is_some_and(|node| node.me() == member && has_intact_state(node));
         is_running
-            && world.applier(id).is_some_and(|applier| applier.halted().is_none())
+            && world
+                .applier(id)
+                .is_some_and(|applier| applier.halted().is_none())
             && !affected.contains(&id)
             && !reports_shortage(world, id)
     };
@@ -76,9 +82,16 @@ fn has_intact_state(node: &Node) -> bool {
 }
 
 fn has_exited(world: &World, id: u16) -> bool {
-    matches!(world.host(id).stopped(), Some(StopReason::Storage(StorageError::Full(_))))
+    matches!(
+        world.host(id).stopped(),
+        Some(StopReason::Storage(StorageError::Full(_)))
+    )
 }
 
 fn reports_shortage(world: &World, id: u16) -> bool {
-    world.node(id).is_some_and(|node| node.status(world.local_now(Party::Node(id))).missing_room.is_some())
+    world.node(id).is_some_and(|node| {
+        node.status(world.local_now(Party::Node(id)))
+            .missing_room
+            .is_some()
+    })
 }

@@ -32,8 +32,14 @@ struct Withheld {
 impl LateCommands {
     /// Withholds `command`, for the current state of `node`. Does nothing if the node is down.
     pub fn withhold(&mut self, world: &World, node: u16, command: AdminCommand) {
-        let seen = world.node(node).map(|node| node.members_report().precondition());
-        self.0.extend(seen.map(|seen| Withheld { node, command, seen }));
+        let seen = world
+            .node(node)
+            .map(|node| node.members_report().precondition());
+        self.0.extend(seen.map(|seen| Withheld {
+            node,
+            command,
+            seen,
+        }));
     }
 
     /// Withholds a random command to `node`.
@@ -42,7 +48,10 @@ impl LateCommands {
         let command = match rng.random_range(0..6) {
             0 => AdminCommand::Remove(other),
             1 => AdminCommand::Transfer(other),
-            2 => AdminCommand::Set(Setting { name: "timing.lease_wait_s".to_owned(), value: 999 }),
+            2 => AdminCommand::Set(Setting {
+                name: "timing.lease_wait_s".to_owned(),
+                value: 999,
+            }),
             3 => AdminCommand::Hold(()),
             _ => AdminCommand::Recover(node.into()),
         };
@@ -51,8 +60,16 @@ impl LateCommands {
 
     /// Delivers the commands that are outdated, and that their nodes would otherwise obey.
     pub fn act(&mut self, world: &mut World) {
-        let due: Vec<_> = self.0.extract_if(.., |withheld| withheld.is_due(world)).collect();
-        for Withheld { node, command, seen } in due {
+        let due: Vec<_> = self
+            .0
+            .extract_if(.., |withheld| withheld.is_due(world))
+            .collect();
+        for Withheld {
+            node,
+            command,
+            seen,
+        } in due
+        {
             world.tally_mut().count("late_commands");
             deliver(world, node, &command, seen);
         }
@@ -61,15 +78,22 @@ impl LateCommands {
 
 impl Withheld {
     fn is_due(&self, world: &World) -> bool {
-        let Some(node) = world.node(self.node).filter(|_| !world.host(self.node).is_paused()) else {
+        let Some(node) = world
+            .node(self.node)
+            .filter(|_| !world.host(self.node).is_paused())
+        else {
             return false;
         };
         let raft = node.consensus();
         let would_obey = match self.command {
-            AdminCommand::Recover(_) => raft.leader().is_none() && raft.membership().members.len() > 1,
+            AdminCommand::Recover(_) => {
+                raft.leader().is_none() && raft.membership().members.len() > 1
+            }
             _ => raft.is_leader() && raft.commit() == raft.log().last(),
         };
-        would_obey && Precondition::new(node.cluster(), raft.term(), raft.log().config_index()) != self.seen
+        would_obey
+            && Precondition::new(node.cluster(), raft.term(), raft.log().config_index())
+                != self.seen
     }
 }
 
@@ -95,7 +119,9 @@ pub(crate) fn join_late(world: &mut World, id: u16) -> Option<()> {
         return None;
     }
 
-    let last = member.map(MemberId::incarnation).or_else(|| membership.removed.get(&NodeId(id)).copied())?;
+    let last = member
+        .map(MemberId::incarnation)
+        .or_else(|| membership.removed.get(&NodeId(id)).copied())?;
     let applicant = Applicant {
         boot_id: FORMER_BOOT_ID,
         after: Incarnation(last.0.checked_sub(1)?),
@@ -109,7 +135,13 @@ pub(crate) fn join_late(world: &mut World, id: u16) -> Option<()> {
 /// Delivers a command to node `id`, and reports a violation if it has an effect.
 fn deliver(world: &mut World, id: u16, command: &AdminCommand, seen: Precondition) {
     let from = Address::new([10, 9, 8, 8], 888);
-    let request = AdminRequest { from, rid: 1, key: None, nonce: None, body: command.encode_with(seen) };
+    let request = AdminRequest {
+        from,
+        rid: 1,
+        key: None,
+        nonce: None,
+        body: command.encode_with(seen),
+    };
     let has_effect = world.node_mut(id).call(|node, now| {
         let before = traces_of_commands(node);
         node.serve_admin(now, &request);
@@ -124,5 +156,8 @@ fn deliver(world: &mut World, id: u16, command: &AdminCommand, seen: Preconditio
 
 /// Returns values of which every withheld command would change one.
 fn traces_of_commands(node: &Node) -> (LogIndex, bool) {
-    (node.consensus().log().last(), node.consensus().is_transferring())
+    (
+        node.consensus().log().last(),
+        node.consensus().is_transferring(),
+    )
 }

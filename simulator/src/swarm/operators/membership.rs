@@ -89,7 +89,12 @@ enum Task {
     /// Keeps a copy of a node's data, which ends with write batch `number`, until all other members
     /// know of a later batch. They must then recognise the copy as stale. For a power loss, the
     /// copy is the part of the data that has reached the disk.
-    KeepsCopy { id: u16, number: u64, epoch: u64, until: Instant },
+    KeepsCopy {
+        id: u16,
+        number: u64,
+        epoch: u64,
+        until: Instant,
+    },
     /// Waits until the group has replaced the member whose data directory was rolled back.
     RollsBack { id: u16, member: MemberId },
     /// Waits until a node has rejoined without its volume, and then restarts it with that volume.
@@ -136,7 +141,10 @@ impl Default for Operator {
 impl Operator {
     pub(crate) fn new(options: &Options) -> Self {
         let upgrades = options.upgrades();
-        let launch = Launch { crashes: options.processes.launch_crashes, ..Launch::default() };
+        let launch = Launch {
+            crashes: options.processes.launch_crashes,
+            ..Launch::default()
+        };
         // Without `--join`, a node does not replace a successor that has had another address.
         let returns_volumes = options.disks.is_durable() && !upgrades && !options.network.moves;
         Self {
@@ -177,7 +185,11 @@ impl Operator {
     pub(super) fn may_restart(&self, world: &World, id: u16) -> bool {
         let turned_away = matches!(
             world.host(id).stopped(),
-            Some(StopReason::Removed { .. } | StopReason::OtherIncarnation { .. } | StopReason::OtherProcess { .. })
+            Some(
+                StopReason::Removed { .. }
+                    | StopReason::OtherIncarnation { .. }
+                    | StopReason::OtherProcess { .. }
+            )
         );
         let can_return = world.host(id).member().is_some() && !world.host(id).is_gone();
         can_return && !turned_away && !self.is_dead(id) && !self.has_rolled_back(id)
@@ -208,8 +220,10 @@ impl Operator {
     /// Begins to remove a dead member, unless the operator is busy or the group would become too
     /// small. Returns whether it has begun.
     pub(super) fn remove_dead(&mut self, world: &mut World, id: u16) -> bool {
-        let may_begin =
-            self.task.is_none() && self.settled(world).is_some_and(|members| self.can_remove(world, members, id));
+        let may_begin = self.task.is_none()
+            && self
+                .settled(world)
+                .is_some_and(|members| self.can_remove(world, members, id));
         if may_begin {
             self.task = Some(self.removes(world, id, false));
         }
@@ -233,19 +247,30 @@ impl Operator {
     /// a step that the group takes itself.
     pub fn unfinished(&self, world: &World) -> Option<String> {
         if let Some(task) = self.task {
-            return Some(format!("the operator has not finished {task:?} ({:?}, {:?})", self.recipe, self.joining));
+            return Some(format!(
+                "the operator has not finished {task:?} ({:?}, {:?})",
+                self.recipe, self.joining
+            ));
         }
-        let Some(members) = self.settled(world) else { return Some("a membership change is not finished".to_owned()) };
+        let Some(members) = self.settled(world) else {
+            return Some("a membership change is not finished".to_owned());
+        };
         // A dead learner never catches up.
         let waits = |(id, member): &(&MemberId, &Member)| {
             member.role == MemberRole::Learner { promote: true } && self.is_alive(world, **id)
         };
-        members.members.iter().find(waits).map(|(id, _)| format!("{id:?} should have become a voter, but has not"))
+        members
+            .members
+            .iter()
+            .find(waits)
+            .map(|(id, _)| format!("{id:?} should have become a voter, but has not"))
     }
 
     /// Returns whether the group certainly keeps a majority if this node never returns.
     pub(crate) fn can_spare(&self, world: &World, id: u16) -> bool {
-        let Some(members) = self.settled(world) else { return false };
+        let Some(members) = self.settled(world) else {
+            return false;
+        };
         self.can_lose(world, members, Some(id))
             && clients_find(world, members, |other| {
                 other != id && !self.is_dead(other) && !self.commanded.contains_key(&other)
@@ -256,8 +281,10 @@ impl Operator {
     pub fn act(&mut self, world: &mut World) {
         self.commanded.retain(|_, until| *until >= world.now());
         self.join(world);
-        let agrees =
-            self.terminal.poll(world).map(|result| result.unwrap_or_else(|error| judge_failure(world, &error)));
+        let agrees = self
+            .terminal
+            .poll(world)
+            .map(|result| result.unwrap_or_else(|error| judge_failure(world, &error)));
         if world.now() < self.attempt_at && agrees.is_none() {
             return;
         }
@@ -269,25 +296,39 @@ impl Operator {
             return;
         };
         self.task = match task {
-            Task::KeepsCopy { id, number, epoch, until } => {
-                match known_batch(world, id).filter(|known| *known > number) {
-                    Some(known) => {
-                        let volume = world.host_mut(id).volume_mut();
-                        let lost = self.copy.is_none().then(|| volume.copy_after_power_loss(known)).flatten();
-                        let (loses_power, copy) = (lost.is_some(), lost.or(self.copy.take()));
-                        let next = copy.and_then(|copy| self.roll_back(world, id, epoch, copy));
-                        if loses_power && next.is_some() {
-                            world.tally_mut().count("power_losses");
-                        }
-                        next
+            Task::KeepsCopy {
+                id,
+                number,
+                epoch,
+                until,
+            } => match known_batch(world, id).filter(|known| *known > number) {
+                Some(known) => {
+                    let volume = world.host_mut(id).volume_mut();
+                    let lost = self
+                        .copy
+                        .is_none()
+                        .then(|| volume.copy_after_power_loss(known))
+                        .flatten();
+                    let loses_power = lost.is_some();
+                    let copy = lost.or(self.copy.take());
+                    let next = copy.and_then(|copy| self.roll_back(world, id, epoch, copy));
+                    if loses_power && next.is_some() {
+                        world.tally_mut().count("power_losses");
                     }
-                    None => (!self.healed || self.copy.is_none() && world.now() < until).then_some(task),
+                    next
                 }
-            }
+                None => {
+                    (!self.healed || self.copy.is_none() && world.now() < until).then_some(task)
+                }
+            },
             Task::RollsBack { id, member } if world.host(id).member() == Some(member) => {
                 // The next start lets the group replace the copy. The node would make it by itself,
                 // but logs an error if it hears no leader for long.
-                if !world.host(id).is_starting() && world.node(id).is_none_or(|node| node.stale_store().is_some()) {
+                if !world.host(id).is_starting()
+                    && world
+                        .node(id)
+                        .is_none_or(|node| node.stale_store().is_some())
+                {
                     world.node_mut(id).kill();
                     world.node_mut(id).start_with(self.launch);
                 }
@@ -299,9 +340,17 @@ impl Operator {
             }
             Task::ReusesIdentity { id, until } => {
                 let over = world.node(id).is_none() || world.now() >= until;
-                if over { self.admits(world, id, true) } else { Some(task) }
+                if over {
+                    self.admits(world, id, true)
+                } else {
+                    Some(task)
+                }
             }
-            Task::LacksVolume { id } if self.joining.is_some() || self.commanded.contains_key(&id) => Some(task),
+            Task::LacksVolume { id }
+                if self.joining.is_some() || self.commanded.contains_key(&id) =>
+            {
+                Some(task)
+            }
             Task::LacksVolume { id } => self.return_volume(world, id),
             Task::Admits => self.joining.map(|_| task),
             Task::Follows => self.follow_recipe(world, agrees),
@@ -371,7 +420,8 @@ impl Operator {
         self.commanded.insert(id, world.last_arrival());
         if is_untrue {
             let members = &world.checkers().newest_membership().members;
-            let what = format!("a command has added or removed n{id}, but the members are {members:?}");
+            let what =
+                format!("a command has added or removed n{id}, but the members are {members:?}");
             world.report(Violation::RecipeFails { what });
         }
     }
@@ -387,7 +437,9 @@ impl Operator {
         match fault.id.kind {
             FaultKind::Join => {
                 let promote = rng.random_bool(0.8);
-                let free = |id: &u16| !ids.contains(id) && !self.dead.contains(id) && !self.commanded.contains_key(id);
+                let free = |id: &u16| {
+                    !ids.contains(id) && !self.dead.contains(id) && !self.commanded.contains_key(id)
+                };
                 let free: Vec<u16> = (1..=world.hosts()).filter(free).collect();
                 let id = *free.get(rng.random_range(0..free.len().max(1)))?;
                 if rng.random_bool(ANNOUNCED) {
@@ -398,13 +450,22 @@ impl Operator {
             }
             FaultKind::Leave => {
                 let kills = rng.random_bool(0.5);
-                self.can_remove(world, &members, anybody).then(|| self.removes(world, anybody, kills))
+                self.can_remove(world, &members, anybody)
+                    .then(|| self.removes(world, anybody, kills))
             }
             FaultKind::Restart => {
                 let is_alive = |member| self.is_alive(world, member);
-                self.follows(Recipe::rolling_restart(world, &members, is_alive, self.deaths, rng))
+                self.follows(Recipe::rolling_restart(
+                    world,
+                    &members,
+                    is_alive,
+                    self.deaths,
+                    rng,
+                ))
             }
-            FaultKind::Replace if !self.upgrades && !self.dead.contains(&anybody) && rng.random_bool(PLANNED) => {
+            FaultKind::Replace
+                if !self.upgrades && !self.dead.contains(&anybody) && rng.random_bool(PLANNED) =>
+            {
                 self.follows(Recipe::replacement(anybody, self.deaths, rng))
             }
             FaultKind::Replace => {
@@ -413,7 +474,11 @@ impl Operator {
                 }
                 let member = world.host(anybody).member()?;
                 let is_intact = world.node(anybody).is_some() && !world.host(anybody).began_alone();
-                if self.returns_volumes && is_intact && members.voters().count() >= 3 && rng.random_bool(0.5) {
+                if self.returns_volumes
+                    && is_intact
+                    && members.voters().count() >= 3
+                    && rng.random_bool(0.5)
+                {
                     self.unmounted = Some(world.disk_mut(anybody).unmount());
                     self.start_empty(world, anybody, true, self.launch.speed);
                     return Some(Task::LacksVolume { id: anybody });
@@ -425,39 +490,59 @@ impl Operator {
                 let knows = |id: u16| match world.node(id) {
                     Some(node) => node.has_heard(member),
                     None => {
-                        !world.host(id).is_starting() && (world.host(id).is_gone() || world.host(id).member().is_none())
+                        !world.host(id).is_starting()
+                            && (world.host(id).is_gone() || world.host(id).member().is_none())
                     }
                 };
                 let host = world.host(anybody);
-                let refused = host.is_initial() && !host.began_alone() && (1..=world.hosts()).all(knows);
+                let refused =
+                    host.is_initial() && !host.began_alone() && (1..=world.hosts()).all(knows);
                 if refused && rng.random_bool(0.5) {
                     world.node_mut(anybody).start();
-                    return Some(Task::ReusesIdentity { id: anybody, until: now + REFUSED_WITHIN });
+                    return Some(Task::ReusesIdentity {
+                        id: anybody,
+                        until: now + REFUSED_WITHIN,
+                    });
                 }
                 self.admits(world, anybody, true)
             }
             FaultKind::VoteRot => {
                 let copy = world.host_mut(anybody).volume_mut().copy_with_lost_vote()?;
-                self.roll_back(world, anybody, members.epoch, copy).inspect(|_| world.tally_mut().count("votes_lost"))
+                self.roll_back(world, anybody, members.epoch, copy)
+                    .inspect(|_| world.tally_mut().count("votes_lost"))
             }
             FaultKind::Rollback | FaultKind::PowerLoss => {
                 // The disk of a dead node may have batches that were never reported as safe.
-                let number = world.node(anybody).and(world.host(anybody).volume().stored())?.number;
+                let number = world
+                    .node(anybody)
+                    .and(world.host(anybody).volume().stored())?
+                    .number;
                 // A node that is the only voter by its old data elects itself.
-                if number == 0 || world.host(anybody).began_alone() || members.voters().count() < 3 {
+                if number == 0 || world.host(anybody).began_alone() || members.voters().count() < 3
+                {
                     return None;
                 }
-                self.copy = (fault.id.kind == FaultKind::Rollback).then(|| world.host(anybody).volume().copy());
+                self.copy = (fault.id.kind == FaultKind::Rollback)
+                    .then(|| world.host(anybody).volume().copy());
                 if self.copy.is_none() {
                     world.host_mut(anybody).volume_mut().write_back();
                 }
-                Some(Task::KeepsCopy { id: anybody, number, epoch: members.epoch, until: now + WITNESSED_WITHIN })
+                Some(Task::KeepsCopy {
+                    id: anybody,
+                    number,
+                    epoch: members.epoch,
+                    until: now + WITNESSED_WITHIN,
+                })
             }
             _ => {
                 // The node may be a learner, or cut off. So the transfer may fail in any way.
-                self.terminal.start(world, "transfer", Some(anybody), async move |operator| {
-                    Ok(operator.transfer(Some(NodeId(anybody)), BRIEFLY).await.is_ok())
-                });
+                self.terminal
+                    .start(world, "transfer", Some(anybody), async move |operator| {
+                        Ok(operator
+                            .transfer(Some(NodeId(anybody)), BRIEFLY)
+                            .await
+                            .is_ok())
+                    });
                 Some(Task::HandsOver)
             }
         }
@@ -465,7 +550,13 @@ impl Operator {
 
     /// Restarts a node with an old copy of its data. Returns `None` if the membership has changed
     /// since `epoch`, or if the group cannot do without the node.
-    fn roll_back(&mut self, world: &mut World, id: u16, epoch: u64, copy: DataCopy) -> Option<Task> {
+    fn roll_back(
+        &mut self,
+        world: &mut World,
+        id: u16,
+        epoch: u64,
+        copy: DataCopy,
+    ) -> Option<Task> {
         if self.settled(world)?.epoch != epoch
             || !self.is_alive(world, world.host(id).member()?)
             || !self.can_spare(world, id)
@@ -475,7 +566,10 @@ impl Operator {
         world.node_mut(id).kill();
         world.disk_mut(id).put_back(copy);
         world.node_mut(id).start();
-        Some(Task::RollsBack { id, member: world.host(id).member()? })
+        Some(Task::RollsBack {
+            id,
+            member: world.host(id).member()?,
+        })
     }
 
     /// Restarts a node with the volume of its previous incarnation, if the group can do without the
@@ -487,7 +581,10 @@ impl Operator {
         }
         world.disk_mut(id).mount(volume);
         world.node_mut(id).start();
-        Some(Task::RollsBack { id, member: world.host(id).member()? })
+        Some(Task::RollsBack {
+            id,
+            member: world.host(id).member()?,
+        })
     }
 
     /// Kills node `id`, empties its disk, and starts it again. The node asks the group to admit it;
@@ -495,7 +592,12 @@ impl Operator {
     fn start_empty(&mut self, world: &mut World, id: u16, promote: bool, speed: u32) {
         world.node_mut(id).kill();
         world.disk_mut(id).replace();
-        world.node_mut(id).start_with(Launch { join: true, learner: !promote, speed, ..self.launch });
+        world.node_mut(id).start_with(Launch {
+            join: true,
+            learner: !promote,
+            speed,
+            ..self.launch
+        });
         self.joining = Some(id);
     }
 
@@ -508,17 +610,22 @@ impl Operator {
         world.node_mut(id).kill();
         world.disk_mut(id).replace();
         let addresses = world.host(id).addresses();
-        self.terminal.start(world, "add", Some(id), async move |operator| {
-            operator.add(NodeId(id), addresses, !promote, UNLIMITED).await.map(|_| true)
-        });
+        self.terminal
+            .start(world, "add", Some(id), async move |operator| {
+                operator
+                    .add(NodeId(id), addresses, !promote, UNLIMITED)
+                    .await
+                    .map(|_| true)
+            });
         self.commanded.insert(id, Instant::FAR_FUTURE);
         Task::Adds { id, promote }
     }
 
     fn removes(&mut self, world: &mut World, id: u16, kills: bool) -> Task {
-        self.terminal.start(world, "remove", Some(id), async move |operator| {
-            operator.remove(NodeId(id), UNLIMITED).await.map(|_| true)
-        });
+        self.terminal
+            .start(world, "remove", Some(id), async move |operator| {
+                operator.remove(NodeId(id), UNLIMITED).await.map(|_| true)
+            });
         self.commanded.insert(id, Instant::FAR_FUTURE);
         Task::Removes { id, kills }
     }
@@ -526,9 +633,13 @@ impl Operator {
     /// Returns whether a majority is alive now and after the removal, and every client still knows
     /// a member afterwards.
     fn can_remove(&self, world: &World, members: &Membership, id: u16) -> bool {
-        let without = members.without(NodeId(id)).ok().filter(|_| !self.commanded.contains_key(&id));
+        let without = members
+            .without(NodeId(id))
+            .ok()
+            .filter(|_| !self.commanded.contains_key(&id));
         without.is_some_and(|next| {
-            let is_large_enough = !self.replaces_all || next.incoming().count() >= REPLACEABLE_MIN.into();
+            let is_large_enough =
+                !self.replaces_all || next.incoming().count() >= REPLACEABLE_MIN.into();
             is_large_enough
                 && self.can_lose(world, &next, None)
                 && clients_find(world, &next, |other| !self.is_dead(other))
@@ -553,14 +664,24 @@ impl Operator {
         let alive = |member: &MemberId| self.is_alive(world, *member) && stays(member.node().0);
         let alive: BTreeSet<MemberId> = members.members.keys().copied().filter(alive).collect();
         let will_vote = |role| role != MemberRole::Learner { promote: false };
-        let all = members.members.iter().filter(|(_, member)| will_vote(member.role));
+        let all = members
+            .members
+            .iter()
+            .filter(|(_, member)| will_vote(member.role));
         let living = all.clone().filter(|(id, _)| alive.contains(id)).count();
         // A learner may be promoted just before it dies. Then its vote is missing.
-        let learners = all.clone().filter(|(_, member)| matches!(member.role, MemberRole::Learner { .. }));
+        let learners = all
+            .clone()
+            .filter(|(_, member)| matches!(member.role, MemberRole::Learner { .. }));
         let missed = usize::from(learners.clone().any(|(id, _)| !alive.contains(id)));
         let voters = members.incoming().count();
-        let voting = members.incoming().filter(|voter| alive.contains(voter)).count();
-        members.is_quorum(|id| alive.contains(&id)) && living * 2 > all.count() && voting * 2 > voters + missed
+        let voting = members
+            .incoming()
+            .filter(|voter| alive.contains(voter))
+            .count();
+        members.is_quorum(|id| alive.contains(&id))
+            && living * 2 > all.count()
+            && voting * 2 > voters + missed
     }
 
     /// Returns the leader's committed membership, if it is not joint and no node knows a later one.
@@ -568,9 +689,18 @@ impl Operator {
     /// do not.
     fn settled<'a>(&self, world: &'a World) -> Option<&'a Membership> {
         let members = world.nodes().members()?;
-        let later = |id: &u16| world.host(*id).epoch() > members.epoch && !self.affected.contains(id);
-        let returns = members.members.keys().filter(|id| self.is_alive(world, **id)).map(|id| id.node().0);
-        let nobody = !world.running().into_iter().chain(returns).any(|id| later(&id));
+        let later =
+            |id: &u16| world.host(*id).epoch() > members.epoch && !self.affected.contains(id);
+        let returns = members
+            .members
+            .keys()
+            .filter(|id| self.is_alive(world, **id))
+            .map(|id| id.node().0);
+        let nobody = !world
+            .running()
+            .into_iter()
+            .chain(returns)
+            .any(|id| later(&id));
         (!members.is_joint() && nobody).then_some(members)
     }
 }
@@ -579,14 +709,21 @@ impl Operator {
 /// that a retry cannot overcome. Always returns false.
 fn judge_failure(world: &mut World, error: &OperatorError) -> bool {
     use RefusalReason::{Conflict, LastVoter, NoQuorum, Other, UnknownNode};
-    let is_final = |reason| matches!(reason, Conflict | LastVoter | NoQuorum | Other | UnknownNode);
+    let is_final = |reason| {
+        matches!(
+            reason,
+            Conflict | LastVoter | NoQuorum | Other | UnknownNode
+        )
+    };
     let is_refused = match error {
         OperatorError::Refused(refusal) => is_final(refusal.reason),
         OperatorError::OtherIncarnation(_) => true,
         _ => false,
     };
     if !is_refused {
-        world.report(Violation::RecipeFails { what: format!("a command fails before its time limit: {error}") });
+        world.report(Violation::RecipeFails {
+            what: format!("a command fails before its time limit: {error}"),
+        });
     }
     false
 }
@@ -595,17 +732,34 @@ fn judge_failure(world: &mut World, error: &OperatorError) -> bool {
 /// their disks.
 pub fn known_batch(world: &World, id: u16) -> Option<u64> {
     let member = world.host(id).member()?;
-    let others = world.nodes().members()?.members.keys().filter(|other| **other != member);
+    let others = world
+        .nodes()
+        .members()?
+        .members
+        .keys()
+        .filter(|other| **other != member);
     let known = |other: &MemberId| {
-        world.host(other.node().0).volume().stored()?.peers.iter().find(|peer| peer.member == member)
+        world
+            .host(other.node().0)
+            .volume()
+            .stored()?
+            .peers
+            .iter()
+            .find(|peer| peer.member == member)
     };
-    others.map(|other| known(other).map_or(0, |peer| peer.stored)).min()
+    others
+        .map(|other| known(other).map_or(0, |peer| peer.stored))
+        .min()
 }
 
 /// Whether node `id` is a committed member. A leader may commit a change, report it, and die before
 /// the operator looks again. Only the checkers see that, so this asks them and not a leader.
 fn is_member(world: &World, id: u16) -> bool {
-    world.checkers().newest_membership().of_node(NodeId(id)).is_some()
+    world
+        .checkers()
+        .newest_membership()
+        .of_node(NodeId(id))
+        .is_some()
 }
 
 /// Returns whether every client that needs node addresses knows at least one member that stays and
@@ -613,18 +767,32 @@ fn is_member(world: &World, id: u16) -> bool {
 fn clients_find(world: &World, members: &Membership, lives: impl Fn(u16) -> bool) -> bool {
     // A member that leaves is part of the membership until the change is finished.
     let stays = |at: &Address| {
-        let mut staying = members.members.values().filter(|member| member.role != MemberRole::Leaving);
+        let mut staying = members
+            .members
+            .values()
+            .filter(|member| member.role != MemberRole::Leaving);
         staying.any(|member| member.addresses.requests == *at)
     };
     world.clients().iter().all(|client| match client.group() {
-        Receivers::Multicast(_) if !client.core().config().needs_cluster || client.core().cluster() != 0 => true,
-        _ => client.nodes().iter().any(|(id, at)| lives(id.0) && stays(at)),
+        Receivers::Multicast(_)
+            if !client.core().config().needs_cluster || client.core().cluster() != 0 =>
+        {
+            true
+        }
+        _ => client
+            .nodes()
+            .iter()
+            .any(|(id, at)| lives(id.0) && stays(at)),
     })
 }
 
 /// Returns whether a host has the old program although some log has the new version. Its process is
 /// about to stop.
 pub(super) fn is_outdated(world: &World, id: u16) -> bool {
-    let version = world.programs()[world.host(id).program()].versions().version();
-    (1..=world.hosts()).filter_map(|other| world.node(other)).any(|node| node.service_version() > version)
+    let version = world.programs()[world.host(id).program()]
+        .versions()
+        .version();
+    (1..=world.hosts())
+        .filter_map(|other| world.node(other))
+        .any(|node| node.service_version() > version)
 }

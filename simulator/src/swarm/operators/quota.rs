@@ -25,9 +25,13 @@ impl QuotaOperator {
     pub(crate) fn start(options: &Options) -> Option<Self> {
         let mut rng = stream(options.seed, "quota", 0);
         // A sessionless client is not told of a refusal, which would look like a lost request.
-        let is_checkable = options.cluster.mode != Mode::Unreplicated && options.without_sessions() == 0;
+        let is_checkable =
+            options.cluster.mode != Mode::Unreplicated && options.without_sessions() == 0;
         let is_present = options.service.tables.is_some() && is_checkable && rng.random_bool(SHARE);
-        is_present.then_some(Self { rng, next: Instant::ZERO })
+        is_present.then_some(Self {
+            rng,
+            next: Instant::ZERO,
+        })
     }
 
     pub(crate) fn act(&mut self, world: &mut World) {
@@ -35,9 +39,14 @@ impl QuotaOperator {
             return;
         }
         // The small quota is a few rows, so that deletes can get below it again.
-        let bytes = [None, Some(0), Some(self.rng.random_range(0..400))][self.rng.random_range(0..3)];
+        let bytes =
+            [None, Some(0), Some(self.rng.random_range(0..400))][self.rng.random_range(0..3)];
         // There may be no leader, or it may be busy with another change.
-        if world.cluster_mut().command(|node, now| node.set_quota(now, bytes)).is_ok() {
+        if world
+            .cluster_mut()
+            .command(|node, now| node.set_quota(now, bytes))
+            .is_ok()
+        {
             self.next = world.now() + Duration::from_millis(self.rng.random_range(10..200));
         }
     }

@@ -123,7 +123,12 @@ impl Recipe {
         let is_whole = nodes.len() == members.members.len() && members.awaited.is_empty();
         let names_nodes = !is_whole || members.voters().count() < 3 || rng.random_bool(0.3);
         let loses_data = !world.config().node.durable;
-        Self { nodes: nodes.into(), loses_data, names_nodes, ..Self::replacement(0, deaths, rng) }
+        Self {
+            nodes: nodes.into(),
+            loses_data,
+            names_nodes,
+            ..Self::replacement(0, deaths, rng)
+        }
     }
 
     /// Makes the procedure end after at most two more nodes. With two, it still tests a stop that
@@ -148,7 +153,9 @@ impl Recipe {
         match (self.step, agrees) {
             (Step::Begins, _) if self.names_nodes => return self.take_next(world, terminal),
             (Step::Begins, _) => self.wait(world, terminal, None),
-            (Step::Stops { id, until }, _) if world.leader() != Some(id) || world.now() >= until => {
+            (Step::Stops { id, until }, _)
+                if world.leader() != Some(id) || world.now() >= until =>
+            {
                 return Next::Restart(id);
             }
             (Step::Stops { .. }, _) | (_, None) => {}
@@ -164,7 +171,9 @@ impl Recipe {
 
     /// Begins the procedure for the next node, if one is left.
     fn take_next(&mut self, world: &mut World, terminal: &mut Terminal<Agrees>) -> Next {
-        let Some(id) = self.nodes.pop_front() else { return Next::End };
+        let Some(id) = self.nodes.pop_front() else {
+            return Next::End;
+        };
         if self.names_nodes {
             self.step = Step::Asks { id };
             terminal.start(world, "can-stop", Some(id), async move |operator| {
@@ -187,7 +196,10 @@ impl Recipe {
         if !world.host(id).is_paused() {
             world.node_mut(id).resign();
         }
-        self.step = Step::Stops { id, until: world.now() + RESIGNS_FOR };
+        self.step = Step::Stops {
+            id,
+            until: world.now() + RESIGNS_FOR,
+        };
     }
 
     /// Checks that a quorum is left when node `id` stops, and returns how it starts again.
@@ -201,25 +213,41 @@ impl Recipe {
         let members = world.checkers().newest_membership().clone();
         if !members.is_quorum(|member| member.node().0 != id && is_alive(world, member)) {
             let command = if self.names_nodes { "can-stop" } else { "wait" };
-            let what = format!("`cluster {command}` lets n{id} stop, but no quorum of {:?} is left", members.members);
+            let what = format!(
+                "`cluster {command}` lets n{id} stop, but no quorum of {:?} is left",
+                members.members
+            );
             world.report(Violation::RecipeFails { what });
             return None;
         }
         world.tally_mut().count("nodes_stopped_by_recipes");
         if self.loses_data {
-            let promote = members.of_node(NodeId(id)).is_none_or(|(_, member)| member.role != PERMANENT_LEARNER);
-            Some(Restart::Empty { promote, speed: self.join_speed })
+            let promote = members
+                .of_node(NodeId(id))
+                .is_none_or(|(_, member)| member.role != PERMANENT_LEARNER);
+            Some(Restart::Empty {
+                promote,
+                speed: self.join_speed,
+            })
         } else {
             Some(Restart::WithData)
         }
     }
 
     /// Runs `cluster wait`. `started` is the node that the operator has just started, if any.
-    pub(super) fn wait(&mut self, world: &mut World, terminal: &mut Terminal<Agrees>, started: Option<u16>) {
+    pub(super) fn wait(
+        &mut self,
+        world: &mut World,
+        terminal: &mut Terminal<Agrees>,
+        started: Option<u16>,
+    ) {
         self.step = Step::Waits { started };
         let node = started.filter(|_| self.names_nodes);
         terminal.start(world, "wait", node, async move |operator| {
-            operator.wait_ready(node.map(NodeId), UNLIMITED).await.map(|_| true)
+            operator
+                .wait_ready(node.map(NodeId), UNLIMITED)
+                .await
+                .map(|_| true)
         });
     }
 
@@ -227,14 +255,25 @@ impl Recipe {
     /// reply, so only facts count that a crash does not change.
     fn check_ready(&self, world: &mut World, started: Option<u16>) {
         let members = world.checkers().newest_membership();
-        let all = members.members.keys().map(|member| member.node().0).filter(|_| !self.names_nodes);
+        let all = members
+            .members
+            .keys()
+            .map(|member| member.node().0)
+            .filter(|_| !self.names_nodes);
         let lacks = |id: u16| {
-            let member =
-                world.host(id).member().filter(|_| !world.host(id).is_gone()).and_then(|member| members.get(member));
+            let member = world
+                .host(id)
+                .member()
+                .filter(|_| !world.host(id).is_gone())
+                .and_then(|member| members.get(member));
             match member.map(|member| member.role) {
-                None => Some(format!("`cluster wait` has returned, but n{id} has not joined")),
+                None => Some(format!(
+                    "`cluster wait` has returned, but n{id} has not joined"
+                )),
                 Some(MemberRole::Voter | PERMANENT_LEARNER) => None,
-                Some(role) => Some(format!("`cluster wait` has returned, but n{id} is still {role:?}")),
+                Some(role) => Some(format!(
+                    "`cluster wait` has returned, but n{id} is still {role:?}"
+                )),
             }
         };
         if let Some(what) = started.into_iter().chain(all).find_map(lacks) {

@@ -104,12 +104,18 @@ impl Rollout {
             return Some("a hold or a release is not finished".to_owned());
         }
         let leader = world.node(world.leader()?)?;
-        let waiting: Vec<u16> = members(leader).filter(|id| !runs(world, *id, NEW)).collect();
+        let waiting: Vec<u16> = members(leader)
+            .filter(|id| !runs(world, *id, NEW))
+            .collect();
         if !waiting.is_empty() {
             return Some(format!("the nodes {waiting:?} do not run the new program"));
         }
-        let version = self.raised.filter(|version| leader.service_version() != *version)?;
-        Some(format!("all members run the new program, but version {version} is not in force"))
+        let version = self
+            .raised
+            .filter(|version| leader.service_version() != *version)?;
+        Some(format!(
+            "all members run the new program, but version {version} is not in force"
+        ))
     }
 
     /// Repairs nodes that refuse to run, and takes the next step if it is due.
@@ -119,7 +125,8 @@ impl Rollout {
         self.gone_back = self.gone_back.filter(|id| world.host(*id).program() == NEW);
         for id in 1..=world.hosts() {
             let host = world.host(id);
-            if matches!(host.stopped(), Some(StopReason::Incompatible(_))) && host.program() == OLD {
+            if matches!(host.stopped(), Some(StopReason::Incompatible(_))) && host.program() == OLD
+            {
                 install(options, world, operator, id, NEW);
             } else if self.is_proposed && host.node().is_none() && self.gone_back != Some(id) {
                 // A node that joins and then refuses to run could cost the group its majority.
@@ -127,9 +134,19 @@ impl Rollout {
             }
         }
         // A new cluster begins with the version of its first leader, which must be the old one.
-        let is_founded = |world: &World| world.leader().and_then(|id| world.node(id)).is_some_and(is_founded);
+        let is_founded = |world: &World| {
+            world
+                .leader()
+                .and_then(|id| world.node(id))
+                .is_some_and(is_founded)
+        };
         if world.now() >= self.step_at && is_founded(world) {
-            self.step_at = world.now() + if self.is_healed { LOOK_EVERY } else { wait(&mut self.rng, self.pace) };
+            self.step_at = world.now()
+                + if self.is_healed {
+                    LOOK_EVERY
+                } else {
+                    wait(&mut self.rng, self.pace)
+                };
             self.step(options, world, operator);
             // A new process asks the name server, which knows all moves once the faults have ended.
             if self.is_healed && options.network.moves {
@@ -141,19 +158,30 @@ impl Rollout {
     /// Notes which members run the new program, and checks the first entry that changes the
     /// version.
     fn observe(&mut self, world: &mut World) {
-        let Some(version) = self.raised.filter(|_| !self.is_proposed) else { return };
+        let Some(version) = self.raised.filter(|_| !self.is_proposed) else {
+            return;
+        };
         let hosts = || (1..=world.hosts()).map(|id| world.host(id));
-        for member in hosts().filter(|host| host.program() == NEW).filter_map(|host| host.member()) {
+        for member in hosts()
+            .filter(|host| host.program() == NEW)
+            .filter_map(|host| host.member())
+        {
             if !self.ready.contains(&member) {
                 self.ready.push(member);
             }
         }
-        let Some(node) = hosts().filter_map(|host| host.node()).find(|node| node.service_version() == version) else {
+        let Some(node) = hosts()
+            .filter_map(|host| host.node())
+            .find(|node| node.service_version() == version)
+        else {
             return;
         };
         self.is_proposed = true;
         if self.holds {
-            let what = format!("{:?} has version {version} in its log, although the operator holds it back", node.me());
+            let what = format!(
+                "{:?} has version {version} in its log, although the operator holds it back",
+                node.me()
+            );
             return world.report(Violation::WrongVersion { what });
         }
         let log = node.consensus().log();
@@ -161,33 +189,53 @@ impl Rollout {
             log.settings_at(*index).service_version() == version
                 && log.settings_at(index - 1).service_version() < version
         };
-        let Some(index) = (log.first()..=log.last()).find(is_change) else { return };
-        let is_awaited = |id: &&MemberId| !self.ready.contains(id) && !self.left_out.contains(&id.node());
+        let Some(index) = (log.first()..=log.last()).find(is_change) else {
+            return;
+        };
+        let is_awaited =
+            |id: &&MemberId| !self.ready.contains(id) && !self.left_out.contains(&id.node());
         if let Some(&member) = log.membership_at(index).members.keys().find(is_awaited) {
-            world.report(Violation::VersionTooEarly { index, version, member });
+            world.report(Violation::VersionTooEarly {
+                index,
+                version,
+                member,
+            });
         }
     }
 
     /// Changes the program of one node or of all, or gives a command.
     fn step(&mut self, options: &Options, world: &mut World, operator: &mut Operator) {
-        let Some(leader) = world.leader().and_then(|id| world.node(id)) else { return };
+        let Some(leader) = world.leader().and_then(|id| world.node(id)) else {
+            return;
+        };
         let members: Vec<u16> = members(leader).collect();
-        let (upgraded, waiting): (Vec<u16>, Vec<u16>) = members.iter().partition(|id| runs(world, **id, NEW));
-        let (log, back) = (leader.consensus().log(), if waiting.len() == 1 { 2.0 * BACK } else { BACK });
+        let (upgraded, waiting): (Vec<u16>, Vec<u16>) =
+            members.iter().partition(|id| runs(world, **id, NEW));
+        let log = leader.consensus().log();
+        let back = if waiting.len() == 1 { 2.0 * BACK } else { BACK };
         if self.holds && !log.settings_at(leader.consensus().commit()).is_upgrade_held {
             if !self.terminal.is_busy() {
                 self.terminal
-                    .start(world, "upgrade hold", None, async |operator| _ = operator.hold_upgrade(BRIEFLY).await);
+                    .start(world, "upgrade hold", None, async |operator| {
+                        _ = operator.hold_upgrade(BRIEFLY).await
+                    });
             }
         } else if !self.holds && log.settings().is_upgrade_held {
             self.release(world, Vec::new());
         } else if self.holds && waiting.is_empty() && self.rng.random_bool(RELEASES) {
             self.holds = false;
-        } else if !waiting.is_empty() && waiting.iter().all(|id| operator.is_dead(*id)) && self.rng.random() {
+        } else if !waiting.is_empty()
+            && waiting.iter().all(|id| operator.is_dead(*id))
+            && self.rng.random()
+        {
             self.holds = false;
             self.release(world, waiting.into_iter().map(NodeId).collect());
-        } else if self.goes_back && (self.is_proposed || !self.is_healed && self.rng.random_bool(back)) {
-            let Some(&id) = upgraded.choose(&mut self.rng) else { return };
+        } else if self.goes_back
+            && (self.is_proposed || !self.is_healed && self.rng.random_bool(back))
+        {
+            let Some(&id) = upgraded.choose(&mut self.rng) else {
+                return;
+            };
             if install(options, world, operator, id, OLD) {
                 // One refusal is enough. More would keep the cluster from using the new version.
                 (self.gone_back, self.goes_back) = (Some(id), !self.is_proposed);
@@ -195,9 +243,14 @@ impl Rollout {
                 // The group may be unable to lose a node until a dead member is replaced.
                 self.upgrade_one(options, world, operator, &waiting);
             }
-        } else if options.upgrade.at_once && options.disks.is_durable() && self.rng.random_bool(AT_ONCE) {
+        } else if options.upgrade.at_once
+            && options.disks.is_durable()
+            && self.rng.random_bool(AT_ONCE)
+        {
             let running = members.into_iter().filter(|id| world.node(*id).is_some());
-            let all: Vec<u16> = running.filter(|id| operator.may_restart(world, *id)).collect();
+            let all: Vec<u16> = running
+                .filter(|id| operator.may_restart(world, *id))
+                .collect();
             // Restarts that upgrade no node would repeat for ever, and keep the others from
             // recovering.
             if all.iter().any(|id| waiting.contains(id)) && !self.is_proposed {
@@ -217,18 +270,41 @@ impl Rollout {
     fn release(&mut self, world: &mut World, without: Vec<NodeId>) {
         if !self.terminal.is_busy() {
             self.left_out.extend(&without);
-            self.terminal.start(world, "upgrade release", None, async move |operator| {
-                _ = operator.release_upgrade(&without, BRIEFLY).await;
-            });
+            self.terminal
+                .start(world, "upgrade release", None, async move |operator| {
+                    _ = operator.release_upgrade(&without, BRIEFLY).await;
+                });
         }
     }
 
     /// Gives the new program to one of the members that do not run it, or removes that member.
-    fn upgrade_one(&mut self, options: &Options, world: &mut World, operator: &mut Operator, waiting: &[u16]) {
+    fn upgrade_one(
+        &mut self,
+        options: &Options,
+        world: &mut World,
+        operator: &mut Operator,
+        waiting: &[u16],
+    ) {
         // A member that has gone back comes last, so that the change waits for it alone.
-        let is_untried = |id: &u16| world.host(*id).member().is_none_or(|member| !self.ready.contains(&member));
-        let untried: Vec<u16> = waiting.iter().copied().filter(|id| is_untried(id) && !self.is_healed).collect();
-        let Some(&id) = if untried.is_empty() { waiting } else { &untried }.choose(&mut self.rng) else { return };
+        let is_untried = |id: &u16| {
+            world
+                .host(*id)
+                .member()
+                .is_none_or(|member| !self.ready.contains(&member))
+        };
+        let untried: Vec<u16> = waiting
+            .iter()
+            .copied()
+            .filter(|id| is_untried(id) && !self.is_healed)
+            .collect();
+        let Some(&id) = if untried.is_empty() {
+            waiting
+        } else {
+            &untried
+        }
+        .choose(&mut self.rng) else {
+            return;
+        };
         // A node that is too old must stop by itself.
         if world.node(id).is_some() && is_outdated(world, id) {
             return;
@@ -242,7 +318,13 @@ impl Rollout {
 
 /// Installs a program on a host, and restarts or replaces its node if the group can afford that
 /// now. Returns whether the program was installed.
-fn install(options: &Options, world: &mut World, operator: &mut Operator, id: u16, program: usize) -> bool {
+fn install(
+    options: &Options,
+    world: &mut World,
+    operator: &mut Operator,
+    id: u16,
+    program: usize,
+) -> bool {
     if !options.disks.is_durable() || world.host(id).is_gone() {
         let is_replaced = operator.replace(world, id);
         if is_replaced {
@@ -263,10 +345,17 @@ fn runs(world: &World, id: u16, program: usize) -> bool {
 
 /// Returns the hosts of the members in the latest membership of a node.
 fn members(node: &Node) -> impl Iterator<Item = u16> {
-    node.membership().members.keys().map(|member| member.node().0)
+    node.membership()
+        .members
+        .keys()
+        .map(|member| member.node().0)
 }
 
 /// Returns whether a node has committed the first settings of its cluster.
 fn is_founded(node: &Node) -> bool {
-    node.consensus().log().settings_at(node.consensus().commit()).service_version() > 0
+    node.consensus()
+        .log()
+        .settings_at(node.consensus().commit())
+        .service_version()
+        > 0
 }

@@ -29,18 +29,34 @@ pub(crate) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -
     // cluster.
     let id = world.leader()?;
     let leader = world.node(id).filter(|node| node.cluster().is_complete())?;
-    let (mut expected, applied) = (leader.consensus().log().settings().clone(), leader.applied());
-    let limits = SessionLimits { sessions_max: 1, seq_window: 3, ..SessionLimits::default() };
-    world.host_mut(rng.random_range(1..=world.hosts())).settings_mut().sessions = Some(limits);
+    let mut expected = leader.consensus().log().settings().clone();
+    let applied = leader.applied();
+    let limits = SessionLimits {
+        sessions_max: 1,
+        seq_window: 3,
+        ..SessionLimits::default()
+    };
+    world
+        .host_mut(rng.random_range(1..=world.hosts()))
+        .settings_mut()
+        .sessions = Some(limits);
     let (command, result) = if rng.random_bool(0.1) {
         // An entry that the leader has executed cannot be skipped, unless it is skipped already.
         let index = rng.random_range(1..=applied.max(1));
-        let result =
-            (index <= applied).then(|| world.cluster_mut().command(|node, now| node.skip_entry(now, index, 0)))?;
+        let result = (index <= applied).then(|| {
+            world
+                .cluster_mut()
+                .command(|node, now| node.skip_entry(now, index, 0))
+        })?;
         (format!("skip {index}"), result)
     } else {
         let (name, value) = draw(options, &mut expected, rng);
-        (format!("set {name} {value}"), world.cluster_mut().command(|node, now| node.change_setting(now, name, value)))
+        (
+            format!("set {name} {value}"),
+            world
+                .cluster_mut()
+                .command(|node, now| node.change_setting(now, name, value)),
+        )
     };
     // The leader may refuse, for example during a leader transfer.
     result.ok()?;
@@ -56,10 +72,14 @@ pub(crate) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -
 /// Asks the leader to change the `seed` setting, which adds a settings entry to its log and affects
 /// no limit. The leader may refuse.
 pub(crate) fn change_seed(world: &mut World) {
-    let Some(leader) = world.leader().and_then(|id| world.node(id)) else { return };
+    let Some(leader) = world.leader().and_then(|id| world.node(id)) else {
+        return;
+    };
     if leader.cluster().is_complete() {
         let seed = scramble(leader.consensus().log().last());
-        _ = world.cluster_mut().command(|node, now| node.change_setting(now, "seed", seed));
+        _ = world
+            .cluster_mut()
+            .command(|node, now| node.change_setting(now, "seed", seed));
     }
 }
 
@@ -68,7 +88,11 @@ pub(crate) fn change_seed(world: &mut World) {
 fn draw(options: &Options, settings: &mut Settings, rng: &mut SmallRng) -> (&'static str, u64) {
     let names = settings.values().map(|(name, _)| name);
     // Evictions need a low limit of sessions, so that setting changes most often.
-    let name = if rng.random_bool(0.4) { "limits.sessions_max" } else { names[rng.random_range(0..names.len())] };
+    let name = if rng.random_bool(0.4) {
+        "limits.sessions_max"
+    } else {
+        names[rng.random_range(0..names.len())]
+    };
     let mut pick = |values: &[u64]| *values.choose(rng).expect("the list is not empty");
     let value = match name {
         "limits.request_max" => pick(&[1_000, 100_000]),
@@ -85,7 +109,9 @@ fn draw(options: &Options, settings: &mut Settings, rng: &mut SmallRng) -> (&'st
         "limits.reply_max" => settings.reply_max = value as usize,
         "limits.sessions_max" => settings.sessions.sessions_max = value as usize,
         "limits.reply_cache_bytes_max" => settings.sessions.cache_bytes_max = value as usize,
-        "timing.session_expiry_s" => settings.sessions.session_expiry = std::time::Duration::from_secs(value),
+        "timing.session_expiry_s" => {
+            settings.sessions.session_expiry = std::time::Duration::from_secs(value)
+        }
         "timing.lease_wait_s" => settings.timeline = settings.timeline.with_lease_wait_s(value),
         "seed" => settings.seed = value,
         _ => panic!("the swarm does not know the setting {name}; add its values here"),

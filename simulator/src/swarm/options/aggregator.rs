@@ -28,7 +28,16 @@ impl AggregatorOptions {
     }
 
     pub(super) fn describe(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { crashes, pauses, cuts, twins } = self;
-        writeln!(f, "aggregator crashes {crashes}, pauses {pauses}, cuts {cuts}, second process (twin) {twins}")
+        let Self {
+            crashes,
+            pauses,
+            cuts,
+            twins,
+        } = self;
+        writeln!(
+            f,
+            "aggregator crashes {crashes}, pauses {pauses}, cuts {cuts}, second process (twin) \
+             {twins}"
+        )
     }
 }

@@ -31,7 +31,9 @@ impl Bundles {
             operations_max: *draw.pick("bundle", &[2, 3, 8, 32, 32, 32]),
             burst: *draw.pick("burst", &[2, 3, 4, 8, 16, 40]),
             is_uniform: draw.chance("uniform bursts", 0.3),
-            service_time_max: draw.chance("fast service", 0.7).then(|| draw.micros("time in a bundle", 2..=40)),
+            service_time_max: draw
+                .chance("fast service", 0.7)
+                .then(|| draw.micros("time in a bundle", 2..=40)),
         })
     }
 
@@ -44,11 +46,16 @@ impl Bundles {
 
 impl fmt::Display for Bundles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { operations_max, burst, is_uniform, service_time_max } = self;
+        let Self {
+            operations_max,
+            burst,
+            is_uniform,
+            service_time_max,
+        } = self;
         write!(
             f,
-            "up to {operations_max} operations, from turns of up to {burst}; {} times the operations, uniform \
-             {is_uniform}, service time at most {service_time_max:?}",
+            "up to {operations_max} operations, from turns of up to {burst}; {} times the \
+             operations, uniform {is_uniform}, service time at most {service_time_max:?}",
             self.load()
         )
     }

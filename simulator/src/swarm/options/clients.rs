@@ -32,11 +32,21 @@ impl ClientOptions {
     pub(super) fn draw(draw: Draw) -> Self {
         Self {
             with_sessions: draw.range("clients", 1..=8),
-            plain: if draw.chance("plain", 0.3) { draw.range("plain clients", 1..=2) } else { 0 },
+            plain: if draw.chance("plain", 0.3) {
+                draw.range("plain clients", 1..=2)
+            } else {
+                0
+            },
             direct_reads: draw.chance("direct reads", 0.5),
             bundles: Bundles::draw(draw),
-            policy: if draw.chance("odd policy", 0.1) { *draw.pick("policy", &POLICIES) } else { None },
-            few_rids: draw.chance("few rids", 0.25).then(|| *draw.pick("rids", &[16, 32, 64])),
+            policy: if draw.chance("odd policy", 0.1) {
+                *draw.pick("policy", &POLICIES)
+            } else {
+                None
+            },
+            few_rids: draw
+                .chance("few rids", 0.25)
+                .then(|| *draw.pick("rids", &[16, 32, 64])),
         }
     }
 

@@ -32,16 +32,27 @@ impl ClockOptions {
         Self {
             drift_ppm_max: *draw.pick("drift", &[0, 0, 200, 200, 200, 100_000]),
             // A clock that jumps far ahead makes a node forget sessionless requests too early.
-            jump_max: if clients.plain > 0 { Duration::ZERO } else { *draw.pick("jump", &JUMPS) },
-            stall_max: if draw.chance("stalls", 0.25) { draw.micros("stall", 1_000..=500_000) } else { Duration::ZERO },
+            jump_max: if clients.plain > 0 {
+                Duration::ZERO
+            } else {
+                *draw.pick("jump", &JUMPS)
+            },
+            stall_max: if draw.chance("stalls", 0.25) {
+                draw.micros("stall", 1_000..=500_000)
+            } else {
+                Duration::ZERO
+            },
             leaps: draw.chance("leaps", 0.3),
             wrong_dates: draw.chance("wrong dates", 0.25),
         }
     }
 
     pub(super) fn configure(&self, config: &mut WorldConfig) {
-        config.clocks =
-            ClockConfig { drift_ppm_max: self.drift_ppm_max, start_min: Duration::ZERO, start_max: CLOCK_START_MAX };
+        config.clocks = ClockConfig {
+            drift_ppm_max: self.drift_ppm_max,
+            start_min: Duration::ZERO,
+            start_max: CLOCK_START_MAX,
+        };
     }
 
     pub(super) fn describe(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

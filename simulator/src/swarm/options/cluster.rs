@@ -38,10 +38,24 @@ impl ClusterOptions {
     pub(super) fn draw(draw: Draw) -> Self {
         Self {
             nodes: *draw.pick("nodes", &[1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7, 8, 9]),
-            spares: if has_changing_members(draw) { draw.range("spares", 0..=3) } else { 0 },
-            mode: if is_routed(draw) { Mode::Unreplicated } else { mode(draw) },
-            replier_choice: *draw
-                .pick("replier choice", &[ReplierChoice::Jbsq, ReplierChoice::Jbsq, ReplierChoice::Random]),
+            spares: if has_changing_members(draw) {
+                draw.range("spares", 0..=3)
+            } else {
+                0
+            },
+            mode: if is_routed(draw) {
+                Mode::Unreplicated
+            } else {
+                mode(draw)
+            },
+            replier_choice: *draw.pick(
+                "replier choice",
+                &[
+                    ReplierChoice::Jbsq,
+                    ReplierChoice::Jbsq,
+                    ReplierChoice::Random,
+                ],
+            ),
             tick: draw.micros("tick", 1_000..=5_000),
             stuck_after: Duration::from_millis(*draw.pick("stuck after", &[50, 200, 1_000])),
             cluster_ids: draw.chance("cluster ids", 0.5),
@@ -56,7 +70,11 @@ impl ClusterOptions {
 
     /// Returns the number of hosts for aggregators.
     pub fn aggregators(&self) -> u16 {
-        if self.mode == Mode::HovercraftPlusPlus { 2 } else { 0 }
+        if self.mode == Mode::HovercraftPlusPlus {
+            2
+        } else {
+            0
+        }
     }
 
     /// Returns the largest number of nodes that is less than a majority.
@@ -69,19 +87,29 @@ impl ClusterOptions {
         config.aggregators = self.aggregators();
         config.node.mode = self.mode;
         config.node.replier_choice = self.replier_choice;
-        config.node.timing =
-            Timing { tick: self.tick, stuck_after: self.stuck_after, scrub_pause: self.tick * 50, ..Timing::default() };
+        config.node.timing = Timing {
+            tick: self.tick,
+            stuck_after: self.stuck_after,
+            scrub_pause: self.tick * 50,
+            ..Timing::default()
+        };
         if !self.mode.is_spread() {
             config.client.fan_out = Route::Sticky;
         }
     }
 
     pub(super) fn describe(&self, f: &mut fmt::Formatter<'_>, direct_reads: bool) -> fmt::Result {
-        let Self { nodes, replier_choice, tick, stuck_after, .. } = self;
+        let Self {
+            nodes,
+            replier_choice,
+            tick,
+            stuck_after,
+            ..
+        } = self;
         writeln!(
             f,
-            "cluster    {nodes} {}, mode {}, replier choice {replier_choice:?}, \
-             direct reads {direct_reads}, tick {tick:?}, leader transfer after a hang of {stuck_after:?}",
+            "cluster    {nodes} {}, mode {}, replier choice {replier_choice:?}, direct reads \
+             {direct_reads}, tick {tick:?}, leader transfer after a hang of {stuck_after:?}",
             if *nodes == 1 { "node" } else { "nodes" },
             self.mode.name()
         )

@@ -42,11 +42,15 @@ impl DiskOptions {
                 jitter: draw.micros("sync jitter", 0..=2_000),
             }),
             storage: StorageConfig {
-                segment_bytes: *draw.pick("segment", &[1 << 10, 4 << 10, 4 << 10, 16 << 10, 64 << 10]),
+                segment_bytes: *draw
+                    .pick("segment", &[1 << 10, 4 << 10, 4 << 10, 16 << 10, 64 << 10]),
                 syncs: draw.chance("syncs", 0.75),
                 overwrites_in_place: draw.chance("overwrites in place", 0.5),
                 start_crashes: draw.chance("start crashes", 0.7),
-                is_small: draw.chance("small disks", if service.tables.is_some() { 0.6 } else { 0.25 }),
+                is_small: draw.chance(
+                    "small disks",
+                    if service.tables.is_some() { 0.6 } else { 0.25 },
+                ),
             },
             file_crashes: draw.chance("file crashes", 0.6),
             install_crashes: draw.chance("install crashes", 0.4),
@@ -75,16 +79,24 @@ impl DiskOptions {
     }
 
     pub(super) fn describe(&self, f: &mut fmt::Formatter<'_>, crashes: bool) -> fmt::Result {
-        let Some(speed) = self.speed else { return writeln!(f, "disks      none, all data in memory") };
+        let Some(speed) = self.speed else {
+            return writeln!(f, "disks      none, all data in memory");
+        };
         writeln!(
             f,
-            "disks      sync {:?} + up to {:?}, crashes {crashes}, blackouts {}, full or failing {}, slow {}",
+            "disks      sync {:?} + up to {:?}, crashes {crashes}, blackouts {}, full or failing \
+             {}, slow {}",
             speed.latency, speed.jitter, self.blackouts, self.failures, self.slowdowns
         )?;
         writeln!(
             f,
-            "files      {}durability {}, segments of {} B, in place {}, crashes at changes {}, installs {}, starts {}",
-            if self.storage.is_small { "small disks, " } else { "" },
+            "files      {}durability {}, segments of {} B, in place {}, crashes at changes {}, \
+             installs {}, starts {}",
+            if self.storage.is_small {
+                "small disks, "
+            } else {
+                ""
+            },
             if self.storage.syncs { "sync" } else { "os" },
             self.storage.segment_bytes,
             self.storage.overwrites_in_place,

@@ -14,6 +14,10 @@ pub struct EndingOptions {
 
 impl Default for EndingOptions {
     fn default() -> Self {
-        Self { steady_state: true, idle: true, final_leaps: true }
+        Self {
+            steady_state: true,
+            idle: true,
+            final_leaps: true,
+        }
     }
 }

@@ -193,15 +193,23 @@ impl FromStr for FaultId {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let digits = text.find(|c: char| c.is_ascii_digit()).unwrap_or(text.len());
+        let digits = text
+            .find(|c: char| c.is_ascii_digit())
+            .unwrap_or(text.len());
         let (name, number) = text.split_at(digits);
-        let kind = FaultKind::ALL.iter().copied().find(|kind| kind.name() == name);
+        let kind = FaultKind::ALL
+            .iter()
+            .copied()
+            .find(|kind| kind.name() == name);
         let number = number.parse().ok().filter(|number| *number > 0);
         match (kind, number) {
             (Some(kind), Some(number)) => Ok(Self { kind, number }),
             _ => {
                 let names: Vec<&str> = FaultKind::ALL.iter().map(|kind| kind.name()).collect();
-                Err(format!("unknown fault '{text}'; use a kind ({}) followed by a number from 1", names.join(", ")))
+                Err(format!(
+                    "unknown fault '{text}'; use a kind ({}) followed by a number from 1",
+                    names.join(", ")
+                ))
             }
         }
     }

@@ -40,14 +40,20 @@ impl FrontendOptions {
         Self {
             gateway: has_gateway.then(|| GatewayConfig {
                 in_flight_max: *draw.pick("gateway in flight", &[1, 3, 10, 1024]),
-                credit_deadline: Duration::from_millis(*draw.pick("gateway credit", &[20, 100, 1_000])),
-                delay_target: draw.chance("gateway target", 0.3).then_some(Duration::from_millis(5)),
+                credit_deadline: Duration::from_millis(
+                    *draw.pick("gateway credit", &[20, 100, 1_000]),
+                ),
+                delay_target: draw
+                    .chance("gateway target", 0.3)
+                    .then_some(Duration::from_millis(5)),
                 ..GatewayConfig::default()
             }),
             router: has_router.then(|| RouterConfig {
                 choice: *draw.pick("router choice", &CHOICES),
                 bound: draw.range("router bound", 1..=3),
-                credit_deadline: Duration::from_millis(*draw.pick("router credit", &[20, 100, 1_000])),
+                credit_deadline: Duration::from_millis(
+                    *draw.pick("router credit", &[20, 100, 1_000]),
+                ),
                 in_flight_max: *draw.pick("router in flight", &[2, 65_536, 65_536]),
                 waiting_max: *draw.pick("router waiting", &[2, 16_384, 16_384]),
                 waiting_age_max: Duration::from_millis(*draw.pick("router age", &[5, 100])),
@@ -82,21 +88,37 @@ impl FrontendOptions {
     }
 
     pub(super) fn describe(&self, f: &mut fmt::Formatter<'_>, mode: Mode) -> fmt::Result {
-        let faults = format!("crashes {}, pauses {}, cuts {}", self.crashes, self.pauses, self.cuts);
+        let faults = format!(
+            "crashes {}, pauses {}, cuts {}",
+            self.crashes, self.pauses, self.cuts
+        );
         if let Some(RouterConfig {
-            choice, bound, credit_deadline, in_flight_max, waiting_max, waiting_age_max, ..
+            choice,
+            bound,
+            credit_deadline,
+            in_flight_max,
+            waiting_max,
+            waiting_age_max,
+            ..
         }) = self.router_in(mode)
         {
             writeln!(
                 f,
-                "router     {choice:?}, at most {bound} requests per worker and {in_flight_max} in all, \
-                 {waiting_max} wait for {waiting_age_max:?}, credit deadline {credit_deadline:?}; {faults}"
+                "router     {choice:?}, at most {bound} requests per worker and {in_flight_max} \
+                 in all, {waiting_max} wait for {waiting_age_max:?}, credit deadline \
+                 {credit_deadline:?}; {faults}"
             )?;
-        } else if let Some(GatewayConfig { in_flight_max, credit_deadline, delay_target, .. }) = self.gateway {
+        } else if let Some(GatewayConfig {
+            in_flight_max,
+            credit_deadline,
+            delay_target,
+            ..
+        }) = self.gateway
+        {
             writeln!(
                 f,
-                "gateway    at most {in_flight_max} requests in flight, credit deadline {credit_deadline:?}, delay \
-                 target {delay_target:?}; {faults}"
+                "gateway    at most {in_flight_max} requests in flight, credit deadline \
+                 {credit_deadline:?}, delay target {delay_target:?}; {faults}"
             )?;
         }
         Ok(())

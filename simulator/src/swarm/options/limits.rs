@@ -62,9 +62,17 @@ impl LimitOptions {
             snapshot_after: *draw.pick("snapshot after", &[10, 40, 200, 8_000_000]),
             chunks_max: *draw.pick("chunks", &[1, 3, 64]),
             held_entries_max: *draw.pick("held", &[20, 1_000, 1 << 20]),
-            order_age_max: Duration::from_millis(*draw.pick("order age", &[40, 200, 1_000, 1_000, 1_000])),
-            unordered_max: *draw
-                .pick("unordered", if clients.plain > 0 { &[8, 8, 8, 65_536] } else { &[8, 64, 65_536, 65_536] }),
+            order_age_max: Duration::from_millis(
+                *draw.pick("order age", &[40, 200, 1_000, 1_000, 1_000]),
+            ),
+            unordered_max: *draw.pick(
+                "unordered",
+                if clients.plain > 0 {
+                    &[8, 8, 8, 65_536]
+                } else {
+                    &[8, 64, 65_536, 65_536]
+                },
+            ),
             fetches_max: *draw.pick("fetches", &[1, 4, 256, 256]),
             request_max: *draw.pick("request", &[3_000, 8_000, 65_536]),
             small_buffers: draw.chance("small buffers", 0.2),
@@ -111,14 +119,29 @@ impl LimitOptions {
         }
     }
 
-    pub(super) fn describe(&self, f: &mut fmt::Formatter<'_>, log_entries_max: usize) -> fmt::Result {
-        let Self { replier_queue_max, window_entries_max, batch_entries_max, .. } = self;
-        let Self { unordered_max, order_age_max, fetches_max, request_max, .. } = self;
+    pub(super) fn describe(
+        &self,
+        f: &mut fmt::Formatter<'_>,
+        log_entries_max: usize,
+    ) -> fmt::Result {
+        let Self {
+            replier_queue_max,
+            window_entries_max,
+            batch_entries_max,
+            ..
+        } = self;
+        let Self {
+            unordered_max,
+            order_age_max,
+            fetches_max,
+            request_max,
+            ..
+        } = self;
         writeln!(
             f,
             "limits     replier queue B {replier_queue_max}, window P {window_entries_max}, batch \
-             {batch_entries_max}, log {log_entries_max} entries, unordered set {unordered_max} bodies, order \
-             age {order_age_max:?}, fetches {fetches_max}, request {request_max} B"
+             {batch_entries_max}, log {log_entries_max} entries, unordered set {unordered_max} \
+             bodies, order age {order_age_max:?}, fetches {fetches_max}, request {request_max} B"
         )?;
         writeln!(
             f,

@@ -190,7 +190,8 @@ impl Options {
             self.workload.think = self.workload.think.max(think_min);
         }
         if draw.chance("schemas", if self.upgrades() { 0.6 } else { 0.08 }) {
-            self.service.schemas = Some(*draw.pick("successor", &[Schemas::Extended, Schemas::Migrated]));
+            self.service.schemas =
+                Some(*draw.pick("successor", &[Schemas::Extended, Schemas::Migrated]));
         }
     }
 
@@ -240,7 +241,10 @@ impl Options {
         // Timers must be due with an entry that panics, and later entries must wait behind it.
         if self.panics() {
             self.workload.reminders = 0.3;
-            self.service.time = self.service.time.max(draw.micros("time before a panic", 0..=600));
+            self.service.time = self
+                .service
+                .time
+                .max(draw.micros("time before a panic", 0..=600));
         }
         // Clients must still have operations while these faults are repaired.
         if self.partitions.laggards || self.damages_state() {
@@ -281,7 +285,11 @@ impl Options {
         let mut config = WorldConfig::new(self.seed, self.cluster.nodes);
         config.collect = true;
         config.may_halt = self.panics();
-        config.operators = if self.archives() { TERMINALS_WITH_ARCHIVER } else { TERMINALS };
+        config.operators = if self.archives() {
+            TERMINALS_WITH_ARCHIVER
+        } else {
+            TERMINALS
+        };
         config.records_states = self.archives();
         config.plain_clients = self.without_sessions();
         config.node.sessionless_clients = !self.names_cluster();
@@ -292,15 +300,24 @@ impl Options {
         let hides_refusals = self.clients.policy == Some(Policy::Fixed) && self.upgrades();
         // With `LoadBalanced`, durable followers ignore every copy of a read, even if their leader
         // is deaf.
-        let needs_leader = self.clients.policy == Some(Policy::LoadBalanced) && self.disks.is_durable();
-        config.client.policy = self.clients.policy.filter(|_| !self.has_frontend() && !hides_refusals && !needs_leader);
+        let needs_leader =
+            self.clients.policy == Some(Policy::LoadBalanced) && self.disks.is_durable();
+        config.client.policy = self
+            .clients
+            .policy
+            .filter(|_| !self.has_frontend() && !hides_refusals && !needs_leader);
 
         // The order matters, because later parts adjust what earlier ones have set.
         self.cluster.configure(&mut config);
         self.limits.configure(&mut config, self.log_entries_max());
         self.service.configure(&mut config);
         self.disks.configure(&mut config);
-        self.processes.configure(&mut config, &self.cluster, &self.disks, self.schedule.fault_time);
+        self.processes.configure(
+            &mut config,
+            &self.cluster,
+            &self.disks,
+            self.schedule.fault_time,
+        );
         self.network.configure(&mut config);
         self.clocks.configure(&mut config);
         self.security.configure(&mut config);
@@ -319,21 +336,34 @@ impl Options {
 
     /// Returns the temporary faults of the run, in the order in which they start.
     pub fn faults(&self) -> Vec<Fault> {
-        let mut faults: Vec<Fault> = FaultKind::ALL.iter().flat_map(|kind| self.faults_of(*kind)).collect();
+        let mut faults: Vec<Fault> = FaultKind::ALL
+            .iter()
+            .flat_map(|kind| self.faults_of(*kind))
+            .collect();
         faults.retain(|fault| self.schedule.keeps(fault.id));
         faults.sort_by_key(|fault| (fault.at, fault.id));
         faults
     }
 
     fn faults_of(&self, kind: FaultKind) -> Vec<Fault> {
-        let ScheduleOptions { fault_time, fault_every, .. } = self.schedule;
-        let PartitionOptions { tails, tail_alone, .. } = self.partitions;
+        let ScheduleOptions {
+            fault_time,
+            fault_every,
+            ..
+        } = self.schedule;
+        let PartitionOptions {
+            tails, tail_alone, ..
+        } = self.partitions;
         let tick = self.cluster.tick;
         let pace = kind.pace();
 
         let mut faults = Vec::new();
         let mut rng = stream(self.seed, kind.name(), 0);
-        let mut at = if tails && kind != FaultKind::Tail { tail_alone } else { Duration::ZERO };
+        let mut at = if tails && kind != FaultKind::Tail {
+            tail_alone
+        } else {
+            Duration::ZERO
+        };
         for number in 1..=self.faults_max(kind) {
             at += wait(&mut rng, fault_every * pace.every);
             if kind == FaultKind::Tail && number == 1 && !tail_alone.is_zero() {
@@ -343,7 +373,11 @@ impl Options {
                 break;
             }
 
-            let lasts = if pace.lasts == 0 { Duration::ZERO } else { wait(&mut rng, fault_every * pace.lasts) };
+            let lasts = if pace.lasts == 0 {
+                Duration::ZERO
+            } else {
+                wait(&mut rng, fault_every * pace.lasts)
+            };
             let lasts = match kind {
                 FaultKind::Isolation => lasts + tick * 20,
                 FaultKind::Tail if number % 2 == 1 => lasts + tick * 70,
@@ -351,7 +385,12 @@ impl Options {
                 FaultKind::Outage => lasts + self.outage_min().unwrap_or_default(),
                 _ => lasts,
             };
-            faults.push(Fault { id: FaultId { kind, number }, at, lasts, seed: rng.random() });
+            faults.push(Fault {
+                id: FaultId { kind, number },
+                at,
+                lasts,
+                seed: rng.random(),
+            });
         }
         faults
     }
@@ -372,10 +411,14 @@ impl Options {
             FaultKind::Break => any(self.processes.breaks),
             FaultKind::Jump => any(!self.clocks.jump_max.is_zero()),
             FaultKind::Leap => up_to(3, self.has_leaps()),
-            FaultKind::LateCommand => any(self.operator.late_commands && self.cluster.is_replicated()),
+            FaultKind::LateCommand => {
+                any(self.operator.late_commands && self.cluster.is_replicated())
+            }
             FaultKind::Stall => any(!self.clocks.stall_max.is_zero()),
             // A router's workers have no disks, but they restart all the same.
-            FaultKind::Crash => any(self.processes.crashes && (self.disks.is_durable() || self.router().is_some())),
+            FaultKind::Crash => {
+                any(self.processes.crashes && (self.disks.is_durable() || self.router().is_some()))
+            }
             FaultKind::FileCrash => any(self.disks.file_crashes && self.disks.is_durable()),
             FaultKind::InstallCrash => any(self.disks.install_crashes && self.disks.is_durable()),
             FaultKind::FailedSync => any(self.disks.failures && self.disks.is_durable()),
@@ -391,9 +434,13 @@ impl Options {
             FaultKind::Backup => any(self.backs_up()),
             FaultKind::ArchiverDown => any(self.archives()),
             // Only a log spreads new addresses, and only clients with a session ask for them.
-            FaultKind::Move => any(self.network.moves && self.cluster.is_replicated() && self.clients.plain == 0),
+            FaultKind::Move => {
+                any(self.network.moves && self.cluster.is_replicated() && self.clients.plain == 0)
+            }
             FaultKind::NoMulticast => any(self.network.multicast_failures && !self.network.unicast),
-            FaultKind::Nat => any(self.network.nats && self.clients.with_sessions > 0 && self.router().is_none()),
+            FaultKind::Nat => {
+                any(self.network.nats && self.clients.with_sessions > 0 && self.router().is_none())
+            }
             FaultKind::AggCrash => any(self.aggregator.crashes && self.cluster.aggregators() > 0),
             FaultKind::AggPause => any(self.aggregator.pauses && self.cluster.aggregators() > 0),
             FaultKind::AggCut => any(self.aggregator.cuts && self.cluster.aggregators() > 0),
@@ -416,12 +463,15 @@ impl Options {
             FaultKind::WrongDate => any(self.clocks.wrong_dates),
             FaultKind::SnapshotStoreFull => any(self.disks.failures),
             FaultKind::BitRot => any(self.disks.failures && self.disks.is_durable()),
-            FaultKind::LateReplies => any(self.clients.few_rids.is_some() && self.router().is_none()),
+            FaultKind::LateReplies => {
+                any(self.clients.few_rids.is_some() && self.router().is_none())
+            }
             FaultKind::SlowStep => any(self.processes.slow_steps && self.cluster.is_replicated()),
             FaultKind::Outage => up_to(1, self.outage_min().is_some()),
-            FaultKind::Tail => {
-                up_to(2, self.partitions.tails && self.cluster.is_replicated() && self.cluster.nodes > 2)
-            }
+            FaultKind::Tail => up_to(
+                2,
+                self.partitions.tails && self.cluster.is_replicated() && self.cluster.nodes > 2,
+            ),
             FaultKind::PowerLoss => any(self.loses_power()),
             FaultKind::VoteRot => any(self.disks.vote_rot && self.disks.is_durable()),
             FaultKind::Squeeze => any(self.disks.storage.is_small && self.disks.is_durable()),
@@ -440,12 +490,20 @@ impl Options {
 
     /// Returns the number of clients without sessions. Behind a router, that is all clients.
     pub fn without_sessions(&self) -> usize {
-        self.clients.plain + if self.router().is_some() { self.clients.with_sessions } else { 0 }
+        self.clients.plain
+            + if self.router().is_some() {
+                self.clients.with_sessions
+            } else {
+                0
+            }
     }
 
     /// Returns the time that the services need for each request during the fault phase.
     pub fn time_of_service(&self) -> Duration {
-        let time_max = self.clients.bundles.and_then(|bundles| bundles.service_time_max);
+        let time_max = self
+            .clients
+            .bundles
+            .and_then(|bundles| bundles.service_time_max);
         self.service.time.min(time_max.unwrap_or(Duration::MAX))
     }
 
@@ -490,8 +548,11 @@ impl Options {
     /// has left.
     pub fn panics(&self) -> bool {
         // Without a disk, a node does not keep the snapshot that has repaired its state.
-        let may_lose_states =
-            if self.disks.is_durable() { self.disks.failures || self.disks.vote_rot } else { self.damages_state() };
+        let may_lose_states = if self.disks.is_durable() {
+            self.disks.failures || self.disks.vote_rot
+        } else {
+            self.damages_state()
+        };
         let keeps_states = !self.limits.has_short_log() && !may_lose_states;
         self.service.panics
             && self.service.schemas.is_none()
@@ -533,7 +594,10 @@ impl Options {
     /// after 120 ticks. The outage lasts long enough beyond that for short sessions to expire, if
     /// all time without a leader counted as log time.
     pub fn outage_min(&self) -> Option<Duration> {
-        let counted = self.partitions.outage.filter(|_| self.cluster.is_replicated() && self.cluster.nodes > 1)?;
+        let counted = self
+            .partitions
+            .outage
+            .filter(|_| self.cluster.is_replicated() && self.cluster.nodes > 1)?;
         Some(self.cluster.tick * 120 + counted + self.sessions.short_expiry().unwrap_or_default())
     }
 
@@ -559,16 +623,36 @@ impl Options {
     }
 
     fn describe_faults(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ScheduleOptions { fault_time, fault_every, .. } = self.schedule;
-        let PartitionOptions { splits, one_way, partial, .. } = self.partitions;
+        let ScheduleOptions {
+            fault_time,
+            fault_every,
+            ..
+        } = self.schedule;
+        let PartitionOptions {
+            splits,
+            one_way,
+            partial,
+            ..
+        } = self.partitions;
         let ProcessOptions { pauses, kills, .. } = self.processes;
-        let SecurityOptions { forgeries, keys, imposters, .. } = self.security;
-        let NetworkOptions { moves, multicast_failures, nats, .. } = self.network;
+        let SecurityOptions {
+            forgeries,
+            keys,
+            imposters,
+            ..
+        } = self.security;
+        let NetworkOptions {
+            moves,
+            multicast_failures,
+            nats,
+            ..
+        } = self.network;
         writeln!(
             f,
-            "faults     for {fault_time:?}, interval unit {fault_every:?}: partitions (splits {splits}, one-way \
-             {one_way}, partial {partial}), pauses {pauses}, at most {kills} kills, forgeries {forgeries}, keys \
-             {keys}, moves {moves}, multicast failures {multicast_failures}, NATs {nats}, invalid messages {}",
+            "faults     for {fault_time:?}, interval unit {fault_every:?}: partitions (splits \
+             {splits}, one-way {one_way}, partial {partial}), pauses {pauses}, at most {kills} \
+             kills, forgeries {forgeries}, keys {keys}, moves {moves}, multicast failures \
+             {multicast_failures}, NATs {nats}, invalid messages {}",
             percent(imposters)
         )
     }
@@ -587,13 +671,22 @@ impl Options {
             ("upgrades", self.upgrades()),
             ("downgrades", self.upgrades() && self.upgrade.downgrades),
             ("holds", self.upgrades() && self.upgrade.holds),
-            ("upgrade-at-once", self.upgrades() && self.upgrade.at_once && self.disks.is_durable()),
+            (
+                "upgrade-at-once",
+                self.upgrades() && self.upgrade.at_once && self.disks.is_durable(),
+            ),
             ("cluster-ids", self.names_cluster()),
             ("neighbour", self.cluster.neighbour && self.names_cluster()),
             ("seals", self.security.seals),
             ("replays", self.security.seals && self.security.replays),
-            ("protector-clocks", self.security.seals && self.security.protector_clocks),
-            ("key-reloads", self.security.seals && self.security.key_reloads),
+            (
+                "protector-clocks",
+                self.security.seals && self.security.protector_clocks,
+            ),
+            (
+                "key-reloads",
+                self.security.seals && self.security.key_reloads,
+            ),
             ("stragglers", self.network.stragglers),
             ("loopback", self.network.loopback),
             ("slow-services", self.service.slowdowns),
@@ -621,9 +714,15 @@ impl Options {
             ("vote-rot", self.disks.vote_rot && self.disks.is_durable()),
             ("intruder", self.security.intruder),
             ("anonymous", self.sessions.anonymous),
-            ("abandons", self.sessions.abandons && self.sessions.closes > 0.0),
+            (
+                "abandons",
+                self.sessions.abandons && self.sessions.closes > 0.0,
+            ),
         ];
-        features.into_iter().filter_map(|(name, is_drawn)| is_drawn.then_some(name)).collect()
+        features
+            .into_iter()
+            .filter_map(|(name, is_drawn)| is_drawn.then_some(name))
+            .collect()
     }
 
     fn describe_schedule(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -632,7 +731,15 @@ impl Options {
             return writeln!(f, "schedule   {} faults", faults.len());
         }
         let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
-        writeln!(f, "schedule   {}", if faults.is_empty() { "nothing".to_owned() } else { faults.join(", ") })
+        writeln!(
+            f,
+            "schedule   {}",
+            if faults.is_empty() {
+                "nothing".to_owned()
+            } else {
+                faults.join(", ")
+            }
+        )
     }
 }
 
@@ -681,7 +788,12 @@ mod tests {
         for seed in 0..200 {
             let options = Options::draw(seed);
             let entries_max = options.world().node.limits.retention.entries_max;
-            assert!(options.to_string().contains(&format!("log {entries_max} entries")), "seed {seed}");
+            assert!(
+                options
+                    .to_string()
+                    .contains(&format!("log {entries_max} entries")),
+                "seed {seed}"
+            );
         }
     }
 
@@ -691,9 +803,14 @@ mod tests {
             let options = Options::draw(seed);
             assert!((1..=9).contains(&options.cluster.nodes));
             assert!(
-                options.cluster.mode != Mode::Unreplicated || options.cluster.nodes == 1 || options.router().is_some()
+                options.cluster.mode != Mode::Unreplicated
+                    || options.cluster.nodes == 1
+                    || options.router().is_some()
             );
-            assert!(options.processes.kills * 2 < options.cluster.nodes, "a majority of the nodes must survive");
+            assert!(
+                options.processes.kills * 2 < options.cluster.nodes,
+                "a majority of the nodes must survive"
+            );
             assert!(!options.disks.is_durable() || options.cluster.mode != Mode::Unreplicated);
         }
     }
@@ -701,7 +818,9 @@ mod tests {
     #[test]
     fn most_variations_inherit_an_option() {
         let tick = |seed| Options::draw(seed).cluster.tick;
-        let inherited = (0..100).filter(|number| tick(variation(7, *number)) == tick(7)).count();
+        let inherited = (0..100)
+            .filter(|number| tick(variation(7, *number)) == tick(7))
+            .count();
         assert!((75..100).contains(&inherited), "{inherited}");
     }
 
@@ -719,8 +838,13 @@ mod tests {
         let mut shorter = options;
         shorter.processes.pauses = false;
         shorter.schedule.fault_time /= 2;
-        let half = |fault: &&Fault| fault.id.kind != FaultKind::Pause && fault.at < shorter.schedule.fault_time;
-        assert_eq!(shorter.faults(), all.iter().filter(half).copied().collect::<Vec<_>>());
+        let half = |fault: &&Fault| {
+            fault.id.kind != FaultKind::Pause && fault.at < shorter.schedule.fault_time
+        };
+        assert_eq!(
+            shorter.faults(),
+            all.iter().filter(half).copied().collect::<Vec<_>>()
+        );
     }
 
     #[test]
@@ -728,13 +852,25 @@ mod tests {
         for fault in options_with_faults().faults() {
             assert_eq!(fault.id.to_string().parse(), Ok(fault.id));
         }
-        for wrong in ["", "pause", "pause0", "3", "snow3", "pause-1", "pause99999999999"] {
+        for wrong in [
+            "",
+            "pause",
+            "pause0",
+            "3",
+            "snow3",
+            "pause-1",
+            "pause99999999999",
+        ] {
             assert!(wrong.parse::<FaultId>().is_err(), "{wrong}");
         }
     }
 
     fn options_with_faults() -> Options {
-        let has_all = |Options { partitions, processes, .. }: &Options| {
+        let has_all = |Options {
+                           partitions,
+                           processes,
+                           ..
+                       }: &Options| {
             partitions.splits && partitions.partial && processes.pauses && processes.kills > 0
         };
         (0..)

@@ -39,21 +39,37 @@ pub struct NetworkOptions {
 impl NetworkOptions {
     pub(super) fn draw(draw: Draw, nodes: u16) -> Self {
         let lossy_receivers = draw.chance("lossy receivers", 0.3);
-        let loss_of = |id: u16| if lossy_receivers { draw.share_of("receiver loss", id.into(), 0.5) } else { 0.0 };
+        let loss_of = |id: u16| {
+            if lossy_receivers {
+                draw.share_of("receiver loss", id.into(), 0.5)
+            } else {
+                0.0
+            }
+        };
         Self {
             links: links(draw),
             unicast: draw.chance("unicast", 0.3),
             // Rare, because a node ignores its own multicast, and each datagram still costs a step.
             loopback: draw.chance("loopback", 0.2),
-            turn: draw.chance("batches", 0.4).then(|| draw.micros("turn", 20..=500)),
+            turn: draw
+                .chance("batches", 0.4)
+                .then(|| draw.micros("turn", 20..=500)),
             receiver_loss: (1..=nodes).map(loss_of).collect(),
-            slow: draw
-                .chance("slow", 0.2)
-                .then(|| (draw.range("slow node", 1..=nodes), draw.micros("slowness", 10..=500))),
-            distant: draw
-                .chance("distant", 0.1)
-                .then(|| (draw.range("distant node", 1..=nodes), draw.micros("distance", 1_000..=30_000))),
-            deaf: draw.chance("deaf", 0.2).then(|| draw.range("deaf node", 1..=nodes)),
+            slow: draw.chance("slow", 0.2).then(|| {
+                (
+                    draw.range("slow node", 1..=nodes),
+                    draw.micros("slowness", 10..=500),
+                )
+            }),
+            distant: draw.chance("distant", 0.1).then(|| {
+                (
+                    draw.range("distant node", 1..=nodes),
+                    draw.micros("distance", 1_000..=30_000),
+                )
+            }),
+            deaf: draw
+                .chance("deaf", 0.2)
+                .then(|| draw.range("deaf node", 1..=nodes)),
             stragglers: draw.chance("stragglers", 0.35),
             moves: draw.chance("moves", 0.2),
             multicast_failures: draw.chance("multicast failures", 0.15),
@@ -81,10 +97,18 @@ impl NetworkOptions {
     }
 
     pub(super) fn describe(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let copies = if self.unicast { "; one copy per receiver" } else { "" };
+        let copies = if self.unicast {
+            "; one copy per receiver"
+        } else {
+            ""
+        };
         writeln!(f, "network    {}{copies}", self.links)?;
 
-        let receivers: Vec<String> = self.receiver_loss.iter().map(|share| percent(*share)).collect();
+        let receivers: Vec<String> = self
+            .receiver_loss
+            .iter()
+            .map(|share| percent(*share))
+            .collect();
         writeln!(
             f,
             "receivers  additional loss {}; slow: {:?}; distant: {:?}; deaf to clients: {:?}",
@@ -133,7 +157,14 @@ fn latency(draw: Draw) -> Latency {
         0 => Latency::Constant(min),
         1..6 => Latency::jittered(min, draw.micros("jitter", 0..=50)),
         6 | 7 => Latency::jittered(min, draw.micros("jitter", 50..=5_000)),
-        8 => Latency::LogNormal { median: min, sigma: draw.range("sigma", 0.2..1.5), max: Duration::from_millis(50) },
-        _ => Latency::HeavyTail { min, max: draw.micros("tail", 1_000..=50_000) },
+        8 => Latency::LogNormal {
+            median: min,
+            sigma: draw.range("sigma", 0.2..1.5),
+            max: Duration::from_millis(50),
+        },
+        _ => Latency::HeavyTail {
+            min,
+            max: draw.micros("tail", 1_000..=50_000),
+        },
     }
 }

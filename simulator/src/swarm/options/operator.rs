@@ -63,7 +63,8 @@ impl OperatorOptions {
     pub(super) fn describe(&self, f: &mut fmt::Formatter<'_>, spares: u16) -> fmt::Result {
         writeln!(
             f,
-            "members    {spares} spare hosts; joins {}, leaves {}, replacements {}, leader transfers {}",
+            "members    {spares} spare hosts; joins {}, leaves {}, replacements {}, leader \
+             transfers {}",
             self.joins, self.leaves, self.replaces, self.transfers
         )
     }

@@ -37,14 +37,23 @@ pub struct PartitionOptions {
 
 impl PartitionOptions {
     pub(super) fn draw(draw: Draw, limits: &LimitOptions, sessions: &SessionOptions) -> Self {
-        let has_outage = draw.chance("outage", if sessions.short_expiry().is_some() { 0.2 } else { 0.03 });
+        let has_outage = draw.chance(
+            "outage",
+            if sessions.short_expiry().is_some() {
+                0.2
+            } else {
+                0.03
+            },
+        );
         Self {
             splits: draw.chance("splits", 0.3),
             one_way: draw.chance("one-way", 0.3),
             partial: draw.chance("partial", 0.3),
             isolations: draw.chance("isolations", 0.35),
             laggards: limits.has_short_log() && draw.chance("laggards", 0.4),
-            outage: has_outage.then(|| Duration::from_millis(*draw.pick("leaderless time", &[10, 10, 10, 1_000]))),
+            outage: has_outage.then(|| {
+                Duration::from_millis(*draw.pick("leaderless time", &[10, 10, 10, 1_000]))
+            }),
             tails: draw.chance("tails", 0.25),
             tail_alone: Duration::ZERO,
         }

@@ -34,7 +34,12 @@ pub struct ProcessOptions {
 }
 
 impl ProcessOptions {
-    pub(super) fn draw(draw: Draw, cluster: &ClusterOptions, limits: &LimitOptions, disks: &DiskOptions) -> Self {
+    pub(super) fn draw(
+        draw: Draw,
+        cluster: &ClusterOptions,
+        limits: &LimitOptions,
+        disks: &DiskOptions,
+    ) -> Self {
         let kills = if is_routed(draw) {
             cluster.minority()
         } else if draw.chance("may kill", 0.5) {
@@ -48,7 +53,10 @@ impl ProcessOptions {
             crashes: draw.chance("crashes", 0.7),
             pauses: draw.chance("pauses", 0.4),
             slow_steps: draw.chance("slow steps", if needs_snapshots { 0.5 } else { 0.1 }),
-            ends: ExitDetectionConfig { late: draw.share("late ends", 1.0), never: draw.share("unknown ends", 1.0) },
+            ends: ExitDetectionConfig {
+                late: draw.share("late ends", 1.0),
+                never: draw.share("unknown ends", 1.0),
+            },
             breaks: draw.chance("breaks", 0.3),
             late_starts: draw.chance("late starts", 0.15),
             launch_crashes: draw.share("launch crashes", 0.3),
@@ -65,8 +73,16 @@ impl ProcessOptions {
         config.ends = self.ends;
         if self.late_starts && cluster.is_replicated() {
             // An initial member in memory mode that dies during its start is lost to its group.
-            let crashes = if disks.is_durable() { self.launch_crashes } else { 0.0 };
-            config.launch = Launch { delay_max: fault_time / 4, crashes, ..Launch::default() };
+            let crashes = if disks.is_durable() {
+                self.launch_crashes
+            } else {
+                0.0
+            };
+            config.launch = Launch {
+                delay_max: fault_time / 4,
+                crashes,
+                ..Launch::default()
+            };
         }
     }
 

@@ -19,7 +19,11 @@ impl Draw {
     }
 
     /// Draws a value of a range.
-    pub fn range<T: rand::distr::uniform::SampleUniform, R: SampleRange<T>>(self, name: &str, range: R) -> T {
+    pub fn range<T: rand::distr::uniform::SampleUniform, R: SampleRange<T>>(
+        self,
+        name: &str,
+        range: R,
+    ) -> T {
         stream(seed_for(self.0, name), name, 0).random_range(range)
     }
 
@@ -45,7 +49,11 @@ impl Draw {
 
     pub(super) fn share_of(self, name: &str, number: u64, most: f64) -> f64 {
         let mut rng = stream(seed_for(self.0, name), name, number);
-        if rng.random_bool(0.5) { rng.random_range(0.0..most) } else { 0.0 }
+        if rng.random_bool(0.5) {
+            rng.random_range(0.0..most)
+        } else {
+            0.0
+        }
     }
 }
 

@@ -35,7 +35,11 @@ impl ScheduleOptions {
             fault_time: draw.micros("fault time", 100_000..=2_000_000),
             fault_every: draw.micros("fault every", 5_000..=150_000),
             only: None,
-            lasting: if has_lasting_fault(draw) { *draw.pick("lasting fault", &LASTING) } else { None },
+            lasting: if has_lasting_fault(draw) {
+                *draw.pick("lasting fault", &LASTING)
+            } else {
+                None
+            },
         }
     }
 
@@ -77,7 +81,11 @@ pub struct Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {:.1} ms", self.id, self.at.as_secs_f64() * 1e3)?;
-        if self.lasts > Duration::ZERO { write!(f, " for {:.1} ms", self.lasts.as_secs_f64() * 1e3) } else { Ok(()) }
+        if self.lasts > Duration::ZERO {
+            write!(f, " for {:.1} ms", self.lasts.as_secs_f64() * 1e3)
+        } else {
+            Ok(())
+        }
     }
 }
 

@@ -38,7 +38,11 @@ impl SecurityOptions {
             keys: draw.chance("keys", 0.3),
             seals: draw.chance("seals", 0.15),
             forgeries: draw.chance("forgeries", if may_have_frontend { 0.7 } else { 0.2 }),
-            imposters: if draw.chance("imposters", 0.4) { 0.03 } else { 0.0 },
+            imposters: if draw.chance("imposters", 0.4) {
+                0.03
+            } else {
+                0.0
+            },
             intruder: draw.chance("intruder", 0.15),
             replays: draw.chance("replays", 0.8),
             protector_clocks: draw.chance("guard clocks", 0.7),

@@ -35,7 +35,11 @@ impl ServiceOptions {
             schemas: None,
             tables: Tables::draw(draw),
             large_states: draw.chance("large states", 0.4),
-            time: if draw.chance("busy", 0.1) { draw.micros("service time", 100..=3_000) } else { Duration::ZERO },
+            time: if draw.chance("busy", 0.1) {
+                draw.micros("service time", 100..=3_000)
+            } else {
+                Duration::ZERO
+            },
             slowdowns: draw.chance("slow services", 0.25),
             panics: draw.chance("panics", 0.45),
             damaged_state: draw.chance("damaged state", 0.35),

@@ -42,16 +42,31 @@ impl SessionOptions {
     pub(super) fn draw(draw: Draw, clients: &ClientOptions) -> Self {
         let are_short = draw.chance("short sessions", 0.2);
         Self {
-            expiry: if are_short { draw.micros("expiry", 20_000..=300_000) } else { LONG },
+            expiry: if are_short {
+                draw.micros("expiry", 20_000..=300_000)
+            } else {
+                LONG
+            },
             // With fewer sessions than clients, the clients would evict each other's sessions for
             // ever.
-            count_max: if draw.chance("few sessions", 0.1) { clients.count() } else { 65_536 },
-            reply_cache_bytes_max: *draw.pick("reply cache", &[300, 3_000, 64 << 20, 64 << 20, 64 << 20]),
+            count_max: if draw.chance("few sessions", 0.1) {
+                clients.count()
+            } else {
+                65_536
+            },
+            reply_cache_bytes_max: *draw
+                .pick("reply cache", &[300, 3_000, 64 << 20, 64 << 20, 64 << 20]),
             seq_window: *draw.pick("seq window", &[1, 2, 5, 1024, 1024, 1024]),
-            own_expiry: draw.chance("keep-alives", 0.2).then(|| draw.micros("own expiry", 100_000..=300_000)),
+            own_expiry: draw
+                .chance("keep-alives", 0.2)
+                .then(|| draw.micros("own expiry", 100_000..=300_000)),
             anonymous: draw.chance("anonymous", 0.05),
             rests: if are_short { 0.02 } else { 0.0 },
-            closes: if draw.chance("closes", 0.2) { 0.05 } else { 0.0 },
+            closes: if draw.chance("closes", 0.2) {
+                0.05
+            } else {
+                0.0
+            },
             abandons: draw.chance("abandons", 0.3),
         }
     }
@@ -70,7 +85,11 @@ impl SessionOptions {
 
         config.client.seq_window = self.seq_window;
         config.client.session_expiry = self.own_expiry;
-        config.client.acts_for = if self.anonymous { ActsFor::Anyone } else { ActsFor::Itself };
+        config.client.acts_for = if self.anonymous {
+            ActsFor::Anyone
+        } else {
+            ActsFor::Itself
+        };
     }
 
     pub(super) fn describe(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

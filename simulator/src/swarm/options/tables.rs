@@ -39,6 +39,10 @@ impl Tables {
 
 impl fmt::Display for Tables {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a checkpoint after {} entries or {} bytes", self.after_entries, self.after_bytes)
+        write!(
+            f,
+            "a checkpoint after {} entries or {} bytes",
+            self.after_entries, self.after_bytes
+        )
     }
 }

@@ -26,10 +26,18 @@ pub(super) fn shrink(config: &mut WorldConfig, draw: Draw, fault_time: Duration)
         ("few direct reads", &mut limits.direct_reads_max, 4),
         ("few session updates", &mut limits.session_updates_max, 3),
         ("few deferred pieces", &mut limits.deferred_pieces_max, 2),
-        ("few snapshot reads", &mut limits.snapshots.reads_in_flight_max, 2),
+        (
+            "few snapshot reads",
+            &mut limits.snapshots.reads_in_flight_max,
+            2,
+        ),
         // A follower takes only Appends whose bodies may all be missing.
         ("few missing bodies", &mut limits.fetch.wanted_max, 64),
-        ("few indexed requests", &mut limits.retention.requests_min, indexed),
+        (
+            "few indexed requests",
+            &mut limits.retention.requests_min,
+            indexed,
+        ),
     ] {
         if is_small(name) {
             *limit = small;
@@ -45,12 +53,20 @@ pub(super) fn shrink(config: &mut WorldConfig, draw: Draw, fault_time: Duration)
         config.salt_packets_max = Some(500);
     }
     if is_small("small feedback windows") {
-        config.gateway.iter_mut().for_each(|gateway| gateway.feedback_window = 64);
-        config.router.iter_mut().for_each(|router| router.feedback_window = 64);
+        config
+            .gateway
+            .iter_mut()
+            .for_each(|gateway| gateway.feedback_window = 64);
+        config
+            .router
+            .iter_mut()
+            .for_each(|router| router.feedback_window = 64);
     }
     if is_small("counters before their wrap") {
-        config.client.updates_after = Session::UPDATE_NUMBER_MAX - draw.range("updates before the wrap", 0..8);
+        config.client.updates_after =
+            Session::UPDATE_NUMBER_MAX - draw.range("updates before the wrap", 0..8);
         config.rounds_after = Some(LAST_ROUND - draw.range("rounds before the wrap", 0..3));
-        (config.clocks.start_min, config.clocks.start_max) = (TIMING_WRAPS_AT - fault_time, TIMING_WRAPS_AT);
+        (config.clocks.start_min, config.clocks.start_max) =
+            (TIMING_WRAPS_AT - fault_time, TIMING_WRAPS_AT);
     }
 }

@@ -39,7 +39,14 @@ impl WorkloadOptions {
         Self {
             operations: draw.range("operations", 20..=200),
             // A lone read goes through the log, so direct reads need several operations in flight.
-            pipeline: *draw.pick("pipeline", if clients.direct_reads { &[2, 2, 4, 4, 16] } else { &[1, 1, 2, 4, 16] }),
+            pipeline: *draw.pick(
+                "pipeline",
+                if clients.direct_reads {
+                    &[2, 2, 4, 4, 16]
+                } else {
+                    &[1, 1, 2, 4, 16]
+                },
+            ),
             think: draw.micros("think", 0..=5_000),
             registers: draw.range("registers", 1..=5),
             mix: [
@@ -53,7 +60,11 @@ impl WorkloadOptions {
             long_replies: draw.share("long replies", 0.2),
             wrong_kinds: draw.share("wrong kinds", 0.3),
             cancels: draw.share("cancels", 0.1),
-            reminders: if draw.chance("reminders", 0.3) { 0.3 } else { 0.0 },
+            reminders: if draw.chance("reminders", 0.3) {
+                0.3
+            } else {
+                0.0
+            },
         }
     }
 
@@ -64,18 +75,40 @@ impl WorkloadOptions {
         clients: &ClientOptions,
         sessions: &SessionOptions,
     ) -> fmt::Result {
-        let ClientOptions { with_sessions, plain, policy, .. } = clients;
-        let SessionOptions { seq_window, rests, .. } = *sessions;
-        let Self { operations, pipeline, think, registers, mix, .. } = self;
-        let Self { cancels, large, oversized, long_replies, wrong_kinds, .. } = *self;
+        let ClientOptions {
+            with_sessions,
+            plain,
+            policy,
+            ..
+        } = clients;
+        let SessionOptions {
+            seq_window, rests, ..
+        } = *sessions;
+        let Self {
+            operations,
+            pipeline,
+            think,
+            registers,
+            mix,
+            ..
+        } = self;
+        let Self {
+            cancels,
+            large,
+            oversized,
+            long_replies,
+            wrong_kinds,
+            ..
+        } = *self;
         let [cancels, large, oversized, long_replies, wrong_kinds, rests] =
             [cancels, large, oversized, long_replies, wrong_kinds, rests].map(percent);
         write!(
             f,
-            "workload   {with_sessions} clients with sessions, {plain} without, {operations} operations each \
-             ({pipeline} in flight, mean pause {think:?}), {registers} registers, get:set:cas:add {mix:?}, cancelled \
-             {cancels}, large requests {large}, oversized requests {oversized}, long replies {long_replies}, wrong \
-             kinds {wrong_kinds}, policy {policy:?}, window of {seq_window} seqs, rests until expiry {rests}"
+            "workload   {with_sessions} clients with sessions, {plain} without, {operations} \
+             operations each ({pipeline} in flight, mean pause {think:?}), {registers} registers, \
+             get:set:cas:add {mix:?}, cancelled {cancels}, large requests {large}, oversized \
+             requests {oversized}, long replies {long_replies}, wrong kinds {wrong_kinds}, policy \
+             {policy:?}, window of {seq_window} seqs, rests until expiry {rests}"
         )
     }
 }

@@ -79,9 +79,20 @@ pub struct Meter {
 impl Meter {
     /// Begins to measure the traffic of a world.
     pub fn start(world: &World) -> Self {
-        let (sent, traffic) = (world.network().sent(), world.network().traffic().clone());
-        let (last, messages, probes) = (last_index(world), messages(world), probes(world).collect());
-        Self { since: world.now(), sent, traffic, last, messages, probes, by_forward_ids: Vec::new() }
+        let sent = world.network().sent();
+        let traffic = world.network().traffic().clone();
+        let last = last_index(world);
+        let messages = messages(world);
+        let probes = probes(world).collect();
+        Self {
+            since: world.now(),
+            sent,
+            traffic,
+            last,
+            messages,
+            probes,
+            by_forward_ids: Vec::new(),
+        }
     }
 
     /// Extends the budget for an operation that must be ordered in the log, but that its client
@@ -93,7 +104,10 @@ impl Meter {
     /// Returns what all processes have sent since the start.
     pub(super) fn sent(&self, world: &World) -> Sent {
         let now = world.network().sent();
-        Sent { datagrams: now.datagrams - self.sent.datagrams, bytes: now.bytes - self.sent.bytes }
+        Sent {
+            datagrams: now.datagrams - self.sent.datagrams,
+            bytes: now.bytes - self.sent.bytes,
+        }
     }
 
     /// Checks the traffic since the start, during which clients have executed these `operations`.
@@ -102,12 +116,27 @@ impl Meter {
     ///
     /// # Errors
     /// The processes have sent more datagrams or more bytes than the budget allows.
-    pub fn check(&self, world: &World, what: &str, operations: &[Lengths], is_impaired: bool) -> checkers::Result {
+    pub fn check(
+        &self,
+        world: &World,
+        what: &str,
+        operations: &[Lengths],
+        is_impaired: bool,
+    ) -> checkers::Result {
         // A client without operations must not probe.
-        let probing = if operations.is_empty() { 0 } else { self.probing_clients(world) };
+        let probing = if operations.is_empty() {
+            0
+        } else {
+            self.probing_clients(world)
+        };
         let prices = Prices::of(world, is_impaired, probing);
-        let mut work = operations.iter().fold(Cost::default(), |sum, lengths| sum + prices.operation(*lengths));
-        work = self.by_forward_ids.iter().fold(work, |sum, lengths| sum + prices.forward_ids(*lengths));
+        let mut work = operations.iter().fold(Cost::default(), |sum, lengths| {
+            sum + prices.operation(*lengths)
+        });
+        work = self
+            .by_forward_ids
+            .iter()
+            .fold(work, |sum, lengths| sum + prices.forward_ids(*lengths));
         if prices.mode == Mode::Unreplicated || prices.members <= 1.0 {
             // Without followers, the price of an entry does not cover the request for a session.
             let others = last_index(world).saturating_sub(self.last + operations.len() as u64);
@@ -122,14 +151,28 @@ impl Meter {
     ///
     /// # Errors
     /// The processes have sent more datagrams or more bytes than the budget allows.
-    pub fn check_transfer(&self, world: &World, what: &str, count: usize, len: usize) -> checkers::Result {
+    pub fn check_transfer(
+        &self,
+        world: &World,
+        what: &str,
+        count: usize,
+        len: usize,
+    ) -> checkers::Result {
         let prices = Prices::of(world, true, self.probing_clients(world));
-        self.compare(world, what, (prices.message(len) + prices.message(0) * 3.0) * count as f64, &prices)
+        self.compare(
+            world,
+            what,
+            (prices.message(len) + prices.message(0) * 3.0) * count as f64,
+            &prices,
+        )
     }
 
     /// Returns the number of clients that have sent a probe since the start.
     fn probing_clients(&self, world: &World) -> usize {
-        probes(world).zip(&self.probes).filter(|(now, before)| now > *before).count()
+        probes(world)
+            .zip(&self.probes)
+            .filter(|(now, before)| now > *before)
+            .count()
     }
 
     /// Returns the number of datagrams of each kind since the start. A multicast counts once for
@@ -140,24 +183,35 @@ impl Meter {
     }
 
     fn compare(&self, world: &World, what: &str, work: Cost, prices: &Prices) -> checkers::Result {
-        let (time, sent) = (world.now().since(self.since), self.sent(world));
+        let time = world.now().since(self.since);
+        let sent = self.sent(world);
         let entries = last_index(world).saturating_sub(self.last);
         let messages = messages(world).saturating_sub(self.messages);
         // Most measurements see few of the possible hashes. Their price must not hide other
         // traffic.
-        let (_, hashes) = self.kinds(world).find(|(kind, _)| *kind == "state_hash").expect("`Traffic` has this kind");
+        let (_, hashes) = self
+            .kinds(world)
+            .find(|(kind, _)| *kind == "state_hash")
+            .expect("`Traffic` has this kind");
         let hashes = prices.message(0) * prices.hashes_max(time, entries).min(hashes as f64);
         let log = prices.entry() * entries as f64 + hashes;
-        let budget = (prices.idle(time) + prices.probes(time) + log + prices.event() * messages as f64 + work) * SLACK;
+        let budget = (prices.idle(time)
+            + prices.probes(time)
+            + log
+            + prices.event() * messages as f64
+            + work)
+            * SLACK;
         if sent.datagrams as f64 <= budget.datagrams && sent.bytes as f64 <= budget.bytes {
             return Ok(());
         }
         let kinds = self.kinds(world).filter(|(_, count)| *count > 0);
-        let kinds: Vec<String> = kinds.map(|(kind, count)| format!("{count} {kind}")).collect();
+        let kinds: Vec<String> = kinds
+            .map(|(kind, count)| format!("{count} {kind}"))
+            .collect();
         Err(Violation::TooMuchTraffic {
             what: format!(
-                "{what} sends {} datagrams with {} bytes in {time:?} and for {entries} entries, but needs at most \
-                 {:.0} with {:.0} bytes; the receivers get {}",
+                "{what} sends {} datagrams with {} bytes in {time:?} and for {entries} entries, \
+                 but needs at most {:.0} with {:.0} bytes; the receivers get {}",
                 sent.datagrams,
                 sent.bytes,
                 budget.datagrams,
@@ -171,17 +225,26 @@ impl Meter {
 /// Returns the highest index in the log of any running node.
 fn last_index(world: &World) -> LogIndex {
     let nodes = (1..=world.hosts()).filter_map(|id| world.node(id));
-    nodes.map(|node| node.consensus().log().last().max(node.applied())).max().unwrap_or(0)
+    nodes
+        .map(|node| node.consensus().log().last().max(node.applied()))
+        .max()
+        .unwrap_or(0)
 }
 
 /// Returns the number of messages that the services of the running nodes have sent to clients.
 fn messages(world: &World) -> u64 {
-    (1..=world.hosts()).filter_map(|id| world.applier(id)).map(|applier| applier.counters().messages_sent).sum()
+    (1..=world.hosts())
+        .filter_map(|id| world.applier(id))
+        .map(|applier| applier.counters().messages_sent)
+        .sum()
 }
 
 /// Returns the number of probes that each client has sent.
 fn probes(world: &World) -> impl Iterator<Item = u64> {
-    world.clients().iter().map(|client| client.counters().probes_sent)
+    world
+        .clients()
+        .iter()
+        .map(|client| client.counters().probes_sent)
 }
 
 /// Returns how often a timer with the interval `every` can fire within `time`. Clocks are up to a
@@ -201,7 +264,10 @@ impl Add for Cost {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self { datagrams: self.datagrams + other.datagrams, bytes: self.bytes + other.bytes }
+        Self {
+            datagrams: self.datagrams + other.datagrams,
+            bytes: self.bytes + other.bytes,
+        }
     }
 }
 
@@ -209,7 +275,10 @@ impl Mul<f64> for Cost {
     type Output = Self;
 
     fn mul(self, factor: f64) -> Self {
-        Self { datagrams: self.datagrams * factor, bytes: self.bytes * factor }
+        Self {
+            datagrams: self.datagrams * factor,
+            bytes: self.bytes * factor,
+        }
     }
 }
 
@@ -246,22 +315,46 @@ struct Prices {
 
 impl Prices {
     fn of(world: &World, is_impaired: bool, probing: usize) -> Self {
-        let (config, running) = (world.config(), world.running());
+        let config = world.config();
+        let running = world.running();
         let count = |is_counted: bool| f64::from(u8::from(is_counted));
-        let lives = |member| running.iter().any(|id| world.host(*id).member() == Some(member));
-        let members = world.nodes().members().map(|members| members.members.keys().copied());
-        let (all, living) =
-            members.map_or((running.len(), 0), |all| (all.len(), all.filter(|member| lives(*member)).count()));
-        let (members, living, running) = (all as f64, living as f64, running.len() as f64);
+        let lives = |member| {
+            running
+                .iter()
+                .any(|id| world.host(*id).member() == Some(member))
+        };
+        let members = world
+            .nodes()
+            .members()
+            .map(|members| members.members.keys().copied());
+        let (all, living) = members.map_or((running.len(), 0), |all| {
+            (all.len(), all.filter(|member| lives(*member)).count())
+        });
+        let members = all as f64;
+        let living = living as f64;
+        let running = running.len() as f64;
         // A leader sends copies to each follower that does not answer its multicast
         // (docs/internals/protocol/networks.md#networks-without-multicast).
-        let copies = if is_impaired { members - 1.0 } else { members - living };
+        let copies = if is_impaired {
+            members - 1.0
+        } else {
+            members - living
+        };
         let frontends = count(config.gateway.is_some() || config.router.is_some());
         // A client adds copies until each node has answered its probe, if it is remote or has lost
         // requests before. An idle client sends no probe, so its doubt outlasts the faults.
-        let has_doubt = probing > 0 || world.clients().iter().any(|client| !client.core().unreached().is_empty());
-        let has_copies = config.unicast || config.client.remote || has_doubt || is_impaired || living < members;
-        let receivers = if config.router.is_some() { 0.0 } else { f64::from(config.hosts()) };
+        let has_doubt = probing > 0
+            || world
+                .clients()
+                .iter()
+                .any(|client| !client.core().unreached().is_empty());
+        let has_copies =
+            config.unicast || config.client.remote || has_doubt || is_impaired || living < members;
+        let receivers = if config.router.is_some() {
+            0.0
+        } else {
+            f64::from(config.hosts())
+        };
         Self {
             mode: config.node.mode,
             timing: config.node.timing,
@@ -270,7 +363,12 @@ impl Prices {
             members,
             running,
             strays: running - living + 2.0 * count(is_impaired),
-            to_group: copies + if config.unicast { members - 1.0 + count(config.aggregators > 0) } else { 1.0 },
+            to_group: copies
+                + if config.unicast {
+                    members - 1.0 + count(config.aggregators > 0)
+                } else {
+                    1.0
+                },
             to_nodes: frontends + 1.0 + if has_copies { receivers } else { 0.0 },
             frontends,
             answers: 1.0 + count(has_copies && config.gateway.is_some()),
@@ -283,7 +381,10 @@ impl Prices {
     /// Returns the traffic of one message with `len` bytes of entries and bodies.
     fn message(&self, len: usize) -> Cost {
         let datagrams = len.div_ceil(self.packet_max - SHORT_LEN).max(1);
-        Cost { datagrams: datagrams as f64, bytes: (len + datagrams * (SHORT_LEN + self.seal_len)) as f64 }
+        Cost {
+            datagrams: datagrams as f64,
+            bytes: (len + datagrams * (SHORT_LEN + self.seal_len)) as f64,
+        }
     }
 
     /// Returns the traffic of one message that lists all members.
@@ -318,7 +419,11 @@ impl Prices {
         self.round(0) * times(self.timing.tick * Timing::HEARTBEAT_TICKS as u32)
             + announcements * self.running * times(ANNOUNCED_EVERY)
             + questions * self.strays * has_log
-            + self.update() * self.clients * self.own_expiry.map_or(0.0, |expiry| times(expiry / KEEP_ALIVES))
+            + self.update()
+                * self.clients
+                * self
+                    .own_expiry
+                    .map_or(0.0, |expiry| times(expiry / KEEP_ALIVES))
     }
 
     /// Returns the traffic of the clients' path probes within `time`. A client probes the group and
@@ -355,10 +460,15 @@ impl Prices {
     /// or router.
     fn operation(&self, (request, reply): Lengths) -> Cost {
         // In mode `raft` the body travels with its entry.
-        let replicas = if self.mode == Mode::Raft { self.members - 1.0 } else { 0.0 };
+        let replicas = if self.mode == Mode::Raft {
+            self.members - 1.0
+        } else {
+            0.0
+        };
         // A client pulls a long reply, and a direct read asks the leader for its place.
         let questions = self.message(0) * (self.message(reply).datagrams + 1.0 + self.frontends);
-        self.message(request) * (self.to_nodes + replicas) + (self.message(reply) + questions) * self.answers
+        self.message(request) * (self.to_nodes + replicas)
+            + (self.message(reply) + questions) * self.answers
     }
 
     /// Returns the extra traffic of an operation whose request only one node has received

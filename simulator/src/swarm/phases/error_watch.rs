@@ -23,7 +23,10 @@ pub struct ErrorWatch {
 impl ErrorWatch {
     /// Creates the watch for a run with these options.
     pub(super) fn of(options: &Options) -> Self {
-        Self { expects_divergence: options.damages_state(), ..Self::default() }
+        Self {
+            expects_divergence: options.damages_state(),
+            ..Self::default()
+        }
     }
 
     /// Runs `f` and watches what this thread logs. Other subscribers do not receive these events.
@@ -33,7 +36,10 @@ impl ErrorWatch {
 
     /// Returns the first error, with its message and fields.
     pub fn first(&self) -> Option<String> {
-        self.first.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.first
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 }
 
@@ -102,6 +108,11 @@ mod tests {
         assert_eq!(result, 8);
         tracing::error!("outside the watched call");
         let first = watch.first().unwrap();
-        assert!(first.contains("first failure") && first.contains("index=7") && !first.contains("second"), "{first}");
+        assert!(
+            first.contains("first failure")
+                && first.contains("index=7")
+                && !first.contains("second"),
+            "{first}"
+        );
     }
 }

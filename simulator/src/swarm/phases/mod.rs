@@ -79,29 +79,45 @@ pub(crate) fn run_plan(
     let (options, plan) = &reconcile(options, plan);
     // Without a log, each process executes requests of its own.
     let logs = Logs::new(options.cluster.mode != Mode::Unreplicated);
-    let (mut slot, mut workload) = (None, None);
+    let mut slot = None;
+    let mut workload = None;
     let watch = ErrorWatch::of(options);
     let verdict = panics::catch(|| {
         let restores = plan.is_deterministic;
-        let config = WorldConfig { recording, workers: true, varied_drivers: true, restores, ..options.world() };
+        let config = WorldConfig {
+            recording,
+            workers: true,
+            varied_drivers: true,
+            restores,
+            ..options.world()
+        };
         let workload = workload.insert(Workload::new(options, plan.clone(), logs.clone()));
         let world = slot.insert(observed_world(options, config, plan, &logs));
         let waits_for = watch.over(|| run_phases(options, world, workload, &watch));
         judge_run(options, world, workload, plan, &watch, waits_for)
     });
     // The service's own mistake explains everything else, also a panic.
-    let found = panics::catch(|| judge::found_in_logs(plan, &logs)).ok().flatten();
-    let verdict = found.map(Verdict::Safety).unwrap_or_else(|| verdict.unwrap_or_else(Verdict::Panic));
+    let found = panics::catch(|| judge::found_in_logs(plan, &logs))
+        .ok()
+        .flatten();
+    let verdict = found
+        .map(Verdict::Safety)
+        .unwrap_or_else(|| verdict.unwrap_or_else(Verdict::Panic));
     let has_failed = !matches!(verdict, Verdict::Clean | Verdict::Undecided(_));
     let mut world: Option<World> = slot;
     let recorded = world.as_mut().and_then(World::take_recording);
-    let (world, workload) = (world.as_ref(), workload.as_ref());
+    let world = world.as_ref();
+    let workload = workload.as_ref();
     let report = Report {
         seed: options.seed,
         mode: options.cluster.mode,
         verdict,
-        faults: world.map(|world| world.observer().faults()).unwrap_or_default(),
-        traffic: world.map(|world| world.network().traffic().clone()).unwrap_or_default(),
+        faults: world
+            .map(|world| world.observer().faults())
+            .unwrap_or_default(),
+        traffic: world
+            .map(|world| world.network().traffic().clone())
+            .unwrap_or_default(),
         tally: world.map(World::counter_totals).unwrap_or_default(),
         delivered: world.map_or(0, |world| world.network().delivered()),
         trace: world.map_or(0, |world| world.network().trace()),
@@ -110,8 +126,14 @@ pub(crate) fn run_plan(
         operations: workload.map_or(0, Workload::executed_count),
         answered: workload.map_or(0, |workload| workload.answered),
         exercised: panics::catch(|| Exercised::of(plan, &logs)).unwrap_or_default(),
-        recent: world.map_or(Vec::new(), |world| world.observer().recent().map(ToString::to_string).collect()),
-        log: if has_failed { judge::evidence(plan, &logs) } else { Vec::new() },
+        recent: world.map_or(Vec::new(), |world| {
+            world.observer().recent().map(ToString::to_string).collect()
+        }),
+        log: if has_failed {
+            judge::evidence(plan, &logs)
+        } else {
+            Vec::new()
+        },
     };
     (report, recorded)
 }
@@ -122,30 +144,67 @@ fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
     let old = plan.old.clone().filter(|_| options.upgrades());
     let mut options = options.clone();
     options.upgrade.is_wanted = old.is_some();
-    (options, Arc::new(Plan { old, ..plan.clone() }))
+    (
+        options,
+        Arc::new(Plan {
+            old,
+            ..plan.clone()
+        }),
+    )
 }
 
 /// Creates a world whose replicas record their calls in `logs`.
-fn observed_world(options: &Options, mut config: WorldConfig, plan: &Arc<Plan>, logs: &Logs) -> World {
+fn observed_world(
+    options: &Options,
+    mut config: WorldConfig,
+    plan: &Arc<Plan>,
+    logs: &Logs,
+) -> World {
     if plan.new.is_typed() || plan.old.is_some() {
-        let client_hello = |number| plan.build(age_of_client(options, number)).versions().own().client_hello().emit();
+        let client_hello = |number| {
+            plan.build(age_of_client(options, number))
+                .versions()
+                .own()
+                .client_hello()
+                .emit()
+        };
         config.client_hellos = (0..config.clients).map(client_hello).collect();
     }
     // In half of the upgrades to a new version, the new program also has a new release of
     // HovercRaft.
-    let is_raised = plan.old.as_ref().is_some_and(|old| old.version() < plan.new.version());
-    let has_next_format = is_raised && rand::Rng::random(&mut crate::streams::stream(options.seed, "format", 0));
+    let is_raised = plan
+        .old
+        .as_ref()
+        .is_some_and(|old| old.version() < plan.new.version());
+    let has_next_format =
+        is_raised && rand::Rng::random(&mut crate::streams::stream(options.seed, "format", 0));
     let program = |age: Age| {
-        let (build, plan, logs) = (plan.build(age), plan.clone(), logs.clone());
+        let build = plan.build(age);
+        let plan = plan.clone();
+        let logs = logs.clone();
         let make = Box::new(move |id| Box::new(Observed::new(plan.clone(), age, &logs, id)) as _);
-        let program = Program::erased(make, build.versions().clone(), build.classifier(), Observed::PROBE);
-        if has_next_format && age == Age::New { program.with_next_format() } else { program }
+        let program = Program::erased(
+            make,
+            build.versions().clone(),
+            build.classifier(),
+            Observed::PROBE,
+        );
+        if has_next_format && age == Age::New {
+            program.with_next_format()
+        } else {
+            program
+        }
     };
     World::with_programs(config, plan.ages().iter().copied().map(program).collect())
 }
 
 /// Executes all phases. Returns a description of what did not recover, if anything.
-fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, watch: &ErrorWatch) -> Option<String> {
+fn run_phases(
+    options: &Options,
+    world: &mut World,
+    workload: &mut Workload,
+    watch: &ErrorWatch,
+) -> Option<String> {
     let mut injector = Injector::new(options, world);
     let mut neighbour = Neighbour::start(options);
     let mut quota = QuotaOperator::start(options);
@@ -164,12 +223,18 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
         }
         workload.act(options, world);
         workload.read_locally(world);
-        let next = end.min(injector.next()).min(workload.next()).min(world.now() + LOOK_EVERY);
+        let next = end
+            .min(injector.next())
+            .min(workload.next())
+            .min(world.now() + LOOK_EVERY);
         advance(world, next);
     }
     injector.heal(options, world);
     // The upgrade may end after the last operation, so clients then use the new version once more.
-    let rounds = [Some(OPERATIONS_AFTER), options.upgrades().then_some(OPERATIONS_AFTER_UPGRADE)];
+    let rounds = [
+        Some(OPERATIONS_AFTER),
+        options.upgrades().then_some(OPERATIONS_AFTER_UPGRADE),
+    ];
     for operations in rounds.into_iter().flatten() {
         workload.finish(world, operations);
         if let Some(what) = recover(options, world, workload, &mut injector, watch) {
@@ -185,7 +250,8 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
     let mut result = steady_state::meet_again(options, world, workload)
         .and_then(|()| background_work::finish(options, world, workload));
     if options.ending.steady_state {
-        result = result.and_then(|()| steady_state::run(options, world, workload, injector.affected()));
+        result =
+            result.and_then(|()| steady_state::run(options, world, workload, injector.affected()));
     }
     if options.ending.idle
         && result.is_ok()
@@ -214,20 +280,28 @@ fn recover(
     // A deaf leader needs a ForwardIds message for each request. A gateway may admit only one at a
     // time, and so too few for the leader to notice its deafness, while the refused clients back
     // off.
-    let is_slow = options.schedule.lasting == Some(LastingFault::Deaf) && world.config().gateway.is_some();
+    let is_slow =
+        options.schedule.lasting == Some(LastingFault::Deaf) && world.config().gateway.is_some();
     let bound = if is_slow { HEAL_BOUND * 3 } else { HEAL_BOUND };
-    let (end, helps_from) = (world.now() + bound, world.now() + damage::HELP_AFTER);
+    let end = world.now() + bound;
+    let helps_from = world.now() + damage::HELP_AFTER;
     // A router may list a worker only because of a dead process, whose farewell is still on its
     // way.
-    let looks_from = if options.router().is_some() { world.now() + STRAGGLERS_ARRIVED } else { world.now() };
-    let (mut waits_for, mut steady) = (None, StableLeader::default());
+    let looks_from = if options.router().is_some() {
+        world.now() + STRAGGLERS_ARRIVED
+    } else {
+        world.now()
+    };
+    let mut waits_for = None;
+    let mut steady = StableLeader::default();
     while goes_on(world, workload, watch) {
         injector.act(options, world);
         workload.act(options, world);
         if world.now() >= helps_from {
             damage::return_lost_data(world, injector.affected());
         }
-        let are_clients_served = workload.outstanding(options) == 0 && workload.next() == Instant::FAR_FUTURE;
+        let are_clients_served =
+            workload.outstanding(options) == 0 && workload.next() == Instant::FAR_FUTURE;
         disk_space::apply_remedy(world, injector.affected(), are_clients_served);
         if let Some(what) = steady.overdue_request(world, options.cluster.tick) {
             return Some(what);
@@ -239,21 +313,33 @@ fn recover(
         let next = end.min(workload.next()).min(world.now() + LOOK_EVERY);
         advance(world, next);
     }
-    waits_for.map(|what| format!("{bound:?} after the last fault, {what}{}", reasons_not_ready(world)))
+    waits_for.map(|what| {
+        format!(
+            "{bound:?} after the last fault, {what}{}",
+            reasons_not_ready(world)
+        )
+    })
 }
 
 /// Describes each running node that is not ready, for the report of a stall.
 fn reasons_not_ready(world: &World) -> String {
     let describe = |id| {
         let status = world.node(id)?.status(world.now());
-        Some(format!("; n{id} (term {}, last {}) is not ready: {}", status.term, status.last, status.unready()?))
+        Some(format!(
+            "; n{id} (term {}, last {}) is not ready: {}",
+            status.term,
+            status.last,
+            status.unready()?
+        ))
     };
     world.running().into_iter().filter_map(describe).collect()
 }
 
 /// Returns whether the run has not failed so far.
 fn goes_on(world: &World, workload: &Workload, watch: &ErrorWatch) -> bool {
-    world.observer().violation().is_none() && watch.first().is_none() && !workload.logs.have_failed()
+    world.observer().violation().is_none()
+        && watch.first().is_none()
+        && !workload.logs.have_failed()
 }
 
 /// Advances the time to `at`, or until a client has a completion.
@@ -277,7 +363,9 @@ fn judge_run(
         return Verdict::Safety(Violation::ErrorLogged { what });
     }
     if let Some(invalid_reply) = &workload.invalid_reply {
-        return Verdict::Safety(Violation::InvalidReply { what: invalid_reply.clone() });
+        return Verdict::Safety(Violation::InvalidReply {
+            what: invalid_reply.clone(),
+        });
     }
     let verdict = judge::judge(options, plan, &workload.logs, &workload.operations);
     if matches!(verdict, Verdict::Safety(_)) {
@@ -288,10 +376,21 @@ fn judge_run(
         (Some(members), Some(me)) => members.get(me).is_some(),
         _ => true,
     };
-    let stopped: Vec<u16> = world.nodes().stopped().into_iter().filter(is_member).collect();
+    let stopped: Vec<u16> = world
+        .nodes()
+        .stopped()
+        .into_iter()
+        .filter(is_member)
+        .collect();
     if !stopped.is_empty() {
-        let reason = world.host(stopped[0]).stopped().map(ToString::to_string).unwrap_or_default();
-        return Verdict::Liveness(format!("nodes {stopped:?} have stopped by themselves: {reason}"));
+        let reason = world
+            .host(stopped[0])
+            .stopped()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        return Verdict::Liveness(format!(
+            "nodes {stopped:?} have stopped by themselves: {reason}"
+        ));
     }
     if let Some(what) = waits_for {
         return Verdict::Liveness(what);

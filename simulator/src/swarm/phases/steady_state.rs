@@ -47,7 +47,12 @@ const AT_DEATH: usize = 3;
 
 /// Runs the steady-state check. `affected` are the nodes with a fault that never ends. The error
 /// describes the first failure.
-pub(super) fn run(options: &Options, world: &mut World, workload: &mut Workload, affected: &BTreeSet<u16>) -> Result {
+pub(super) fn run(
+    options: &Options,
+    world: &mut World,
+    workload: &mut Workload,
+    affected: &BTreeSet<u16>,
+) -> Result {
     // A slow disk delays replies for longer than the check waits.
     if !affected.is_empty() && options.schedule.lasting == Some(LastingFault::SlowDisk) {
         return Ok(());
@@ -65,17 +70,26 @@ pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Wo
     let mut steady_state = SteadyStateCheck::new(options, world, workload, false);
     world.run_for(ANSWERED_WITHIN);
     for client in options.without_sessions()..world.clients().count() {
-        let is_sent = steady_state.workload.probe(world, client, Class::Write).map_err(|error| error.to_string())?;
+        let is_sent = steady_state
+            .workload
+            .probe(world, client, Class::Write)
+            .map_err(|error| error.to_string())?;
         if is_sent && options.network.nats && options.frontend.gateway.is_some() {
             // Only after a timeout does a client open its new NAT to all nodes
             // (docs/internals/protocol/networks.md#clients-behind-nat).
-            let rule = world.network_mut().lose_when(move |flight| flight.to == Party::Client(client));
+            let rule = world
+                .network_mut()
+                .lose_when(move |flight| flight.to == Party::Client(client));
             let before = world.client(client).counters().timeouts;
-            world.run_until(FOUND_WITHIN, |world| world.client(client).counters().timeouts > before);
+            world.run_until(FOUND_WITHIN, |world| {
+                world.client(client).counters().timeouts > before
+            });
             world.network_mut().remove_rule(rule);
         }
         if is_sent && steady_state.outcome(world, client, FOUND_WITHIN).is_none() {
-            return Err(format!("client {client} gets no reply after addresses have changed"));
+            return Err(format!(
+                "client {client} gets no reply after addresses have changed"
+            ));
         }
     }
     Ok(())
@@ -102,8 +116,19 @@ fn refused_feedback(world: &World) -> u64 {
 type Result = std::result::Result<(), String>;
 
 impl<'a> SteadyStateCheck<'a> {
-    fn new(options: &'a Options, world: &World, workload: &'a mut Workload, is_healthy: bool) -> Self {
-        Self { options, workload, is_healthy, losing: None, refused_before: refused_feedback(world) }
+    fn new(
+        options: &'a Options,
+        world: &World,
+        workload: &'a mut Workload,
+        is_healthy: bool,
+    ) -> Self {
+        Self {
+            options,
+            workload,
+            is_healthy,
+            losing: None,
+            refused_before: refused_feedback(world),
+        }
     }
 
     fn all(&mut self, world: &mut World) -> Result {
@@ -115,7 +140,11 @@ impl<'a> SteadyStateCheck<'a> {
                 world.run_for(ANNOUNCED_EVERY);
             }
             // A late packet of a long request takes a credit, which only its deadline returns.
-            let is_free = |world: &mut World| world.gateway().is_none_or(|gateway| gateway.in_flight() == 0);
+            let is_free = |world: &mut World| {
+                world
+                    .gateway()
+                    .is_none_or(|gateway| gateway.in_flight() == 0)
+            };
             world.run_until(gateway.credit_deadline, is_free);
         }
         // A node that was behind keeps old requests until they expire. As the next leader it would
@@ -139,17 +168,29 @@ impl<'a> SteadyStateCheck<'a> {
             world.run_for(REST);
         }
         let before = elections(world);
-        let start = (Meter::start(world), self.workload.operations.len(), setbacks(world, self.is_healthy));
+        let start = (
+            Meter::start(world),
+            self.workload.operations.len(),
+            setbacks(world, self.is_healthy),
+        );
         // The check's reads release any that still wait for a read index.
         let has_earlier_work = holds_direct_reads(world);
         // In mode `raft` a sessionless client does not find the leader, because it never sends
         // again.
-        let first = if self.options.cluster.mode == Mode::Raft { self.options.clients.plain } else { 0 };
+        let first = if self.options.cluster.mode == Mode::Raft {
+            self.options.clients.plain
+        } else {
+            0
+        };
         for client in first..world.clients().count() {
             self.call(world, client, Class::Write)?;
             self.call(world, client, Class::Read)?;
         }
-        let more: u64 = elections(world).iter().zip(before).map(|(now, before)| now.saturating_sub(before)).sum();
+        let more: u64 = elections(world)
+            .iter()
+            .zip(before)
+            .map(|(now, before)| now.saturating_sub(before))
+            .sum();
         if more > 0 && self.is_healthy {
             return Err(format!("{more} elections took place without any fault"));
         }
@@ -176,16 +217,25 @@ impl<'a> SteadyStateCheck<'a> {
     /// Checks the traffic since `meter` was started, unless a fault or one of the [`setbacks`]
     /// explains extra traffic. `first` is the number of operations at that start, and `before` has
     /// the setback counts from then.
-    fn check_traffic(&self, world: &mut World, (mut meter, first, before): (Meter, usize, Vec<u64>)) {
+    fn check_traffic(
+        &self,
+        world: &mut World,
+        (mut meter, first, before): (Meter, usize, Vec<u64>),
+    ) {
         if !self.is_healthy || setbacks(world, true) != before {
             return;
         }
         let lengths = |operation: &Operation| match &operation.end {
-            Some((_, Outcome::Ok(reply) | Outcome::ServiceError(reply))) => (operation.request.len(), reply.len()),
+            Some((_, Outcome::Ok(reply) | Outcome::ServiceError(reply))) => {
+                (operation.request.len(), reply.len())
+            }
             _ => (operation.request.len(), 0),
         };
         let operations = &self.workload.operations[first..];
-        for operation in operations.iter().filter(|operation| self.needs_forward_ids(operation)) {
+        for operation in operations
+            .iter()
+            .filter(|operation| self.needs_forward_ids(operation))
+        {
             meter.allow_forward_ids(lengths(operation));
         }
         let mut operations: Vec<_> = operations.iter().map(lengths).collect();
@@ -207,7 +257,10 @@ impl<'a> SteadyStateCheck<'a> {
     /// Makes the network drop all retransmitted requests from now on.
     fn lose_copies(&mut self, world: &mut World) {
         self.pass_copies(world);
-        self.losing = Some((lose_retransmissions(world), setbacks(world, self.is_healthy)));
+        self.losing = Some((
+            lose_retransmissions(world),
+            setbacks(world, self.is_healthy),
+        ));
     }
 
     fn pass_copies(&mut self, world: &mut World) {
@@ -225,14 +278,26 @@ impl<'a> SteadyStateCheck<'a> {
         self.workload.check_sessions(self.options, world);
         // The service never sees the write of a client with another interface, or one that its
         // idempotency key answers above the quota.
-        let is_executed = self.workload.operations[before..].last().is_some_and(|write| !write.is_refused());
-        let context = self.workload.sessions.last_context().filter(|context| is_executed && Some(*context) != earlier);
-        let (Some(context), Some(members)) = (context, world.nodes().members()) else { return Ok(()) };
+        let is_executed = self.workload.operations[before..]
+            .last()
+            .is_some_and(|write| !write.is_refused());
+        let context = self
+            .workload
+            .sessions
+            .last_context()
+            .filter(|context| is_executed && Some(*context) != earlier);
+        let (Some(context), Some(members)) = (context, world.nodes().members()) else {
+            return Ok(());
+        };
         // The leader may still count the clock of a dead voter, as it was long ago.
-        let clocks = members
-            .voters()
-            .map(|id| world.node(id.node().0).map(|_| world.host(id.node().0).time_of_day(world.now())));
-        let Some(mut clocks) = clocks.collect::<Option<Vec<_>>>() else { return Ok(()) };
+        let clocks = members.voters().map(|id| {
+            world
+                .node(id.node().0)
+                .map(|_| world.host(id.node().0).time_of_day(world.now()))
+        });
+        let Some(mut clocks) = clocks.collect::<Option<Vec<_>>>() else {
+            return Ok(());
+        };
         clocks.sort_unstable();
         // A long jump of log time takes the agreed time along, and only an operator takes it back.
         let ahead = context.wall_clock().since(clocks[0]) + ANSWERED_WITHIN;
@@ -242,9 +307,13 @@ impl<'a> SteadyStateCheck<'a> {
         // This leaves out that the agreed time stands still after it was set back.
         let agreed = context.clock().zero + context.now().since(r2p2::Instant::ZERO);
         let waited = world.now().since(self.workload.operations[before].call);
-        let error = clocks[(clocks.len() - 1) / 2].since(agreed + waited).max(agreed.since(clocks[clocks.len() / 2]));
+        let error = clocks[(clocks.len() - 1) / 2]
+            .since(agreed + waited)
+            .max(agreed.since(clocks[clocks.len() / 2]));
         if error > DATE_ERROR_MAX {
-            return Err(format!("the time of day differs from the median of the clocks by {error:?}"));
+            return Err(format!(
+                "the time of day differs from the median of the clocks by {error:?}"
+            ));
         }
         Ok(())
     }
@@ -255,31 +324,46 @@ impl<'a> SteadyStateCheck<'a> {
         // The first reply may be that the session has expired.
         for _ in 0..3 {
             self.lose_copies(world);
-            let (lists_dead_node, timeouts) =
-                (lists_dead_node(world, client), world.client(client).counters().timeouts);
+            let lists_dead_node = lists_dead_node(world, client);
+            let timeouts = world.client(client).counters().timeouts;
             let what = || format!("without any fault, client {client} sent a {}", name(class));
-            let submitted =
-                self.workload.probe(world, client, class).map_err(|error| format!("{}: {error}", what()))?;
+            let submitted = self
+                .workload
+                .probe(world, client, class)
+                .map_err(|error| format!("{}: {error}", what()))?;
             if !submitted {
                 return Ok(());
             }
             match self.outcome(world, client, ANSWERED_WITHIN) {
                 // After a setback only a retransmission is answered, and that needs a session.
-                None | Some(Outcome::Unknown) if self.losing.is_none() && client < self.options.without_sessions() => {
+                None | Some(Outcome::Unknown)
+                    if self.losing.is_none() && client < self.options.without_sessions() =>
+                {
                     return Ok(());
                 }
-                None => return Err(format!("{} and got no reply within {ANSWERED_WITHIN:?}", what())),
-                Some(Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::NotExecuted(NotExecuted::Refused(_))) => {
+                None => {
+                    return Err(format!(
+                        "{} and got no reply within {ANSWERED_WITHIN:?}",
+                        what()
+                    ));
+                }
+                Some(
+                    Outcome::Ok(_)
+                    | Outcome::ServiceError(_)
+                    | Outcome::NotExecuted(NotExecuted::Refused(_)),
+                ) => {
                     return Ok(());
                 }
                 Some(Outcome::Expired) => {
-                    has_waited_for_dead_node = lists_dead_node && world.client(client).counters().timeouts > timeouts;
+                    has_waited_for_dead_node =
+                        lists_dead_node && world.client(client).counters().timeouts > timeouts;
                 }
                 // After several jumps of the clocks, FEEDBACK may count only from the node's next
                 // salt on. Until then its credits return at their deadline
                 // (docs/internals/protocol/keys.md).
                 Some(Outcome::NotExecuted(NotExecuted::Dropped))
-                    if self.options.security.protector_clocks && refused_feedback(world) > self.refused_before =>
+                    if self.options.security.protector_clocks
+                        && refused_feedback(world) > self.refused_before =>
                 {
                     return Ok(());
                 }
@@ -288,36 +372,53 @@ impl<'a> SteadyStateCheck<'a> {
         }
         // A ForwardIds message takes longer than the shortest sessions last. A deaf leader learns
         // of each request that way, and any leader of a direct read that is a write for the nodes.
-        let is_by_forward_ids =
-            !self.is_healthy || self.workload.operations.last().is_some_and(|last| self.needs_forward_ids(last));
+        let is_by_forward_ids = !self.is_healthy
+            || self
+                .workload
+                .operations
+                .last()
+                .is_some_and(|last| self.needs_forward_ids(last));
         // The timeout of a direct read is longer too, and a client tries each dead member once.
-        let is_retransmitted = self.options.clients.direct_reads && class == Class::Read && has_waited_for_dead_node;
+        let is_retransmitted =
+            self.options.clients.direct_reads && class == Class::Read && has_waited_for_dead_node;
         if (is_by_forward_ids || is_retransmitted) && self.options.sessions.expiry < REST * 2 {
             return Ok(());
         }
-        Err(format!("the session of client {client} expires again and again"))
+        Err(format!(
+            "the session of client {client} expires again and again"
+        ))
     }
 
     /// Waits for the outcome of a client's operation.
     fn outcome(&mut self, world: &mut World, client: usize, limit: Duration) -> Option<Outcome> {
         world.run_until(limit, |world| world.clients().has_completions_of(client));
         let is_set_back = |(_, before): &(u64, Vec<u64>)| {
-            setbacks(world, self.is_healthy).iter().zip(before).any(|(now, was)| now > was)
+            setbacks(world, self.is_healthy)
+                .iter()
+                .zip(before)
+                .any(|(now, was)| now > was)
         };
-        if !world.clients().has_completions_of(client) && self.losing.as_ref().is_some_and(is_set_back) {
+        if !world.clients().has_completions_of(client)
+            && self.losing.as_ref().is_some_and(is_set_back)
+        {
             self.pass_copies(world);
-            world.run_until(FOUND_WITHIN, |world| world.clients().has_completions_of(client));
+            world.run_until(FOUND_WITHIN, |world| {
+                world.clients().has_completions_of(client)
+            });
         }
         let (at, completion) = world.client_mut(client).take_completions().pop()?;
         let outcome = completion.outcome.clone();
-        self.workload.ended(self.options, world, client, at, completion);
+        self.workload
+            .ended(self.options, world, client, at, completion);
         Some(outcome)
     }
 
     /// Whether the other running members form a quorum without the leader, and no joint membership
     /// is in force.
     fn can_lose_leader(&self, world: &World) -> bool {
-        let (Some(leader), Some(members)) = (world.leader(), world.nodes().members()) else { return false };
+        let (Some(leader), Some(members)) = (world.leader(), world.nodes().members()) else {
+            return false;
+        };
         let lives = |id: MemberId| {
             let node = id.node().0;
             node != leader && world.host(node).member() == Some(id) && world.node(node).is_some()
@@ -327,7 +428,9 @@ impl<'a> SteadyStateCheck<'a> {
 
     /// Kills the leader in the middle of some operations.
     fn lose_leader(&mut self, world: &mut World) -> Result {
-        let Some(leader) = world.leader() else { return Err("there is no leader any more".to_owned()) };
+        let Some(leader) = world.leader() else {
+            return Err("there is no leader any more".to_owned());
+        };
         // The request of a client in mode `raft` dies with its leader. A request that may only wait
         // for a short time does not always survive an election. A log that keeps fewer entries than
         // these requests and their tick entries no longer says which answers the dead leader has
@@ -340,7 +443,9 @@ impl<'a> SteadyStateCheck<'a> {
         } else {
             self.pass_copies(world);
         }
-        world.cluster_mut().set_exit_detection(ExitDetectionConfig::default());
+        world
+            .cluster_mut()
+            .set_exit_detection(ExitDetectionConfig::default());
         let clients = self.options.without_sessions()..world.clients().count();
         let mut waiting = Vec::new();
         for client in clients.take(AT_DEATH) {
@@ -354,12 +459,17 @@ impl<'a> SteadyStateCheck<'a> {
         world.node_mut(leader).kill();
         for client in waiting {
             match self.outcome(world, client, SURVIVED_WITHIN) {
-                Some(Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::ReplyGone | Outcome::Expired) => {}
+                Some(
+                    Outcome::Ok(_)
+                    | Outcome::ServiceError(_)
+                    | Outcome::ReplyGone
+                    | Outcome::Expired,
+                ) => {}
                 Some(Outcome::NotExecuted(NotExecuted::Refused(_))) => {}
                 other => {
                     return Err(format!(
-                        "client {client} sent a request {after} µs before the leader n{leader} died, and its operation \
-                         ended as {other:?} within {SURVIVED_WITHIN:?}"
+                        "client {client} sent a request {after} µs before the leader n{leader} \
+                         died, and its operation ended as {other:?} within {SURVIVED_WITHIN:?}"
                     ));
                 }
             }
@@ -383,10 +493,14 @@ fn name(class: Class) -> &'static str {
 fn lose_retransmissions(world: &mut World) -> u64 {
     let mut seen = BTreeMap::<_, BTreeSet<_>>::new();
     world.network_mut().lose_when(move |flight| {
-        if !matches!((flight.what, flight.from), ("request", Party::Client(_)) | ("drop", Party::Gateway)) {
+        if !matches!(
+            (flight.what, flight.from),
+            ("request", Party::Client(_)) | ("drop", Party::Gateway)
+        ) {
             return false;
         }
-        let header = Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet));
+        let header =
+            Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet));
         let Ok(header) = header else { return false };
         // No node has a request that the gateway has refused. A checker asks whether it had to.
         if flight.from == Party::Gateway {
@@ -394,12 +508,20 @@ fn lose_retransmissions(world: &mut World) -> u64 {
             return false;
         }
         // Questions for the members and session updates are retransmitted until they are answered.
-        let is_update = header.extensions.session.is_some_and(|session| session.client != 0 && session.seq == 0);
+        let is_update = header
+            .extensions
+            .session
+            .is_some_and(|session| session.client != 0 && session.seq == 0);
         // A direct read that gets no reply becomes an ordered one, which has a first copy of its
         // own.
         let is_direct = matches!(header.policy, Policy::Fixed | Policy::LoadBalanced);
         let copy = (flight.to, is_direct, header.first, header.order);
-        !header.extensions.admin && !is_update && !seen.entry((flight.from, header.rid)).or_default().insert(copy)
+        !header.extensions.admin
+            && !is_update
+            && !seen
+                .entry((flight.from, header.rid))
+                .or_default()
+                .insert(copy)
     })
 }
 
@@ -415,32 +537,62 @@ fn lose_retransmissions(world: &mut World) -> u64 {
 fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
     let count = |node: &Node| {
         let counters = node.counters();
-        let transfers = if is_healthy { 0 } else { counters.leader_suspected_transfer };
+        let transfers = if is_healthy {
+            0
+        } else {
+            counters.leader_suspected_transfer
+        };
         counters.snapshots_offered + counters.snapshots_received + transfers
     };
     let unproved = |party| Some(world.seals()?.counters(party)?.packets_refused_unproved);
     let protected = (1..=world.hosts()).map(Party::Node).chain([Party::Gateway]);
     let refused = protected.map(|party| unproved(party).unwrap_or(0));
-    let copies = |client| Some(world.seals()?.counters(Party::Client(client))?.packets_refused_copies);
-    let clients = 0..world.config().seal_window_max.map_or(0, |_| world.clients().count());
+    let copies = |client| {
+        Some(
+            world
+                .seals()?
+                .counters(Party::Client(client))?
+                .packets_refused_copies,
+        )
+    };
+    let clients = 0..world
+        .config()
+        .seal_window_max
+        .map_or(0, |_| world.clients().count());
     let overtaken = clients.map(|client| copies(client).unwrap_or(0));
-    (1..=world.hosts()).map(|id| world.node(id).map_or(0, count)).chain(refused).chain(overtaken).collect()
+    (1..=world.hosts())
+        .map(|id| world.node(id).map_or(0, count))
+        .chain(refused)
+        .chain(overtaken)
+        .collect()
 }
 
 /// Returns whether a client may send a direct read to a member that does not run.
 fn lists_dead_node(world: &World, client: usize) -> bool {
-    let is_listed = |id| world.client(client).nodes().iter().any(|(node, _)| node.0 == id);
+    let is_listed = |id| {
+        world
+            .client(client)
+            .nodes()
+            .iter()
+            .any(|(node, _)| node.0 == id)
+    };
     (1..=world.hosts()).any(|id| is_listed(id) && world.node(id).is_none())
 }
 
 /// Returns a node that has unordered requests.
 fn holds_requests(world: &World) -> Option<u16> {
-    (1..=world.hosts()).find(|id| world.node(*id).is_some_and(|node| !node.unordered().is_empty()))
+    (1..=world.hosts()).find(|id| {
+        world
+            .node(*id)
+            .is_some_and(|node| !node.unordered().is_empty())
+    })
 }
 
 /// Returns whether a running node has direct reads that it has not executed.
 fn holds_direct_reads(world: &World) -> bool {
-    (1..=world.hosts()).filter_map(|id| world.node(id)).any(|node| queue_len(node, "direct reads") > 0)
+    (1..=world.hosts())
+        .filter_map(|id| world.node(id))
+        .any(|node| queue_len(node, "direct reads") > 0)
 }
 
 /// Returns the length of a queue that every node has.
@@ -448,24 +600,38 @@ fn holds_direct_reads(world: &World) -> bool {
 /// # Panics
 /// If no queue has that name. Otherwise a new name would silently end the check of the queue.
 fn queue_len(node: &Node, what: &str) -> usize {
-    node.queues().find(|queue| queue.what == what).unwrap_or_else(|| panic!("a node has no queue of {what}")).len
+    node.queues()
+        .find(|queue| queue.what == what)
+        .unwrap_or_else(|| panic!("a node has no queue of {what}"))
+        .len
 }
 
 /// Waits until each running member has all committed entries.
 fn await_followers(world: &mut World) -> Result {
     // A follower that has had to fetch a body may be behind a short log.
-    let is_compacted = |id| world.node(id).is_some_and(|node| node.consensus().log().first() > 1);
-    let within = if world.leader().is_some_and(is_compacted) { FOUND_WITHIN } else { ANSWERED_WITHIN };
+    let is_compacted = |id| {
+        world
+            .node(id)
+            .is_some_and(|node| node.consensus().log().first() > 1)
+    };
+    let within = if world.leader().is_some_and(is_compacted) {
+        FOUND_WITHIN
+    } else {
+        ANSWERED_WITHIN
+    };
     let behind = |world: &World| lagging(world, |leader| leader.consensus().commit());
     world.run_until(within, |world| behind(world).is_none());
-    behind(world).map_or(Ok(()), |id| Err(format!("without any fault, n{id} does not catch up")))
+    behind(world).map_or(Ok(()), |id| {
+        Err(format!("without any fault, n{id} does not catch up"))
+    })
 }
 
 /// Returns a running member whose log ends before the index that `goal` returns for the leader.
 fn lagging(world: &World, goal: fn(&Node) -> LogIndex) -> Option<u16> {
     let leader = world.node(world.leader()?)?;
-    let is_behind =
-        |node: &Node| leader.membership().get(node.me()).is_some() && node.consensus().log().last() < goal(leader);
+    let is_behind = |node: &Node| {
+        leader.membership().get(node.me()).is_some() && node.consensus().log().last() < goal(leader)
+    };
     (1..=world.hosts()).find(|id| world.node(*id).is_some_and(is_behind))
 }
 
@@ -479,12 +645,23 @@ fn no_leaks(world: &World) -> Result {
     ];
     for id in world.running() {
         let Some(node) = world.node(id) else { continue };
-        if let Some((what, len)) = EMPTY.map(|what| (what, queue_len(node, what))).iter().find(|(_, len)| *len > 0) {
-            return Err(format!("n{id} still has {len} {what} although nothing is left to do"));
+        if let Some((what, len)) = EMPTY
+            .map(|what| (what, queue_len(node, what)))
+            .iter()
+            .find(|(_, len)| *len > 0)
+        {
+            return Err(format!(
+                "n{id} still has {len} {what} although nothing is left to do"
+            ));
         }
     }
-    match world.gateway().map(hovercraft_multicast::gateway::Gateway::in_flight) {
-        Some(credits) if credits > 0 => Err(format!("{credits} credits did not return to the gateway")),
+    match world
+        .gateway()
+        .map(hovercraft_multicast::gateway::Gateway::in_flight)
+    {
+        Some(credits) if credits > 0 => {
+            Err(format!("{credits} credits did not return to the gateway"))
+        }
         _ => Ok(()),
     }
 }
@@ -492,9 +669,14 @@ fn no_leaks(world: &World) -> Result {
 /// Returns for each host the number of elections that it has started, except for leader transfers.
 /// A leader that missed client requests or was slow may still transfer leadership.
 fn elections(world: &World) -> Vec<u64> {
-    let count =
-        |node: &Node| node.counters().elections_started.saturating_sub(node.counters().leader_suspected_transfer);
-    (1..=world.hosts()).map(|id| world.node(id).map_or(0, count)).collect()
+    let count = |node: &Node| {
+        node.counters()
+            .elections_started
+            .saturating_sub(node.counters().leader_suspected_transfer)
+    };
+    (1..=world.hosts())
+        .map(|id| world.node(id).map_or(0, count))
+        .collect()
 }
 
 /// Waits until `cluster can-stop` would let the leader stop. It must, because the others are
@@ -503,12 +685,18 @@ fn await_permission(world: &mut World) -> Result {
     let end = world.now() + FOUND_WITHIN;
     while let Some(leader) = world.leader().and_then(|id| world.node(id)) {
         let status = |id| Some(world.node(id)?.status(world.local_now(Party::Node(id))));
-        let overview = Overview::new(leader.members_report(), world.running().into_iter().filter_map(status).collect());
+        let overview = Overview::new(
+            leader.members_report(),
+            world.running().into_iter().filter_map(status).collect(),
+        );
         let reasons = overview.without(leader.me().node()).reasons;
         if reasons.is_empty() {
             break;
         } else if world.now() >= end {
-            return Err(format!("`cluster can-stop` objects in a healthy cluster: {}", reasons.join("; ")));
+            return Err(format!(
+                "`cluster can-stop` objects in a healthy cluster: {}",
+                reasons.join("; ")
+            ));
         }
         world.run_for(REST);
     }

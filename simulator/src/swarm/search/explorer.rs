@@ -78,7 +78,16 @@ impl Explorer {
     /// Creates the explorer of a swarm that begins with the run of number `first`.
     pub fn new(swarm: u64, first: u64) -> Self {
         let (ready, ended, reached, varied) = Default::default();
-        let mut explorer = Self { swarm, first, ready, planned: first, counted: first, ended, reached, varied };
+        let mut explorer = Self {
+            swarm,
+            first,
+            ready,
+            planned: first,
+            counted: first,
+            ended,
+            reached,
+            varied,
+        };
         explorer.plan();
         explorer
     }
@@ -90,13 +99,27 @@ impl Explorer {
 
     /// Records the report of the finished run `number`, and plans further runs.
     pub fn end(&mut self, number: u64, report: &Report) {
-        let situations =
-            report.tally.iter().filter(|(_, count)| **count > 0).map(|(name, count)| (*name, *count >= OFTEN));
-        self.ended
-            .insert(number, (Kept { seed: report.seed & PARENT, datagrams: report.delivered }, situations.collect()));
+        let situations = report
+            .tally
+            .iter()
+            .filter(|(_, count)| **count > 0)
+            .map(|(name, count)| (*name, *count >= OFTEN));
+        self.ended.insert(
+            number,
+            (
+                Kept {
+                    seed: report.seed & PARENT,
+                    datagrams: report.delivered,
+                },
+                situations.collect(),
+            ),
+        );
         while let Some((kept, situations)) = self.ended.remove(&self.counted) {
             for situation in situations {
-                let reached = self.reached.entry(situation).or_insert(Reached { runs: 0, kept });
+                let reached = self
+                    .reached
+                    .entry(situation)
+                    .or_insert(Reached { runs: 0, kept });
                 reached.runs += 1;
                 if kept.price(&self.varied) < reached.kept.price(&self.varied) {
                     reached.kept = kept;
@@ -111,8 +134,15 @@ impl Explorer {
         let ahead = (AHEAD_MIN + (self.counted - self.first) / 4).min(AHEAD_MAX);
         while self.planned < self.counted + ahead {
             let number = self.planned;
-            let varied = if number % 2 == 1 { self.vary(number) } else { None };
-            self.ready.push_back((number, varied.unwrap_or(seed_of(self.swarm, number) & PARENT)));
+            let varied = if number % 2 == 1 {
+                self.vary(number)
+            } else {
+                None
+            };
+            self.ready.push_back((
+                number,
+                varied.unwrap_or(seed_of(self.swarm, number) & PARENT),
+            ));
             self.planned += 1;
         }
     }
@@ -120,10 +150,18 @@ impl Explorer {
     /// Returns a new variation of a seed that has reached a rare situation.
     fn vary(&mut self, number: u64) -> Option<u64> {
         let known = self.counted - self.first;
-        let rare = self.reached.iter().filter(|(_, reached)| reached.runs * 10 <= known);
-        let weight = |reached: &Reached| (1 << 50) / reached.runs / reached.kept.price(&self.varied);
-        let rare: Vec<(_, u64)> = rare.map(|(situation, reached)| (*situation, weight(reached))).collect();
-        let (situation, _) = rare.choose_weighted(&mut stream(self.swarm, "situation", number), |rare| rare.1).ok()?;
+        let rare = self
+            .reached
+            .iter()
+            .filter(|(_, reached)| reached.runs * 10 <= known);
+        let weight =
+            |reached: &Reached| (1 << 50) / reached.runs / reached.kept.price(&self.varied);
+        let rare: Vec<(_, u64)> = rare
+            .map(|(situation, reached)| (*situation, weight(reached)))
+            .collect();
+        let (situation, _) = rare
+            .choose_weighted(&mut stream(self.swarm, "situation", number), |rare| rare.1)
+            .ok()?;
         let reached = self.reached.get_mut(situation)?;
         reached.runs += 1;
         let varied = self.varied.entry(reached.kept.seed).or_default();
@@ -144,12 +182,16 @@ mod tests {
     /// under way at once, and end in reverse order.
     fn seeds(at_once: usize) -> Vec<u64> {
         let mut report = Report::of(&Options::draw(1), Verdict::Clean);
-        let (mut explorer, mut seeds) = (Explorer::new(1, 0), Vec::new());
+        let mut explorer = Explorer::new(1, 0);
+        let mut seeds = Vec::new();
         while seeds.len() < 200 {
             let runs: Vec<_> = (0..at_once).map(|_| explorer.begin().unwrap()).collect();
             seeds.extend(runs.iter().map(|(_, seed)| seed));
             for (number, seed) in runs.into_iter().rev() {
-                (report.seed, report.tally) = (seed, [("common", 1), ("rare", u64::from(number == 2))].into());
+                (report.seed, report.tally) = (
+                    seed,
+                    [("common", 1), ("rare", u64::from(number == 2))].into(),
+                );
                 explorer.end(number, &report);
             }
         }
@@ -159,8 +201,15 @@ mod tests {
     #[test]
     fn the_seed_with_a_rare_situation_is_varied_and_no_run_is_repeated() {
         let seeds = seeds(1);
-        let parents: Vec<u64> = seeds.iter().filter(|seed| **seed > PARENT).map(|seed| seed & PARENT).collect();
-        assert!(parents.len() >= 10 && parents.iter().all(|parent| *parent == seeds[2]), "{parents:?}");
+        let parents: Vec<u64> = seeds
+            .iter()
+            .filter(|seed| **seed > PARENT)
+            .map(|seed| seed & PARENT)
+            .collect();
+        assert!(
+            parents.len() >= 10 && parents.iter().all(|parent| *parent == seeds[2]),
+            "{parents:?}"
+        );
         assert_eq!(BTreeSet::from_iter(&seeds).len(), seeds.len());
     }
 

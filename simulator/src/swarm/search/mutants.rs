@@ -63,11 +63,17 @@ pub fn hunt(
     swarm: u64,
     mut go_on: impl FnMut(u64) -> bool,
 ) -> Hunt {
-    let mut hunt = Hunt { mutation, found: None, runs: 0, time: Duration::ZERO };
+    let mut hunt = Hunt {
+        mutation,
+        found: None,
+        runs: 0,
+        time: Duration::ZERO,
+    };
     if let Some(seed) = first {
         hunt.try_seed(simulation, seed);
     }
-    let (mut explorer, before) = (Explorer::new(swarm, 0), hunt.runs);
+    let mut explorer = Explorer::new(swarm, 0);
+    let before = hunt.runs;
     while hunt.found.is_none()
         && go_on(hunt.runs - before)
         && let Some((number, seed)) = explorer.begin()
@@ -83,11 +89,19 @@ pub fn kind(verdict: &Verdict) -> String {
     let text = match verdict {
         Verdict::Safety(violation) => format!("{violation:?}"),
         Verdict::Panic(message) => {
-            let place = message.rsplit_once(" (").map_or("", |(_, place)| place.trim_end_matches(')'));
+            let place = message
+                .rsplit_once(" (")
+                .map_or("", |(_, place)| place.trim_end_matches(')'));
             let path: Vec<&str> = place.rsplitn(3, '/').take(2).collect();
-            return format!("Panic {}", path.into_iter().rev().collect::<Vec<_>>().join("/"));
+            return format!(
+                "Panic {}",
+                path.into_iter().rev().collect::<Vec<_>>().join("/")
+            );
         }
         other => format!("{other:?}"),
     };
-    text.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default().to_owned()
+    text.split(|c: char| !c.is_alphanumeric())
+        .next()
+        .unwrap_or_default()
+        .to_owned()
 }

@@ -61,7 +61,12 @@ pub fn shrink(
     };
     while shrinker.round() {}
     let (case, report) = shrinker.best;
-    Shrunk { case, report, tried: shrinker.progress.tried, complete: !shrinker.over }
+    Shrunk {
+        case,
+        report,
+        tried: shrinker.progress.tried,
+        complete: !shrinker.over,
+    }
 }
 
 /// Number of attempts to repeat a failure that does not occur every time.
@@ -78,18 +83,39 @@ pub fn shrink_simulation(
     goes_on: impl FnMut(Progress) -> bool,
 ) -> Shrunk {
     let is_random = || {
-        let is_known = matches!(report.verdict, Verdict::Safety(Violation::NotDeterministic { .. }));
+        let is_known = matches!(
+            report.verdict,
+            Verdict::Safety(Violation::NotDeterministic { .. })
+        );
         !simulation.is_deterministic() && (is_known || simulation.run(case) != *report)
     };
     let attempts = if is_random() { ATTEMPTS } else { 1 };
     let fails = |again: &Report| again.verdict.kind() == report.verdict.kind();
-    shrink(simulation, case, report, |case| run_until(attempts, || simulation.run(case), fails), goes_on)
+    shrink(
+        simulation,
+        case,
+        report,
+        |case| run_until(attempts, || simulation.run(case), fails),
+        goes_on,
+    )
 }
 
 /// Calls `run` until `is_wanted` accepts its result, at most `ATTEMPTS` times; only once if the
 /// simulation is deterministic. Returns the last result.
-pub fn run_again<T>(simulation: &Simulation, run: impl FnMut() -> T, is_wanted: impl Fn(&T) -> bool) -> T {
-    run_until(if simulation.is_deterministic() { 1 } else { ATTEMPTS }, run, is_wanted)
+pub fn run_again<T>(
+    simulation: &Simulation,
+    run: impl FnMut() -> T,
+    is_wanted: impl Fn(&T) -> bool,
+) -> T {
+    run_until(
+        if simulation.is_deterministic() {
+            1
+        } else {
+            ATTEMPTS
+        },
+        run,
+        is_wanted,
+    )
 }
 
 fn run_until<T>(attempts: u32, mut run: impl FnMut() -> T, is_wanted: impl Fn(&T) -> bool) -> T {
@@ -144,14 +170,23 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
 
     fn with(&self, quantity: usize, value: u64) -> Case {
         let (case, _) = &self.best;
-        Case { seed: case.seed, overrides: case.overrides.with(quantity, value) }
+        Case {
+            seed: case.seed,
+            overrides: case.overrides.with(quantity, value),
+        }
     }
 
     /// Ends the fault phase after the last fault, or when the run failed.
     fn end_sooner(&mut self) {
-        let Some(quantity) = QUANTITIES.iter().position(|quantity| quantity.name == "fault-time") else { return };
+        let Some(quantity) = QUANTITIES
+            .iter()
+            .position(|quantity| quantity.name == "fault-time")
+        else {
+            return;
+        };
         let (case, report) = &self.best;
-        let (options, failed) = (case.options(), report.time);
+        let options = case.options();
+        let failed = report.time;
         // One microsecond later, so that a fault at that very moment still happens.
         let micros = |at: Duration| at.as_micros() as u64 + 1;
         let last = options.faults().last().map_or(0, |fault| micros(fault.at));
@@ -164,7 +199,14 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
 
     /// Removes temporary faults by delta debugging.
     fn fewer_faults(&mut self) {
-        let mut faults: Vec<FaultId> = self.best.0.options().faults().iter().map(|fault| fault.id).collect();
+        let mut faults: Vec<FaultId> = self
+            .best
+            .0
+            .options()
+            .faults()
+            .iter()
+            .map(|fault| fault.id)
+            .collect();
         let mut parts = 1;
         while !faults.is_empty() && parts <= faults.len() && !self.over {
             let len = faults.len().div_ceil(parts);
@@ -173,7 +215,10 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
                 rest.drain(from..(from + len).min(faults.len()));
                 let (case, _) = &self.best;
                 let only: BTreeSet<FaultId> = rest.iter().copied().collect();
-                let case = Case { seed: case.seed, overrides: case.overrides.only(only) };
+                let case = Case {
+                    seed: case.seed,
+                    overrides: case.overrides.only(only),
+                };
                 self.keeps(case).then_some(rest)
             });
             match found {
@@ -206,10 +251,20 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
                 }
                 // Failing is not monotonic in the value, so the search finds a small value, but not
                 // always the smallest.
-                let candidate = if low == quantity.least { low } else { low + (high - low) / 2 };
+                let candidate = if low == quantity.least {
+                    low
+                } else {
+                    low + (high - low) / 2
+                };
                 if !self.keeps(self.with(at, candidate)) {
                     // For values above 1000, a precision of a tenth is enough.
-                    low = candidate + 1 + if candidate > 1_000 { (high - candidate) / 10 } else { 0 };
+                    low = candidate
+                        + 1
+                        + if candidate > 1_000 {
+                            (high - candidate) / 10
+                        } else {
+                            0
+                        };
                 }
             }
         }
@@ -222,7 +277,9 @@ mod tests {
     use crate::swarm::options::{FaultKind, Options};
 
     fn invalid_reply() -> Verdict {
-        Verdict::Safety(Violation::InvalidReply { what: String::new() })
+        Verdict::Safety(Violation::InvalidReply {
+            what: String::new(),
+        })
     }
 
     /// Fails if the run has both needed faults, loss, and more than 10 operations.
@@ -241,7 +298,16 @@ mod tests {
     }
 
     fn needed() -> [FaultId; 2] {
-        [FaultId { kind: FaultKind::Pause, number: 2 }, FaultId { kind: FaultKind::Split, number: 1 }]
+        [
+            FaultId {
+                kind: FaultKind::Pause,
+                number: 2,
+            },
+            FaultId {
+                kind: FaultKind::Split,
+                number: 1,
+            },
+        ]
     }
 
     fn a_failing_case() -> (Case, Report) {
@@ -250,7 +316,9 @@ mod tests {
             .find_map(|case| {
                 let options = case.options();
                 let report = Report::of(&options, broken(&options, needed()));
-                (report.verdict == invalid_reply() && options.faults().len() > 10 && options.cluster.nodes > 3)
+                (report.verdict == invalid_reply()
+                    && options.faults().len() > 10
+                    && options.cluster.nodes > 3)
                     .then_some((case, report))
             })
             .expect("some seed draws such a run")
@@ -269,13 +337,21 @@ mod tests {
         let left: BTreeSet<FaultId> = options.faults().iter().map(|fault| fault.id).collect();
         assert_eq!(left, BTreeSet::from(needed()), "{}", shrunk.case);
         assert_eq!(
-            (options.workload.operations, options.cluster.nodes, options.workload.pipeline),
+            (
+                options.workload.operations,
+                options.cluster.nodes,
+                options.workload.pipeline
+            ),
             (11, 1, 1),
             "{}",
             shrunk.case
         );
         assert_eq!(
-            (options.clients.plain, options.clients.with_sessions, options.processes.kills),
+            (
+                options.clients.plain,
+                options.clients.with_sessions,
+                options.processes.kills
+            ),
             (0, 1, 0),
             "{}",
             shrunk.case
@@ -287,17 +363,34 @@ mod tests {
     #[test]
     fn the_caller_can_stop_the_search() {
         let (case, first) = a_failing_case();
-        let shrunk =
-            shrink(&Simulation::of_registers(), &case, &first, |_| first.clone(), |progress| progress.tried < 5);
+        let shrunk = shrink(
+            &Simulation::of_registers(),
+            &case,
+            &first,
+            |_| first.clone(),
+            |progress| progress.tried < 5,
+        );
         assert_eq!((shrunk.tried, shrunk.complete), (5, false));
     }
 
     #[test]
     fn a_different_failure_is_not_kept() {
         let (case, first) = a_failing_case();
-        let other = Report { verdict: Verdict::Liveness(String::new()), ..first.clone() };
-        let shrunk = shrink(&Simulation::of_registers(), &case, &first, |_| other.clone(), |_| true);
-        assert_eq!((&shrunk.case, &shrunk.report, shrunk.complete), (&case, &first, true));
+        let other = Report {
+            verdict: Verdict::Liveness(String::new()),
+            ..first.clone()
+        };
+        let shrunk = shrink(
+            &Simulation::of_registers(),
+            &case,
+            &first,
+            |_| other.clone(),
+            |_| true,
+        );
+        assert_eq!(
+            (&shrunk.case, &shrunk.report, shrunk.complete),
+            (&case, &first, true)
+        );
     }
 
     #[test]

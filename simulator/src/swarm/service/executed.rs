@@ -70,7 +70,11 @@ impl fmt::Display for Replica {
             Some(Age::New) => write!(f, " with the new program")?,
             None => {}
         }
-        if self.is_restored { write!(f, " (restored from a snapshot)") } else { Ok(()) }
+        if self.is_restored {
+            write!(f, " (restored from a snapshot)")
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -78,26 +82,55 @@ impl fmt::Display for Replica {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Finding {
     /// A call in the same log has different results on two replicas.
-    Results { call: Call, by: [Replica; 2], found: [Done; 2] },
+    Results {
+        call: Call,
+        by: [Replica; 2],
+        found: [Done; 2],
+    },
     /// Two replicas have different states after the same log.
-    States { at: Place, by: [Replica; 2], found: [State; 2] },
+    States {
+        at: Place,
+        by: [Replica; 2],
+        found: [State; 2],
+    },
     /// An invariant does not hold after a call.
-    Invariant { call: Call, done: Done, name: String, state: Option<Bytes> },
+    Invariant {
+        call: Call,
+        done: Done,
+        name: String,
+        state: Option<Bytes>,
+    },
     /// An audit during a call has failed: table keys sort wrongly, or a failed transaction was not
     /// fully undone.
-    Audited { call: Call, done: Done, mistake: Mistake },
+    Audited {
+        call: Call,
+        done: Done,
+        mistake: Mistake,
+    },
     /// The service panicked.
     Panicked { call: Call, message: String },
     /// A replica cannot write a snapshot.
-    Unwritable { at: Place, by: Replica, error: String },
+    Unwritable {
+        at: Place,
+        by: Replica,
+        error: String,
+    },
     /// The replica `by` cannot restore a snapshot. `from` is the replica that wrote it, if known.
-    Unrestorable { from: Option<Replica>, by: Replica, error: String },
+    Unrestorable {
+        from: Option<Replica>,
+        by: Replica,
+        error: String,
+    },
     /// A replica cannot migrate its state to the new service version.
     MigrationFailed { by: Replica, error: String },
     /// Two replicas have different states right after the version has changed.
     Migrated { by: [Replica; 2], found: [Bytes; 2] },
     /// Two replicas execute the same call under different service versions.
-    Versions { call: Call, by: [Replica; 2], found: [u32; 2] },
+    Versions {
+        call: Call,
+        by: [Replica; 2],
+        found: [u32; 2],
+    },
     /// A `Service` has refused a request that the version in force can decode, or a write that it
     /// wrongly received as a read.
     Refused { call: Call, done: Done, by: Replica },
@@ -120,7 +153,9 @@ impl Finding {
     /// Index of the entry that shows the mistake, if it is known.
     pub(super) fn index(&self) -> Option<LogIndex> {
         match self {
-            Self::States { at: (index, _), .. } | Self::Unwritable { at: (index, _), .. } => Some(*index),
+            Self::States { at: (index, _), .. } | Self::Unwritable { at: (index, _), .. } => {
+                Some(*index)
+            }
             _ => self.call().map(|call| call.context.index()),
         }
     }
@@ -178,7 +213,11 @@ pub(super) struct Progress {
 
 impl Progress {
     pub(super) fn new(replica: Replica) -> Self {
-        Self { replica, last: None, has_other_log: false }
+        Self {
+            replica,
+            last: None,
+            has_other_log: false,
+        }
     }
 
     pub(super) fn restored(&mut self) {
@@ -189,10 +228,12 @@ impl Progress {
 impl Executed {
     /// Returns each write with its context and its reply, in the order of the log.
     pub fn writes(&self) -> impl Iterator<Item = (&Bytes, QueryContext, &CallResult)> {
-        self.calls.values().filter_map(|(call, done, _)| match &call.action {
-            Action::Write(request) => Some((request, call.context, &done.answer)),
-            _ => None,
-        })
+        self.calls
+            .values()
+            .filter_map(|(call, done, _)| match &call.action {
+                Action::Write(request) => Some((request, call.context, &done.answer)),
+                _ => None,
+            })
     }
 
     /// Records a call that a replica has executed. Returns whether the replica is the first one to
@@ -204,7 +245,8 @@ impl Executed {
         done: &Done,
         state: impl FnOnce() -> Result<State, String>,
     ) -> bool {
-        let (index, me) = (call.context.index(), progress.replica);
+        let index = call.context.index();
+        let me = progress.replica;
         // This replica does not know yet that the entry is skipped, and is about to panic.
         if self.skipped.contains_key(&index) {
             return false;
@@ -215,32 +257,55 @@ impl Executed {
             _ => (index, 0),
         };
         // The next call of the others must be the next one of this replica.
-        let next = progress.last.and_then(|last| self.calls.range((last.0, last.1 + 1)..).next());
+        let next = progress
+            .last
+            .and_then(|last| self.calls.range((last.0, last.1 + 1)..).next());
         progress.has_other_log |= next.is_some_and(|(next, _)| *next != at);
         progress.last = Some(at);
         let Some((known, known_done, first)) = self.calls.get(&at) else {
             // A replica that is ahead has executed nothing here.
-            progress.has_other_log |= self.calls.last_key_value().is_some_and(|(last, _)| *last > at);
+            progress.has_other_log |= self
+                .calls
+                .last_key_value()
+                .is_some_and(|(last, _)| *last > at);
             if !progress.has_other_log {
-                self.calls.insert(at, (call.clone(), done.clone(), progress.replica));
+                self.calls
+                    .insert(at, (call.clone(), done.clone(), progress.replica));
                 self.keep_state(at, me, state);
             }
             return !progress.has_other_log;
         };
-        let (by, versions) = ([*first, me], [known.context.version(), call.context.version()]);
-        progress.has_other_log |= *known != Call { context: call.context.with_version(versions[0]), ..call.clone() };
+        let by = [*first, me];
+        let versions = [known.context.version(), call.context.version()];
+        progress.has_other_log |= *known
+            != Call {
+                context: call.context.with_version(versions[0]),
+                ..call.clone()
+            };
         if progress.has_other_log || self.finding.is_some() {
             return false;
         }
         if versions[0] != versions[1] {
-            self.finding = Some(Finding::Versions { call: call.clone(), by, found: versions });
+            self.finding = Some(Finding::Versions {
+                call: call.clone(),
+                by,
+                found: versions,
+            });
         } else if known_done != done {
             let found = [known_done.clone(), done.clone()];
-            self.finding = Some(Finding::Results { call: call.clone(), by, found });
+            self.finding = Some(Finding::Results {
+                call: call.clone(),
+                by,
+                found,
+            });
         } else if let Some(known) = self.states.get(&at).filter(|_| me.writes_like(*first)) {
             self.finding = match state() {
                 Ok(found) if found == *known => None,
-                Ok(found) => Some(Finding::States { at, by, found: [known.clone(), found] }),
+                Ok(found) => Some(Finding::States {
+                    at,
+                    by,
+                    found: [known.clone(), found],
+                }),
                 Err(error) => Some(Finding::Unwritable { at, by: me, error }),
             };
         }
@@ -262,7 +327,12 @@ impl Executed {
 
     /// Records the state of a replica right after the service version has changed, or the error of
     /// its failed migration.
-    pub(super) fn upgraded(&mut self, progress: &Progress, context: &QueryContext, state: Result<Bytes, String>) {
+    pub(super) fn upgraded(
+        &mut self,
+        progress: &Progress,
+        context: &QueryContext,
+        state: Result<Bytes, String>,
+    ) {
         if progress.has_other_log || self.finding.is_some() {
             return;
         }
@@ -272,7 +342,12 @@ impl Executed {
                 self.finding = self.compare_migrated(progress.replica, &state);
                 self.migrated.get_or_insert((state, progress.replica));
             }
-            Err(error) => self.finding = Some(Finding::MigrationFailed { by: progress.replica, error }),
+            Err(error) => {
+                self.finding = Some(Finding::MigrationFailed {
+                    by: progress.replica,
+                    error,
+                })
+            }
         }
     }
 
@@ -280,7 +355,10 @@ impl Executed {
     /// of the first replica that migrated. Returns a finding if they differ.
     pub(super) fn compare_migrated(&self, by: Replica, state: &Bytes) -> Option<Finding> {
         let (known, first) = self.migrated.as_ref().filter(|(known, _)| known != state)?;
-        Some(Finding::Migrated { by: [*first, by], found: [known.clone(), state.clone()] })
+        Some(Finding::Migrated {
+            by: [*first, by],
+            found: [known.clone(), state.clone()],
+        })
     }
 
     /// Records a read that a replica has executed.
@@ -293,8 +371,10 @@ impl Executed {
         let reads = self.reads.entry(index).or_default();
         match reads.iter().find(|(known, ..)| *known == call) {
             Some((_, known, first)) if *known != done => {
-                let (by, found) = ([*first, progress.replica], [known.clone(), done]);
-                self.finding.get_or_insert(Finding::Results { call, by, found });
+                let by = [*first, progress.replica];
+                let found = [known.clone(), done];
+                self.finding
+                    .get_or_insert(Finding::Results { call, by, found });
             }
             Some(_) => {}
             None => reads.push((call, done, progress.replica)),
@@ -314,21 +394,39 @@ impl Executed {
     /// Returns whether a replica has answered `request` by its idempotency key with `answer`. A
     /// reply must be the one that an execution of the request has produced.
     pub(crate) fn has_repeated(&self, request: &Bytes, answer: &CallResult) -> bool {
-        let was_produced = |index| self.answers(index, request).any(|(_, original)| original == answer);
-        let is_original = matches!(answer, CallResult::Error(_)) || self.indices(request).any(was_produced);
-        is_original && self.repetitions.iter().any(|(other, given)| other == request && given == answer)
+        let was_produced = |index| {
+            self.answers(index, request)
+                .any(|(_, original)| original == answer)
+        };
+        let is_original =
+            matches!(answer, CallResult::Error(_)) || self.indices(request).any(was_produced);
+        is_original
+            && self
+                .repetitions
+                .iter()
+                .any(|(other, given)| other == request && given == answer)
     }
 
     fn note(&mut self, call: &Call, done: &Done) {
-        let (Action::Write(request) | Action::Read(request)) = &call.action else { return };
+        let (Action::Write(request) | Action::Read(request)) = &call.action else {
+            return;
+        };
         if matches!(done.answer, CallResult::Refused(_)) {
             self.refused.insert(request.clone());
         } else {
-            self.indices.entry(request.clone()).or_default().insert(call.context.index());
+            self.indices
+                .entry(request.clone())
+                .or_default()
+                .insert(call.context.index());
         }
     }
 
-    fn keep_state(&mut self, at: Place, by: Replica, state: impl FnOnce() -> Result<State, String>) {
+    fn keep_state(
+        &mut self,
+        at: Place,
+        by: Replica,
+        state: impl FnOnce() -> Result<State, String>,
+    ) {
         self.credit += COMPARED_BYTES_PER_CALL;
         if self.credit < self.state_len {
             return;
@@ -339,7 +437,11 @@ impl Executed {
                 self.state_len = state.service.len();
                 self.states.insert(at, state);
             }
-            Err(error) => _ = self.finding.get_or_insert(Finding::Unwritable { at, by, error }),
+            Err(error) => {
+                _ = self
+                    .finding
+                    .get_or_insert(Finding::Unwritable { at, by, error })
+            }
         }
     }
 
@@ -354,12 +456,21 @@ impl Executed {
     }
 
     /// Returns the calls of a request at this index, with their replies.
-    pub(crate) fn answers(&self, index: LogIndex, request: &Bytes) -> impl Iterator<Item = (&Call, &CallResult)> {
-        let writes = self.calls.range((index, 0)..=(index, u32::MAX)).map(|(_, call)| call);
+    pub(crate) fn answers(
+        &self,
+        index: LogIndex,
+        request: &Bytes,
+    ) -> impl Iterator<Item = (&Call, &CallResult)> {
+        let writes = self
+            .calls
+            .range((index, 0)..=(index, u32::MAX))
+            .map(|(_, call)| call);
         let reads = self.reads.get(&index).into_iter().flatten();
-        let is_it =
-            move |call: &Call| matches!(&call.action, Action::Write(other) | Action::Read(other) if other == request);
-        writes.chain(reads).filter(move |(call, ..)| is_it(call)).map(|(call, done, _)| (call, &done.answer))
+        let is_it = move |call: &Call| matches!(&call.action, Action::Write(other) | Action::Read(other) if other == request);
+        writes
+            .chain(reads)
+            .filter(move |(call, ..)| is_it(call))
+            .map(|(call, done, _)| (call, &done.answer))
     }
 }
 
@@ -376,7 +487,10 @@ pub(crate) type Log = Arc<Mutex<Executed>>;
 
 impl Logs {
     pub(crate) fn new(is_shared: bool) -> Self {
-        Self { all: Arc::default(), is_shared }
+        Self {
+            all: Arc::default(),
+            is_shared,
+        }
     }
 
     /// Returns the log that a new replica executes.
@@ -395,7 +509,9 @@ impl Logs {
 
     /// Returns whether the service has made a mistake.
     pub(crate) fn have_failed(&self) -> bool {
-        lock(&self.all).iter().any(|log| lock(log).finding.is_some())
+        lock(&self.all)
+            .iter()
+            .any(|log| lock(log).finding.is_some())
     }
 }
 

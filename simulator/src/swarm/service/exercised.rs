@@ -30,9 +30,15 @@ impl Exercised {
     pub(crate) fn of(plan: &Plan, logs: &Logs) -> Self {
         let declared = plan.new.versions().own().request_variants();
         let mut has_run = vec![false; declared.len()];
-        let mut callbacks = BTreeMap::from([SESSION_OPENED, SESSION_CLOSED, SESSION_EXPIRED].map(|name| (name, false)));
+        let mut callbacks = BTreeMap::from(
+            [SESSION_OPENED, SESSION_CLOSED, SESSION_EXPIRED].map(|name| (name, false)),
+        );
         // After such an upgrade, the variants of earlier requests mean something else.
-        let first_version = if plan.changes_interface() { plan.new.version() } else { 0 };
+        let first_version = if plan.changes_interface() {
+            plan.new.version()
+        } else {
+            0
+        };
 
         for log in logs.all() {
             let log = lock(&log);
@@ -47,7 +53,9 @@ impl Exercised {
                     Action::SessionClosed(..) => SESSION_CLOSED,
                     Action::Write(request) | Action::Read(request) => {
                         let is_executed = !matches!(done.answer, CallResult::Refused(_));
-                        if let Some(has_run) = variant_of(request).and_then(|variant| has_run.get_mut(variant)) {
+                        if let Some(has_run) =
+                            variant_of(request).and_then(|variant| has_run.get_mut(variant))
+                        {
                             *has_run |= is_executed && call.context.version() >= first_version;
                         }
                         continue;
@@ -57,8 +65,13 @@ impl Exercised {
             }
         }
 
-        let names = declared.iter().map(|variant| variant.names.first().to_owned());
-        Self { variants: names.zip(has_run).collect(), callbacks }
+        let names = declared
+            .iter()
+            .map(|variant| variant.names.first().to_owned());
+        Self {
+            variants: names.zip(has_run).collect(),
+            callbacks,
+        }
     }
 
     /// Adds the calls of further runs.
@@ -73,9 +86,19 @@ impl Exercised {
 
     /// Returns the request variants and callbacks that never ran.
     pub fn never_ran(&self) -> Vec<&str> {
-        let variants = self.variants.iter().map(|(name, has_run)| (name.as_str(), has_run));
-        let callbacks = self.callbacks.iter().map(|(name, has_run)| (*name, has_run));
-        variants.chain(callbacks).filter(|(_, has_run)| !**has_run).map(|(name, _)| name).collect()
+        let variants = self
+            .variants
+            .iter()
+            .map(|(name, has_run)| (name.as_str(), has_run));
+        let callbacks = self
+            .callbacks
+            .iter()
+            .map(|(name, has_run)| (*name, has_run));
+        variants
+            .chain(callbacks)
+            .filter(|(_, has_run)| !**has_run)
+            .map(|(name, _)| name)
+            .collect()
     }
 
     /// Returns whether code that the service certainly has never ran. It may well have no session
@@ -89,7 +112,11 @@ impl fmt::Display for Exercised {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.never_ran().as_slice() {
             [] => write!(f, "every request variant and callback ran"),
-            parts => write!(f, "never ran: {}; add runs, or generate requests that lead there", parts.join(", ")),
+            parts => write!(
+                f,
+                "never ran: {}; add runs, or generate requests that lead there",
+                parts.join(", ")
+            ),
         }
     }
 }

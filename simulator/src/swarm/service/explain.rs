@@ -46,30 +46,60 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
     let mut what = String::new();
     // Writing to a string does not fail.
     match finding {
-        Finding::Results { call, by: by @ [one, other], found: [known, found] } => {
+        Finding::Results {
+            call,
+            by: by @ [one, other],
+            found: [known, found],
+        } => {
             let texts = texts_of(call);
             let difference = match (&known.answer, &found.answer) {
-                (CallResult::Reply(known), CallResult::Reply(found)) => difference(texts.reply_value, known, found),
+                (CallResult::Reply(known), CallResult::Reply(found)) => {
+                    difference(texts.reply_value, known, found)
+                }
                 _ => None,
             };
-            _ = write!(what, "{one} and {other} have executed the same log, but differ at index {index}");
+            _ = write!(
+                what,
+                "{one} and {other} have executed the same log, but differ at index {index}"
+            );
             _ = write!(what, "\n  {}", texts.call(call));
-            _ = write!(what, "\n  {one}: {}\n  {other}: {}", texts.done(known), texts.done(found));
+            _ = write!(
+                what,
+                "\n  {one}: {}\n  {other}: {}",
+                texts.done(known),
+                texts.done(found)
+            );
             what += &difference_text(difference.as_ref());
             let first = first_difference(plan, log, (index, u32::MAX), *by);
             let of_upgrade = || cause_in_upgrade(plan, log, call, *by, &[known, found]);
             with_cause(what, *by, difference.as_ref(), first.is_some(), of_upgrade)
         }
-        Finding::States { at, by: by @ [one, other], found: [known, found] } => {
+        Finding::States {
+            at,
+            by: by @ [one, other],
+            found: [known, found],
+        } => {
             let difference = if known.service == found.service {
-                let timers = [&known.timers, &found.timers].map(|timers| shorten(&format!("{timers:?}")));
-                Some(Difference { path: "the timers".to_owned(), found: timers, is_order: false })
+                let timers =
+                    [&known.timers, &found.timers].map(|timers| shorten(&format!("{timers:?}")));
+                Some(Difference {
+                    path: "the timers".to_owned(),
+                    found: timers,
+                    is_order: false,
+                })
             } else {
-                difference(plan.texts(known.version).state, &known.service, &found.service)
+                difference(
+                    plan.texts(known.version).state,
+                    &known.service,
+                    &found.service,
+                )
             };
             let first = first_difference(plan, log, *at, *by);
             let at = first.unwrap_or(*at);
-            _ = write!(what, "{one} and {other} have executed the same log, but differ in their state");
+            _ = write!(
+                what,
+                "{one} and {other} have executed the same log, but differ in their state"
+            );
             if let Some((call, done, _)) = log.calls.get(&at) {
                 _ = write!(what, " after index {}{}", at.0, outcome(call, done));
             }
@@ -77,38 +107,65 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
             let of_upgrade = || cause_in_upgrade(plan, log, &log.calls.get(&at)?.0, *by, &[]);
             with_cause(what, *by, difference.as_ref(), first.is_some(), of_upgrade)
         }
-        Finding::Invariant { call, done, name, state } => {
-            _ = write!(what, "{name} does not hold after index {index}{}", outcome(call, done));
+        Finding::Invariant {
+            call,
+            done,
+            name,
+            state,
+        } => {
+            _ = write!(
+                what,
+                "{name} does not hold after index {index}{}",
+                outcome(call, done)
+            );
             if let Some(state) = state.as_deref().and_then(texts_of(call).state) {
                 _ = write!(what, "\n  state: {}", state.short());
             }
             Violation::InvariantBroken { what }
         }
-        Finding::Audited { call, done, mistake: Mistake::KeyOrder(why) } => {
+        Finding::Audited {
+            call,
+            done,
+            mistake: Mistake::KeyOrder(why),
+        } => {
             _ = write!(what, "at index {index}, {why}{}", outcome(call, done));
             Violation::InvariantBroken { what }
         }
-        Finding::Audited { call, done, mistake: Mistake::NotUndone } => {
+        Finding::Audited {
+            call,
+            done,
+            mistake: Mistake::NotUndone,
+        } => {
             let mut copy = copy_before(plan, log, call, Age::New);
-            let states = [copy.state(), (copy.call(call), copy.state()).1].map(|state| Some(state.ok()?.service));
+            let states = [copy.state(), (copy.call(call), copy.state()).1]
+                .map(|state| Some(state.ok()?.service));
             let change = states[0].as_ref().zip(states[1].as_ref());
-            let change = change.and_then(|(before, after)| difference(texts_of(call).state, before, after));
+            let change =
+                change.and_then(|(before, after)| difference(texts_of(call).state, before, after));
             _ = write!(
                 what,
-                "at index {index}, a transaction has failed, but it has changed a field that is not undone{}{}\n  Only \
-                 pairs of tables, timers and messages are undone, and no replacement of a whole table. Change other fields after the last step that can fail, \
-                 or keep them in a table.",
+                "at index {index}, a transaction has failed, but it has changed a field that is \
+                 not undone{}{}\n  Only pairs of tables, timers and messages are undone, and no \
+                 replacement of a whole table. Change other fields after the last step that can \
+                 fail, or keep them in a table.",
                 outcome(call, done),
                 difference_text(change.as_ref())
             );
             Violation::InvariantBroken { what }
         }
         Finding::Panicked { call, message } => {
-            _ = write!(what, "at index {index}: {message}\n  {}", texts_of(call).call(call));
+            _ = write!(
+                what,
+                "at index {index}: {message}\n  {}",
+                texts_of(call).call(call)
+            );
             Violation::ServicePanicked { what }
         }
         Finding::Unwritable { at, by, error } => {
-            _ = write!(what, "{by} cannot write a snapshot after index {index}: {error}");
+            _ = write!(
+                what,
+                "{by} cannot write a snapshot after index {index}: {error}"
+            );
             let call = log.calls.get(at);
             what.extend(call.map(|(call, done, _)| outcome(call, done)));
             if by.age() == Age::Old || call.is_none_or(|(call, ..)| call.context.version() == new) {
@@ -116,48 +173,71 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
             }
             _ = write!(
                 what,
-                "\n  Until version {new} is in force, the state must fit a snapshot of version {old}. Store new \
-                 variants only when `Context::version` is at least {new}."
+                "\n  Until version {new} is in force, the state must fit a snapshot of version \
+                 {old}. Store new variants only when `Context::version` is at least {new}."
             );
             Violation::UpgradeUnsafe { what }
         }
         Finding::Unrestorable { from, by, error } => {
             let of = from.map_or_else(|| "the cluster".to_owned(), |from| from.to_string());
-            _ = write!(what, "{} cannot restore a snapshot of {of}: {error}", Replica { is_restored: false, ..*by });
+            _ = write!(
+                what,
+                "{} cannot restore a snapshot of {of}: {error}",
+                Replica {
+                    is_restored: false,
+                    ..*by
+                }
+            );
             if plan.old.is_none() || from.is_some_and(|from| from.age() == by.age()) {
                 return Violation::SnapshotFails { what };
             }
-            what += "\n  Until the version changes, each program must read the snapshots of the other one. Write the \
-                     old format until a call has seen the new `Context::version`.";
+            what += "\n  Until the version changes, each program must read the snapshots of the \
+                     other one. Write the old format until a call has seen the new \
+                     `Context::version`.";
             Violation::UpgradeUnsafe { what }
         }
         Finding::MigrationFailed { by, error } => {
             _ = write!(
                 what,
-                "{by} cannot migrate its state from version {old} to version {new}: {error}\n  Every node would stop \
-                 there. The migration must accept every state of version {old}."
+                "{by} cannot migrate its state from version {old} to version {new}: {error}\n  \
+                 Every node would stop there. The migration must accept every state of version \
+                 {old}."
             );
             Violation::UpgradeUnsafe { what }
         }
-        Finding::Migrated { by: [one, other], found: [known, found] } => {
+        Finding::Migrated {
+            by: [one, other],
+            found: [known, found],
+        } => {
             _ = write!(
                 what,
-                "{one} and {other} have different states right after the change to version {new}{}\n  A migration and \
-                 the defaults of new fields must be deterministic, like `apply`. The usual causes are the order of a \
-                 HashMap or HashSet, random numbers, a clock, and global variables.",
+                "{one} and {other} have different states right after the change to version \
+                 {new}{}\n  A migration and the defaults of new fields must be deterministic, \
+                 like `apply`. The usual causes are the order of a HashMap or HashSet, random \
+                 numbers, a clock, and global variables.",
                 difference_text(difference(plan.texts(new).state, known, found).as_ref())
             );
             Violation::UpgradeUnsafe { what }
         }
-        Finding::Versions { by: [one, other], found: [known, found], .. } => {
-            _ = write!(what, "{one} executes index {index} by version {known}, and {other} by version {found}");
+        Finding::Versions {
+            by: [one, other],
+            found: [known, found],
+            ..
+        } => {
+            _ = write!(
+                what,
+                "{one} executes index {index} by version {known}, and {other} by version {found}"
+            );
             Violation::WrongVersion { what }
         }
         Finding::Refused { call, done, by } => {
             let version = call.context.version();
             _ = match &call.action {
                 Action::Read(request) if !plan.build_of(version).knows(request) => {
-                    write!(what, "{by} gets a write that version {version} does not know as a read")
+                    write!(
+                        what,
+                        "{by} gets a write that version {version} does not know as a read"
+                    )
                 }
                 _ => write!(what, "{by} refuses a request that version {version} knows"),
             };
@@ -178,24 +258,35 @@ fn with_cause(
     of_upgrade: impl FnOnce() -> Option<String>,
 ) -> Violation {
     if let Some(cause) = (!copies_differ).then(of_upgrade).flatten() {
-        return Violation::UpgradeUnsafe { what: format!("{what}\n  {cause}") };
+        return Violation::UpgradeUnsafe {
+            what: format!("{what}\n  {cause}"),
+        };
     }
     let cause = if difference.is_some_and(|difference| difference.is_order) {
-        "Only the order differs. The usual cause is a HashMap or HashSet: use a BTreeMap or BTreeSet."
+        "Only the order differs. The usual cause is a HashMap or HashSet: use a BTreeMap or \
+         BTreeSet."
     } else if copies_differ {
-        "Copies that start with the same state differ too. The usual causes are the order of a HashMap or HashSet, \
-         random numbers, a clock, and global variables."
+        "Copies that start with the same state differ too. The usual causes are the order of a \
+         HashMap or HashSet, random numbers, a clock, and global variables."
     } else if by[0].is_restored != by[1].is_restored {
-        "One of them was restored from a snapshot. So a part of the state is probably missing in snapshots, such as a \
-         field with #[serde(skip)]."
+        "One of them was restored from a snapshot. So a part of the state is probably missing in \
+         snapshots, such as a field with #[serde(skip)]."
     } else {
         "The usual causes are a clock, global variables, and the environment of the process."
     };
-    Violation::NotDeterministic { what: format!("{what}\n  {cause}") }
+    Violation::NotDeterministic {
+        what: format!("{what}\n  {cause}"),
+    }
 }
 
 /// Returns the cause of different `results` or states after a call, if it lies in the upgrade.
-fn cause_in_upgrade(plan: &Plan, log: &Executed, call: &Call, by: [Replica; 2], results: &[&Done]) -> Option<String> {
+fn cause_in_upgrade(
+    plan: &Plan,
+    log: &Executed,
+    call: &Call,
+    by: [Replica; 2],
+    results: &[&Done],
+) -> Option<String> {
     let [old, new] = [plan.first_version(), plan.new.version()];
     let are_mixed = by[0].age() != by[1].age();
     if !plan.is_before_change(call.context.version()) {
@@ -204,31 +295,37 @@ fn cause_in_upgrade(plan: &Plan, log: &Executed, call: &Call, by: [Replica; 2], 
     if old == new {
         return are_mixed.then(|| {
             format!(
-                "The programs behave differently, but both have version {old}: raise VERSION, and keep the old \
-                 behaviour while `Context::version` is {old}."
+                "The programs behave differently, but both have version {old}: raise VERSION, and \
+                 keep the old behaviour while `Context::version` is {old}."
             )
         });
     }
     let before = plan.build(Age::Old);
     let is_unreadable = |done: &&Done| {
         matches!(&done.answer, CallResult::Reply(reply) if (before.texts.reply_value)(reply).is_none())
-            || done.messages.iter().any(|(_, event)| (before.texts.event_value)(event).is_none())
+            || done
+                .messages
+                .iter()
+                .any(|(_, event)| (before.texts.event_value)(event).is_none())
     };
     let when = format!("only when `Context::version` is at least {new}");
     if before.is_typed() && results.iter().any(is_unreadable) {
-        Some(format!("Version {old} cannot decode this result. Use new variants of replies and events {when}."))
+        Some(format!(
+            "Version {old} cannot decode this result. Use new variants of replies and events \
+             {when}."
+        ))
     } else if needs_more_than_snapshot(plan, log, call, Age::New)
         && !needs_more_than_snapshot(plan, log, call, Age::Old)
     {
         Some(format!(
-            "The result depends on state that a snapshot of version {old} lacks, such as a new field. That field \
-             differs between nodes until the version changes. Read it {when}."
+            "The result depends on state that a snapshot of version {old} lacks, such as a new \
+             field. That field differs between nodes until the version changes. Read it {when}."
         ))
     } else {
         are_mixed.then(|| {
             format!(
-                "Until version {new} is in force, the new program must behave exactly like the old one. Use the new \
-                 behaviour, and read new fields, {when}."
+                "Until version {new} is in force, the new program must behave exactly like the \
+                 old one. Use the new behaviour, and read new fields, {when}."
             )
         })
     }
@@ -238,14 +335,21 @@ fn cause_in_upgrade(plan: &Plan, log: &Executed, call: &Call, by: [Replica; 2], 
 /// own snapshot. The call is from before the change of the service version.
 fn needs_more_than_snapshot(plan: &Plan, log: &Executed, call: &Call, age: Age) -> bool {
     let mut copy = copy_before(plan, log, call, age);
-    let restored = copy.state().and_then(|state| ServiceCopy::restored(plan, age, &state));
-    restored.is_ok_and(|mut restored| (restored.call(call), restored.state()) != (copy.call(call), copy.state()))
+    let restored = copy
+        .state()
+        .and_then(|state| ServiceCopy::restored(plan, age, &state));
+    restored.is_ok_and(|mut restored| {
+        (restored.call(call), restored.state()) != (copy.call(call), copy.state())
+    })
 }
 
 /// Returns a new copy of the service that has executed all calls of `log` before `call`.
 fn copy_before<'a>(plan: &'a Plan, log: &Executed, call: &Call, age: Age) -> ServiceCopy<'a> {
     let mut copy = ServiceCopy::new(plan, age);
-    let earlier = log.calls.range(..=(call.context.index(), u32::MAX)).map(|(_, (earlier, ..))| earlier);
+    let earlier = log
+        .calls
+        .range(..=(call.context.index(), u32::MAX))
+        .map(|(_, (earlier, ..))| earlier);
     for earlier in earlier.take_while(|earlier| *earlier != call) {
         _ = copy.advance(earlier, log).map(|()| copy.call(earlier));
     }
@@ -259,51 +363,112 @@ fn copy_before<'a>(plan: &'a Plan, log: &Executed, call: &Call, age: Age) -> Ser
 fn first_difference(plan: &Plan, log: &Executed, end: Place, by: [Replica; 2]) -> Option<Place> {
     let start = log.states.range(..end).rfind(|(at, _)| at.0 < end.0);
     let first = start.map_or((0, 0), |((index, _), _)| (index + 1, 0));
-    plan.ages().iter().filter(|age| by.iter().any(|replica| replica.age() == **age)).find_map(|&age| {
-        let copy = |_| match start {
-            Some((_, state)) => ServiceCopy::restored(plan, age, state),
-            None => Ok(ServiceCopy::new(plan, age)),
-        };
-        let mut copies: Vec<_> = (0..COPIES).map(copy).collect::<Result<_, _>>().ok()?;
-        log.calls.range(first..=end).find_map(|(at, (call, ..))| {
-            // Every copy must execute the call.
-            let execute =
-                |copy: &mut ServiceCopy<'_>| copy.advance(call, log).ok().map(|()| (copy.call(call), copy.state()));
-            let results: Vec<_> = copies.iter_mut().map(execute).collect();
-            results.iter().any(|result| *result != results[0]).then_some(*at)
+    plan.ages()
+        .iter()
+        .filter(|age| by.iter().any(|replica| replica.age() == **age))
+        .find_map(|&age| {
+            let copy = |_| match start {
+                Some((_, state)) => ServiceCopy::restored(plan, age, state),
+                None => Ok(ServiceCopy::new(plan, age)),
+            };
+            let mut copies: Vec<_> = (0..COPIES).map(copy).collect::<Result<_, _>>().ok()?;
+            log.calls.range(first..=end).find_map(|(at, (call, ..))| {
+                // Every copy must execute the call.
+                let execute = |copy: &mut ServiceCopy<'_>| {
+                    copy.advance(call, log)
+                        .ok()
+                        .map(|()| (copy.call(call), copy.state()))
+                };
+                let results: Vec<_> = copies.iter_mut().map(execute).collect();
+                results
+                    .iter()
+                    .any(|result| *result != results[0])
+                    .then_some(*at)
+            })
         })
-    })
 }
 
-fn difference(value: fn(&[u8]) -> Option<Value>, known: &Bytes, found: &Bytes) -> Option<Difference> {
-    let is_order = match value(known).zip(value(found)).map(|(known, found)| known.difference(&found)) {
+fn difference(
+    value: fn(&[u8]) -> Option<Value>,
+    known: &Bytes,
+    found: &Bytes,
+) -> Option<Difference> {
+    let is_order = match value(known)
+        .zip(value(found))
+        .map(|(known, found)| known.difference(&found))
+    {
         // Decoding puts the items of a hash map into a new order, which may be equal by chance.
         Some(None) if known != found => true,
         Some(difference) => return difference,
         None => false,
     };
-    let at = known.iter().zip(found.iter()).take_while(|(one, other)| one == other).count();
-    let rest = |bytes: &Bytes| bytes[at..].iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    Some(Difference { path: format!("byte {at}"), found: [rest(known), rest(found)], is_order })
+    let at = known
+        .iter()
+        .zip(found.iter())
+        .take_while(|(one, other)| one == other)
+        .count();
+    let rest = |bytes: &Bytes| {
+        bytes[at..]
+            .iter()
+            .take(8)
+            .map(|byte| format!("{byte:02x}"))
+            .collect()
+    };
+    Some(Difference {
+        path: format!("byte {at}"),
+        found: [rest(known), rest(found)],
+        is_order,
+    })
 }
 
 fn difference_text(difference: Option<&Difference>) -> String {
-    let Some(Difference { path, found: [one, other], is_order }) = difference else { return String::new() };
-    let place = if path.is_empty() { String::new() } else { format!(" at {path}") };
-    let order = if *is_order { ", the same items in another order" } else { "" };
+    let Some(Difference {
+        path,
+        found: [one, other],
+        is_order,
+    }) = difference
+    else {
+        return String::new();
+    };
+    let place = if path.is_empty() {
+        String::new()
+    } else {
+        format!(" at {path}")
+    };
+    let order = if *is_order {
+        ", the same items in another order"
+    } else {
+        ""
+    };
     format!("\n  first difference{place}{order}:\n    {one}\n    {other}")
 }
 
 /// Returns the last calls of a log with their results, one line for each. They end with the mistake
 /// of the service, if there is one.
 pub(super) fn last_calls(plan: &Plan, log: &Executed) -> Vec<String> {
-    let end = log.finding.as_ref().and_then(Finding::index).unwrap_or(u64::MAX);
+    let end = log
+        .finding
+        .as_ref()
+        .and_then(Finding::index)
+        .unwrap_or(u64::MAX);
     let line = |((index, _), (call, done, _)): (&Place, &(Call, Done, Replica))| {
         let version = call.context.version();
-        let (texts, of) = (plan.texts(version), plan.old.as_ref().map(|_| format!(", version {version}")));
-        format!("index {index}{}: {} -> {}", of.unwrap_or_default(), texts.call(call), texts.done(done))
+        let texts = plan.texts(version);
+        let of = plan.old.as_ref().map(|_| format!(", version {version}"));
+        format!(
+            "index {index}{}: {} -> {}",
+            of.unwrap_or_default(),
+            texts.call(call),
+            texts.done(done)
+        )
     };
-    let mut lines: Vec<String> = log.calls.range(..=(end, u32::MAX)).rev().take(CALLS_MAX).map(line).collect();
+    let mut lines: Vec<String> = log
+        .calls
+        .range(..=(end, u32::MAX))
+        .rev()
+        .take(CALLS_MAX)
+        .map(line)
+        .collect();
     lines.reverse();
     lines
 }

@@ -13,7 +13,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hovercraft_core::applier::Applier;
 use hovercraft_core::reasons::KEY_REUSED;
-use hovercraft_core::service::{Descriptor, Effects, Machine, Metrics, Partitions, SnapshotView, Versions, time_use};
+use hovercraft_core::service::{
+    Descriptor, Effects, Machine, Metrics, Partitions, SnapshotView, Versions, time_use,
+};
 use hovercraft_core::table::{Summary, UNREADABLE};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
 
@@ -43,14 +45,17 @@ pub(crate) struct Observed {
 
 impl Observed {
     /// Lets the world and its checkers look into services of this type.
-    pub(crate) const PROBE: Probe =
-        Probe { take_calls: |applier| Self::of(applier).map(Self::take_calls), is_damaged: Self::is_damaged };
+    pub(crate) const PROBE: Probe = Probe {
+        take_calls: |applier| Self::of(applier).map(Self::take_calls),
+        is_damaged: Self::is_damaged,
+    };
 
     /// Creates a replica with the initial state. `node` is its node id, or 0 for a twin (a second
     /// applier, whose calls are not recorded).
     pub(crate) fn new(plan: Arc<Plan>, age: Age, logs: &Logs, node: u16) -> Self {
         let progress = Progress::new(plan.replica(node, age));
-        let (machine, log) = (plan.build(age).machine(), (node > 0).then(|| logs.join()));
+        let machine = plan.build(age).machine();
+        let log = (node > 0).then(|| logs.join());
         Self {
             machine,
             plan,
@@ -80,16 +85,28 @@ impl Observed {
     /// Sets whether the next write damages the state. Has no effect if the service has no state
     /// hash, because no replica could notice the damage.
     pub(crate) fn set_next_write_damages(&self, damages: bool) {
-        self.next_write_damages.set(damages && self.machine.state_hash().is_some());
+        self.next_write_damages
+            .set(damages && self.machine.state_hash().is_some());
     }
 
     /// Executes a call that may change the state, and records it.
     fn call(&mut self, action: Action, context: &mut Context<'_>, reply: &mut Reply) {
-        let Some(log) = &self.log else { return drop(action.execute(&mut *self.machine, context, reply)) };
-        let call = Call { action, context: **context, reply_max: reply.remaining() };
+        let Some(log) = &self.log else {
+            return drop(action.execute(&mut *self.machine, context, reply));
+        };
+        let call = Call {
+            action,
+            context: **context,
+            reply_max: reply.remaining(),
+        };
         let earlier = context.effects().messages.len();
-        let answer = reporting_panics(log, &call, || call.action.execute(&mut *self.machine, context, reply));
-        let done = Done { answer, messages: context.effects().messages[earlier..].to_vec() };
+        let answer = reporting_panics(log, &call, || {
+            call.action.execute(&mut *self.machine, context, reply)
+        });
+        let done = Done {
+            answer,
+            messages: context.effects().messages[earlier..].to_vec(),
+        };
         let state = || state_of(&*self.machine, context.effects(), context.version());
         let is_first = lock(log).called(&mut self.progress, &call, &done, state);
         self.check_refusal(log, &call, &done);
@@ -100,7 +117,13 @@ impl Observed {
         }
         let next_timer = context.effects().timers.iter().next();
         let has_partitions = self.machine.partitions().is_some();
-        self.made.get_mut().push(Made { call, done, next_timer, has_partitions, expiry: None });
+        self.made.get_mut().push(Made {
+            call,
+            done,
+            next_timer,
+            has_partitions,
+            expiry: None,
+        });
     }
 
     /// Checks that a `Service` refuses only requests that the active version cannot decode, or that
@@ -109,7 +132,9 @@ impl Observed {
     fn check_refusal(&self, log: &Log, call: &Call, done: &Done) {
         let in_force = || self.plan.build_of(call.context.version());
         let is_wrong = match (&done.answer, &call.action) {
-            (CallResult::Refused(reason), Action::Write(request)) => reason != KEY_REUSED && in_force().knows(request),
+            (CallResult::Refused(reason), Action::Write(request)) => {
+                reason != KEY_REUSED && in_force().knows(request)
+            }
             (CallResult::Refused(_), Action::Read(request)) => {
                 let new = &self.plan.new;
                 let is_new_write = new.knows(request) && new.class_of(request) == Class::Write;
@@ -118,7 +143,11 @@ impl Observed {
             _ => false,
         };
         if is_wrong {
-            let finding = Finding::Refused { call: call.clone(), done: done.clone(), by: self.progress.replica };
+            let finding = Finding::Refused {
+                call: call.clone(),
+                done: done.clone(),
+                by: self.progress.replica,
+            };
             lock(log).finding.get_or_insert(finding);
         }
     }
@@ -132,7 +161,12 @@ impl Observed {
                 Err(message) => format!("{}: {message}", invariant.name),
             };
             let state = snapshot_of(&*self.machine).ok();
-            let finding = Finding::Invariant { call: call.clone(), done: done.clone(), name, state };
+            let finding = Finding::Invariant {
+                call: call.clone(),
+                done: done.clone(),
+                name,
+                state,
+            };
             lock(log).finding.get_or_insert(finding);
             return;
         }
@@ -165,7 +199,11 @@ impl Machine for Observed {
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String> {
         let migrated = migrate(&mut *self.machine, to, context);
         if let Some(log) = &self.log {
-            lock(log).upgraded(&self.progress, context, migrated.clone().and_then(|()| snapshot_of(&*self.machine)));
+            lock(log).upgraded(
+                &self.progress,
+                context,
+                migrated.clone().and_then(|()| snapshot_of(&*self.machine)),
+            );
         }
         migrated
     }
@@ -192,11 +230,20 @@ impl Machine for Observed {
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        let Some(log) = &self.log else { return self.machine.query(request, context, reply) };
-        let call = Call { action: Action::Read(request.clone()), context: *context, reply_max: reply.remaining() };
+        let Some(log) = &self.log else {
+            return self.machine.query(request, context, reply);
+        };
+        let call = Call {
+            action: Action::Read(request.clone()),
+            context: *context,
+            reply_max: reply.remaining(),
+        };
         let query = || reporting_panics(log, &call, || self.machine.query(request, context, reply));
         let ((), expiry) = time_use::observe(query);
-        let done = Done { answer: CallResult::of(reply), messages: Vec::new() };
+        let done = Done {
+            answer: CallResult::of(reply),
+            messages: Vec::new(),
+        };
         self.check_refusal(log, &call, &done);
         self.made.borrow_mut().push(Made {
             call: call.clone(),
@@ -221,11 +268,17 @@ impl Machine for Observed {
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        self.call(Action::SessionClosed(client, reason), context, &mut Reply::new(0));
+        self.call(
+            Action::SessionClosed(client, reason),
+            context,
+            &mut Reply::new(0),
+        );
     }
 
     fn state_hash(&self) -> Option<u64> {
-        self.machine.state_hash().map(|hash| hash ^ u64::from(self.is_damaged))
+        self.machine
+            .state_hash()
+            .map(|hash| hash ^ u64::from(self.is_damaged))
     }
 
     fn metrics(&self, metrics: &mut Metrics) {
@@ -233,9 +286,10 @@ impl Machine for Observed {
     }
 
     fn tables(&self, is_needed: bool) -> Option<Summary> {
-        self.machine
-            .tables(is_needed)
-            .map(|tables| Summary { hash: tables.hash ^ u64::from(self.is_damaged), ..tables })
+        self.machine.tables(is_needed).map(|tables| Summary {
+            hash: tables.hash ^ u64::from(self.is_damaged),
+            ..tables
+        })
     }
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
@@ -243,18 +297,29 @@ impl Machine for Observed {
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {
-        Box::new(View { is_damaged: self.is_damaged, service: self.machine.view() })
+        Box::new(View {
+            is_damaged: self.is_damaged,
+            service: self.machine.view(),
+        })
     }
 
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
         self.progress.restored();
         let mut is_damaged = [0];
-        from.read_exact(&mut is_damaged).map_err(|error| error.to_string())?;
+        from.read_exact(&mut is_damaged)
+            .map_err(|error| error.to_string())?;
         self.is_damaged = is_damaged != [0];
-        let mut source = Source { from, has_failed: false };
+        let mut source = Source {
+            from,
+            has_failed: false,
+        };
         let restored = restore(&mut *self.machine, &mut source);
         if let (Some(log), Err(error), false) = (&self.log, &restored, source.has_failed) {
-            let finding = Finding::Unrestorable { from: None, by: self.progress.replica, error: error.clone() };
+            let finding = Finding::Unrestorable {
+                from: None,
+                by: self.progress.replica,
+                error: error.clone(),
+            };
             lock(log).finding.get_or_insert(finding);
         }
         restored
@@ -288,7 +353,11 @@ impl SnapshotView for View {
 }
 
 /// Returns the state as a snapshot contains it, or why the service cannot write it.
-pub(super) fn state_of(machine: &dyn Machine, effects: &Effects, version: u32) -> Result<State, String> {
+pub(super) fn state_of(
+    machine: &dyn Machine,
+    effects: &Effects,
+    version: u32,
+) -> Result<State, String> {
     Ok(State {
         service: snapshot_of(machine)?,
         timers: effects.timers.clone(),
@@ -310,7 +379,11 @@ pub(super) fn restore(machine: &mut dyn Machine, from: &mut dyn Read) -> Result<
 }
 
 /// Migrates the state to the version `to`. The error is that of the service, or its panic.
-pub(super) fn migrate(machine: &mut dyn Machine, to: &Descriptor, context: &QueryContext) -> Result<(), String> {
+pub(super) fn migrate(
+    machine: &mut dyn Machine,
+    to: &Descriptor,
+    context: &QueryContext,
+) -> Result<(), String> {
     panics::catch(|| machine.upgrade(to, context))?
 }
 
@@ -322,7 +395,12 @@ fn reporting_panics<R>(log: &Log, call: &Call, execute: impl FnOnce() -> R) -> R
             // The disk has failed, and not the service.
             _ if panic.downcast_ref() == Some(&UNREADABLE) => {}
             message if message.starts_with(PLANNED_PANIC) => lock(log).halted(call),
-            message => _ = lock(log).finding.get_or_insert(Finding::Panicked { call: call.clone(), message }),
+            message => {
+                _ = lock(log).finding.get_or_insert(Finding::Panicked {
+                    call: call.clone(),
+                    message,
+                })
+            }
         }
         resume_unwind(panic)
     })

@@ -32,6 +32,9 @@ pub(crate) struct Operation {
 impl Operation {
     /// Returns whether the client was told that the operation has not been executed.
     pub(crate) fn is_refused(&self) -> bool {
-        matches!(self.end, Some((_, Outcome::NotExecuted(_) | Outcome::TooLarge { .. })))
+        matches!(
+            self.end,
+            Some((_, Outcome::NotExecuted(_) | Outcome::TooLarge { .. }))
+        )
     }
 }

@@ -78,28 +78,47 @@ impl Plan {
 
     /// Returns the plan of the run with these options.
     pub(crate) fn of_run(&self, options: &Options) -> &Self {
-        self.typed.iter().find(|(schemas, _)| Some(*schemas) == options.service.schemas).map_or(self, |(_, plan)| plan)
+        self.typed
+            .iter()
+            .find(|(schemas, _)| Some(*schemas) == options.service.schemas)
+            .map_or(self, |(_, plan)| plan)
     }
 
     /// Returns a copy of this plan whose linearizability checks have a search budget of 0. They
     /// then accept only the order of the log.
     pub(crate) fn without_search(&self) -> Self {
-        let limited = |model: Model| -> Model { Arc::new(move |operations, indices, _| model(operations, indices, 0)) };
-        Self { models: self.models.iter().cloned().map(limited).collect(), ..self.clone() }
+        let limited = |model: Model| -> Model {
+            Arc::new(move |operations, indices, _| model(operations, indices, 0))
+        };
+        Self {
+            models: self.models.iter().cloned().map(limited).collect(),
+            ..self.clone()
+        }
     }
 
     /// Returns the programs of a run. The cluster begins with the first one.
     pub(crate) fn ages(&self) -> &'static [Age] {
-        if self.old.is_some() { &[Age::Old, Age::New] } else { &[Age::New] }
+        if self.old.is_some() {
+            &[Age::Old, Age::New]
+        } else {
+            &[Age::New]
+        }
     }
 
     pub(crate) fn build(&self, age: Age) -> &Build {
-        self.old.as_ref().filter(|_| age == Age::Old).unwrap_or(&self.new)
+        self.old
+            .as_ref()
+            .filter(|_| age == Age::Old)
+            .unwrap_or(&self.new)
     }
 
     /// Returns the program that defines a version of the service.
     pub(crate) fn build_of(&self, version: u32) -> &Build {
-        self.build(if version < self.new.version() { Age::Old } else { Age::New })
+        self.build(if version < self.new.version() {
+            Age::Old
+        } else {
+            Age::New
+        })
     }
 
     /// Returns a replica with the initial state. The node id 0 stands for a copy outside the
@@ -121,21 +140,37 @@ impl Plan {
     /// Returns whether `version` is that of the old program, which may therefore still run while
     /// `version` is in force.
     pub(crate) fn is_before_change(&self, version: u32) -> bool {
-        self.old.as_ref().is_some_and(|old| old.version() == version)
+        self.old
+            .as_ref()
+            .is_some_and(|old| old.version() == version)
     }
 
     /// Returns whether the upgrade changes the interface of the service, so that clients of the old
     /// program cannot use the new one.
     pub(crate) fn changes_interface(&self) -> bool {
-        let fit = |old: &Build| old.versions().own().client_hello().fit(self.new.versions().own());
-        self.old.as_ref().is_some_and(|old| matches!(fit(old), Fit::Foreign(_)))
+        let fit = |old: &Build| {
+            old.versions()
+                .own()
+                .client_hello()
+                .fit(self.new.versions().own())
+        };
+        self.old
+            .as_ref()
+            .is_some_and(|old| matches!(fit(old), Fit::Foreign(_)))
     }
 
     /// Returns the functions that describe the calls and the state of a version.
     pub(crate) fn texts(&self, version: u32) -> Texts {
         let own = self.build_of(version).texts;
         // Only the new program can name its new variants.
-        if self.changes_interface() { own } else { Texts { state: own.state, ..self.new.texts } }
+        if self.changes_interface() {
+            own
+        } else {
+            Texts {
+                state: own.state,
+                ..self.new.texts
+            }
+        }
     }
 
     /// Creates the request generator for client `number`, which belongs to the program `age`.
@@ -155,7 +190,10 @@ impl Plan {
 fn draw<S: Subject<K>, K>(rng: &mut SmallRng) -> Bytes {
     let drawn = S::draw(rng);
     S::encode(drawn.unwrap_or_else(|error| {
-        panic!("requests cannot be drawn at random: {error}. Draw them with `.requests(|rng, client| …)`")
+        panic!(
+            "requests cannot be drawn at random: {error}. Draw them with `.requests(|rng, client| \
+             …)`"
+        )
     }))
 }
 
@@ -190,7 +228,9 @@ impl Build {
     fn traced(&self) -> &Traced {
         self.traced.get_or_init(|| {
             let machine = self.machine();
-            let versions = machine.versions(SERVICE_NAME).unwrap_or_else(|error| panic!("{error}"));
+            let versions = machine
+                .versions(SERVICE_NAME)
+                .unwrap_or_else(|error| panic!("{error}"));
             (Arc::new(versions), machine.classifier())
         })
     }
@@ -237,7 +277,9 @@ impl Build {
         client: &mut SimulatedClient,
         generator: &mut Generator,
     ) -> Option<Bytes> {
-        (0..DRAWS_MAX).map(|_| generator(rng, client)).find(|request| self.class_of(request) == class)
+        (0..DRAWS_MAX)
+            .map(|_| generator(rng, client))
+            .find(|request| self.class_of(request) == class)
     }
 
     /// Returns whether `request` is a read or a write under this program's own version.
@@ -351,11 +393,16 @@ impl Texts {
         match (&call.action, call.context.client()) {
             (Action::Write(request) | Action::Read(request), client) => {
                 let request = shorten(&(self.request)(request));
-                client.map_or_else(|| request.clone(), |client| format!("{request} of {client}"))
+                client.map_or_else(
+                    || request.clone(),
+                    |client| format!("{request} of {client}"),
+                )
             }
             (Action::Timer(id), _) => format!("timer {id}"),
             (Action::SessionOpened(client), _) => format!("session of {client} opened"),
-            (Action::SessionClosed(client, reason), _) => format!("session of {client} closed: {reason:?}"),
+            (Action::SessionClosed(client, reason), _) => {
+                format!("session of {client} closed: {reason:?}")
+            }
         }
     }
 
@@ -364,7 +411,11 @@ impl Texts {
         let mut text = self.answer(&done.answer);
         for (client, message) in &done.messages {
             // Writing to a string does not fail.
-            _ = write!(text, ", message to {client}: {}", shorten(&(self.event)(message)));
+            _ = write!(
+                text,
+                ", message to {client}: {}",
+                shorten(&(self.event)(message))
+            );
         }
         text
     }
@@ -373,8 +424,13 @@ impl Texts {
     pub(super) fn answer(&self, answer: &CallResult) -> String {
         match answer {
             CallResult::Reply(reply) => shorten(&(self.reply)(reply)),
-            CallResult::Refused(reason) => format!("not executed: {}", shorten(&String::from_utf8_lossy(reason))),
-            CallResult::Error(message) => format!("error: {}", shorten(&String::from_utf8_lossy(message))),
+            CallResult::Refused(reason) => format!(
+                "not executed: {}",
+                shorten(&String::from_utf8_lossy(reason))
+            ),
+            CallResult::Error(message) => {
+                format!("error: {}", shorten(&String::from_utf8_lossy(message)))
+            }
             CallResult::TooLong => "a reply that is too long".to_owned(),
             CallResult::None => "done".to_owned(),
         }

@@ -31,16 +31,33 @@ const SHOWN_MAX: usize = 30;
 /// Returns `None` if the copies do not reproduce it, or if the list is too long to show. Makes no
 /// attempt for a `StateMachine`, a log with skipped entries, or a finding without an index.
 pub(super) fn shortest(plan: &Plan, log: &Executed, finding: &Finding) -> Option<String> {
-    let end = finding.index().filter(|_| plan.new.is_typed() && log.skipped.is_empty())?;
-    let mut calls = Vec::from_iter(log.calls.range(..=(end, u32::MAX)).map(|(_, (call, ..))| call));
+    let end = finding
+        .index()
+        .filter(|_| plan.new.is_typed() && log.skipped.is_empty())?;
+    let mut calls = Vec::from_iter(
+        log.calls
+            .range(..=(end, u32::MAX))
+            .map(|(_, (call, ..))| call),
+    );
     if let Some(last) = finding.call() {
-        calls.truncate(calls.iter().position(|call| *call == last).unwrap_or(calls.len()));
+        calls.truncate(
+            calls
+                .iter()
+                .position(|call| *call == last)
+                .unwrap_or(calls.len()),
+        );
         calls.push(last);
     }
-    let mut trial = Trial { plan, log, finding, cost: 0 };
+    let mut trial = Trial {
+        plan,
+        log,
+        finding,
+        cost: 0,
+    };
     let mut lines = trial.run(&calls)?;
     // Delta debugging: try without each half, then without each quarter, and so on.
-    let (mut len, mut has_removed) = (calls.len().div_ceil(2), false);
+    let mut len = calls.len().div_ceil(2);
+    let mut has_removed = false;
     while len > 0 {
         let mut end = calls.len();
         while end > 0 && trial.cost < CALLS_MAX {
@@ -51,10 +68,18 @@ pub(super) fn shortest(plan: &Plan, log: &Executed, finding: &Finding) -> Option
             }
             end = start;
         }
-        len = if len == 1 { usize::from(std::mem::take(&mut has_removed)) } else { len.div_ceil(2) };
+        len = if len == 1 {
+            usize::from(std::mem::take(&mut has_removed))
+        } else {
+            len.div_ceil(2)
+        };
     }
-    (lines.len() <= SHOWN_MAX)
-        .then(|| format!("\n  From the initial state, this suffices:\n    {}", lines.join("\n    ")))
+    (lines.len() <= SHOWN_MAX).then(|| {
+        format!(
+            "\n  From the initial state, this suffices:\n    {}",
+            lines.join("\n    ")
+        )
+    })
 }
 
 struct Trial<'a> {
@@ -68,26 +93,49 @@ impl Trial<'_> {
     /// Executes `calls` on new copies of the service. If that reproduces the bug, returns one line
     /// of text for each executed call and its result.
     fn run(&mut self, calls: &[&Call]) -> Option<Vec<String>> {
-        let count = if matches!(self.finding, Finding::Results { .. } | Finding::States { .. }) { COPIES } else { 1 };
-        let ages = self.plan.ages().iter().flat_map(|age| std::iter::repeat_n(*age, count));
+        let count = if matches!(
+            self.finding,
+            Finding::Results { .. } | Finding::States { .. }
+        ) {
+            COPIES
+        } else {
+            1
+        };
+        let ages = self
+            .plan
+            .ages()
+            .iter()
+            .flat_map(|age| std::iter::repeat_n(*age, count));
         let mut copies = Vec::from_iter(ages.map(|age| ServiceCopy::new(self.plan, age)));
         self.cost += (calls.len() + 10) * copies.len();
-        let (mut lines, mut opened) = (Vec::new(), BTreeSet::new());
+        let mut lines = Vec::new();
+        let mut opened = BTreeSet::new();
         let mut log = Executed::default();
         log.upgrade = self.log.upgrade;
         let mut token = 0;
         for &call in calls {
-            copies.iter_mut().try_for_each(|copy| copy.advance(call, &log).ok())?;
+            copies
+                .iter_mut()
+                .try_for_each(|copy| copy.advance(call, &log).ok())?;
             let at = call.context;
-            let context = QueryContext::at(at.index()).with_time(at.now()).with_version(at.version());
+            let context = QueryContext::at(at.index())
+                .with_time(at.now())
+                .with_version(at.version());
             let context = context.with_clock(at.clock()).with_timeline(at.timeline());
             // Callbacks take the tokens between those of the recorded calls, as they did in the
             // cluster.
             let mut callback = |action| {
                 token += 1;
-                Call { action, context: context.with_token(token).with_seed(at.seed() ^ token), reply_max: 0 }
+                Call {
+                    action,
+                    context: context.with_token(token).with_seed(at.seed() ^ token),
+                    reply_max: 0,
+                }
             };
-            while let Some(id) = copies[0].due_timer(at.now()).filter(|_| !matches!(call.action, Action::Read(_))) {
+            while let Some(id) = copies[0]
+                .due_timer(at.now())
+                .filter(|_| !matches!(call.action, Action::Read(_)))
+            {
                 if self.execute(&mut copies, &callback(Action::Timer(id)), &mut lines)? {
                     return Some(lines);
                 }
@@ -99,9 +147,17 @@ impl Trial<'_> {
             };
             if let Some(client) = client.filter(|client| opened.insert(*client))
                 && !matches!(call.action, Action::SessionOpened(_))
-                && self.log.calls.values().any(|(other, ..)| other.action == Action::SessionOpened(client))
+                && self
+                    .log
+                    .calls
+                    .values()
+                    .any(|(other, ..)| other.action == Action::SessionOpened(client))
             {
-                self.execute(&mut copies, &callback(Action::SessionOpened(client)), &mut Vec::new())?;
+                self.execute(
+                    &mut copies,
+                    &callback(Action::SessionOpened(client)),
+                    &mut Vec::new(),
+                )?;
             }
             if !matches!(call.action, Action::Read(_)) {
                 token = at.token();
@@ -124,19 +180,37 @@ impl Trial<'_> {
 
     /// Executes `call` on all copies, and describes it in `lines`. Returns whether it reproduces
     /// the bug, or `None` if it causes an unrelated panic.
-    fn execute(&self, copies: &mut [ServiceCopy<'_>], call: &Call, lines: &mut Vec<String>) -> Option<bool> {
+    fn execute(
+        &self,
+        copies: &mut [ServiceCopy<'_>],
+        call: &Call,
+        lines: &mut Vec<String>,
+    ) -> Option<bool> {
         let texts = self.plan.texts(call.context.version());
-        let results = copies.iter_mut().map(|copy| panics::catch(|| audited(|| copy.call(call))));
+        let results = copies
+            .iter_mut()
+            .map(|copy| panics::catch(|| audited(|| copy.call(call))));
         let results = match (results.collect::<Result<Vec<_>, _>>(), self.finding) {
             (Ok(results), _) => results,
-            (Err(found), Finding::Panicked { message, .. }) if place_of(&found) == place_of(message) => {
+            (Err(found), Finding::Panicked { message, .. })
+                if place_of(&found) == place_of(message) =>
+            {
                 lines.push(format!("{} -> panics", texts.call(call)));
                 return Some(true);
             }
             (Err(_), _) => return None,
         };
-        let version = self.plan.old.as_ref().map(|_| format!("version {}: ", call.context.version()));
-        lines.push(format!("{}{} -> {}", version.unwrap_or_default(), texts.call(call), texts.done(&results[0].0)));
+        let version = self
+            .plan
+            .old
+            .as_ref()
+            .map(|_| format!("version {}: ", call.context.version()));
+        lines.push(format!(
+            "{}{} -> {}",
+            version.unwrap_or_default(),
+            texts.call(call),
+            texts.done(&results[0].0)
+        ));
         Some(results.iter().any(|(done, found)| match self.finding {
             Finding::Results { .. } => *done != results[0].0,
             Finding::Audited { mistake, .. } => {

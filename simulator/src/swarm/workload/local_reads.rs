@@ -39,12 +39,18 @@ impl LocalReader {
         if !self.rng.random_ratio(1, 4) {
             return;
         }
-        let Some(&id) = world.running().choose(&mut self.rng) else { return };
+        let Some(&id) = world.running().choose(&mut self.rng) else {
+            return;
+        };
         world.host_mut(id).take_local_replies();
 
         // An application uses the request types of its own build.
         let age = plan.ages()[world.host(id).program()];
-        let reads = operations.iter().rev().take(RECENT).filter(|operation| operation.is_read && operation.age == age);
+        let reads = operations
+            .iter()
+            .rev()
+            .take(RECENT)
+            .filter(|operation| operation.is_read && operation.age == age);
         let query = match reads.choose(&mut self.rng) {
             Some(read) if self.rng.random_ratio(7, 8) => LocalQuery::Request(read.request.clone()),
             _ => LocalQuery::Metrics,

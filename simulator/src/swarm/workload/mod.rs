@@ -87,7 +87,10 @@ impl Workload {
                 (
                     number,
                     age_of_client(options, number),
-                    options.clients.bundles.filter(|_| number >= options.without_sessions()),
+                    options
+                        .clients
+                        .bundles
+                        .filter(|_| number >= options.without_sessions()),
                 )
             })
             .map(|(number, age, bundles)| ClientWork {
@@ -106,14 +109,19 @@ impl Workload {
                     details: stream(options.seed, "details", number as u64),
                 },
                 left: options.workload.operations * bundles.map_or(1, Bundles::load),
-                pipeline: options.workload.pipeline.max(bundles.map_or(1, |bundles| bundles.burst)),
-                bursts: bundles.map(|bundles| (bundles, stream(options.seed, "bursts", number as u64))),
+                pipeline: options
+                    .workload
+                    .pipeline
+                    .max(bundles.map_or(1, |bundles| bundles.burst)),
+                bursts: bundles
+                    .map(|bundles| (bundles, stream(options.seed, "bursts", number as u64))),
                 next: Instant::ZERO,
                 outstanding: BTreeMap::new(),
             })
             .collect();
         let changes_interface = plan.changes_interface();
-        let is_outdated = |number: &usize| changes_interface && age_of_client(options, *number) == Age::Old;
+        let is_outdated =
+            |number: &usize| changes_interface && age_of_client(options, *number) == Age::Old;
         let outdated = (0..options.clients.count()).filter(is_outdated).collect();
         Self {
             needs_sessions: changes_interface,
@@ -132,7 +140,10 @@ impl Workload {
 
     /// Returns the number of operations that may have been executed.
     pub(super) fn executed_count(&self) -> u64 {
-        self.operations.iter().filter(|operation| !operation.is_refused()).count() as u64
+        self.operations
+            .iter()
+            .filter(|operation| !operation.is_refused())
+            .count() as u64
     }
 
     /// Returns when a client must act next.
@@ -142,7 +153,10 @@ impl Workload {
             .iter()
             .filter(|client| client.left > 0 && client.outstanding.len() < client.pipeline)
             .map(|client| client.next);
-        let cancels = self.clients.iter().flat_map(|client| client.outstanding.values().map(|(_, at)| *at));
+        let cancels = self
+            .clients
+            .iter()
+            .flat_map(|client| client.outstanding.values().map(|(_, at)| *at));
         submits.chain(cancels).min().unwrap_or(Instant::FAR_FUTURE)
     }
 
@@ -150,7 +164,11 @@ impl Workload {
     /// session, and all behind a router.
     pub(super) fn outstanding(&self, options: &Options) -> usize {
         let counts = |client: &&ClientWork| client.state.has_session || options.router().is_some();
-        self.clients.iter().filter(counts).map(|client| client.outstanding.len()).sum()
+        self.clients
+            .iter()
+            .filter(counts)
+            .map(|client| client.outstanding.len())
+            .sum()
     }
 
     /// Ends the fault phase. Clients with sessions submit `more` further operations each.
@@ -180,15 +198,23 @@ impl Workload {
     pub(super) fn act(&mut self, options: &Options, world: &mut World) {
         let now = world.now();
         self.check_sessions(options, world);
-        if let Some(leader) = world.leader().and_then(|id| world.node(id)).filter(|_| options.operator.settings) {
+        if let Some(leader) = world
+            .leader()
+            .and_then(|id| world.node(id))
+            .filter(|_| options.operator.settings)
+        {
             let settings = leader.consensus().log().settings();
             self.cache_bytes_min = self.cache_bytes_min.min(settings.sessions.cache_bytes_max);
             self.sessions.limit_messages(settings.reply_max);
         }
         if self.version < self.plan.new.version() {
             let appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
-            self.version = appliers.map(|applier| applier.settings().service_version()).fold(self.version, u32::max);
-            self.clients.iter_mut().for_each(|client| client.state.version = self.version);
+            self.version = appliers
+                .map(|applier| applier.settings().service_version())
+                .fold(self.version, u32::max);
+            self.clients
+                .iter_mut()
+                .for_each(|client| client.state.version = self.version);
         }
         for number in 0..self.clients.len() {
             for (at, completion) in world.client_mut(number).take_completions() {
@@ -228,7 +254,10 @@ impl Workload {
     /// Lets each client with a session submit extra operations, beyond its usual number in flight.
     /// Each operation is sent at once, so that it is not bundled and gets an entry of its own.
     pub(super) fn burst(&mut self, options: &Options, world: &mut World) {
-        for number in (options.without_sessions()..self.clients.len()).cycle().take(TAIL_OPERATIONS) {
+        for number in (options.without_sessions()..self.clients.len())
+            .cycle()
+            .take(TAIL_OPERATIONS)
+        {
             self.clients[number].left += 1;
             self.submit(options, world, number, (options.workload.think, None));
             world.client_mut(number).drive();
@@ -237,16 +266,33 @@ impl Workload {
 
     /// Lets a client submit one operation, or a burst of them.
     fn take_turn(&mut self, options: &Options, world: &mut World, number: usize) {
-        let ClientWork { bursts, left, pipeline, outstanding, .. } = &mut self.clients[number];
+        let ClientWork {
+            bursts,
+            left,
+            pipeline,
+            outstanding,
+            ..
+        } = &mut self.clients[number];
         let (count, load, is_uniform) = bursts.as_mut().map_or((1, 1, false), |(bundles, rng)| {
-            (rng.random_range(1..=bundles.burst), bundles.load(), bundles.is_uniform)
+            (
+                rng.random_range(1..=bundles.burst),
+                bundles.load(),
+                bundles.is_uniform,
+            )
         });
         let count = count.min(*left).min(*pipeline - outstanding.len());
         // The operations last as long as those of a client without bursts.
-        let (think, first) = (options.workload.think * count as u32 / load as u32, self.operations.len());
+        let think = options.workload.think * count as u32 / load as u32;
+        let first = self.operations.len();
         for _ in 0..count {
             let like = self.operations.get(first).filter(|_| is_uniform);
-            let class = like.map(|first| if first.is_read { Class::Read } else { Class::Write });
+            let class = like.map(|first| {
+                if first.is_read {
+                    Class::Read
+                } else {
+                    Class::Write
+                }
+            });
             self.submit(options, world, number, (think, class));
         }
         world.client_mut(number).drive();
@@ -271,17 +317,29 @@ impl Workload {
         }
         let build = self.plan.build(client.state.age);
         let request = if client.state.has_session || may_write {
-            let drawn = class
-                .and_then(|class| build.draw_kind(class, &mut client.rng, &mut client.state, &mut client.generator));
+            let drawn = class.and_then(|class| {
+                build.draw_kind(
+                    class,
+                    &mut client.rng,
+                    &mut client.state,
+                    &mut client.generator,
+                )
+            });
             drawn.unwrap_or_else(|| (client.generator)(&mut client.rng, &mut client.state))
         } else {
-            let drawn = build.draw_kind(Class::Read, &mut client.rng, &mut client.state, &mut client.generator);
+            let drawn = build.draw_kind(
+                Class::Read,
+                &mut client.rng,
+                &mut client.state,
+                &mut client.generator,
+            );
             let Some(request) = drawn else { return };
             request
         };
         client.state.sent += 1;
         let is_too_long = self.plan.has_oversized && client.state.has_session;
-        let request = if is_too_long && client.state.details.random_bool(options.workload.oversized) {
+        let request = if is_too_long && client.state.details.random_bool(options.workload.oversized)
+        {
             // Nodes must refuse it, and never execute it.
             let mut long = request.to_vec();
             long.resize(long.len().max(options.limits.request_max + 1), 0);
@@ -289,10 +347,17 @@ impl Workload {
         } else {
             request
         };
-        let is_misjudged = client.state.details.random_bool(options.workload.wrong_kinds);
+        let is_misjudged = client
+            .state
+            .details
+            .random_bool(options.workload.wrong_kinds);
         let cancel = client.rng.random_bool(options.workload.cancels);
         let timeout = wait(&mut client.rng, TIMEOUT);
-        let cancel_at = if cancel { now + timeout } else { Instant::FAR_FUTURE };
+        let cancel_at = if cancel {
+            now + timeout
+        } else {
+            Instant::FAR_FUTURE
+        };
         let class = match (build.class_of(&request), is_misjudged) {
             (Class::Read, false) | (Class::Write, true) => Class::Read,
             (Class::Write, false) | (Class::Read, true) => Class::Write,
@@ -306,19 +371,32 @@ impl Workload {
     ///
     /// # Errors
     /// The client has reached its limits.
-    pub(super) fn probe(&mut self, world: &mut World, number: usize, class: Class) -> Result<bool, SubmitError> {
+    pub(super) fn probe(
+        &mut self,
+        world: &mut World,
+        number: usize,
+        class: Class,
+    ) -> Result<bool, SubmitError> {
         world.await_pause(number);
         let client = &mut self.clients[number];
-        let is_unsafe = class == Class::Write && !self.plan.has_sessionless_writes || self.needs_sessions;
+        let is_unsafe =
+            class == Class::Write && !self.plan.has_sessionless_writes || self.needs_sessions;
         if is_unsafe && !client.state.has_session {
             return Ok(false);
         }
         let build = self.plan.build(client.state.age);
         let request = match self.plan.probe {
             Some(probe) => Some(probe(class)),
-            None => build.draw_kind(class, &mut client.rng, &mut client.state, &mut client.generator),
+            None => build.draw_kind(
+                class,
+                &mut client.rng,
+                &mut client.state,
+                &mut client.generator,
+            ),
         };
-        let Some(request) = request else { return Ok(false) };
+        let Some(request) = request else {
+            return Ok(false);
+        };
         let sent = self.send(world, number, class, request, Instant::FAR_FUTURE);
         world.client_mut(number).drive();
         sent.map(|()| true)
@@ -336,9 +414,13 @@ impl Workload {
         if let Some(what) = self.classified_differently(number, &request) {
             world.report(Violation::UpgradeUnsafe { what });
         }
-        let ticket = world.client_mut(number).hand_in(Duration::ZERO, class, request.clone())?;
+        let ticket = world
+            .client_mut(number)
+            .hand_in(Duration::ZERO, class, request.clone())?;
         let client = &mut self.clients[number];
-        client.outstanding.insert(ticket, (self.operations.len(), cancel_at));
+        client
+            .outstanding
+            .insert(ticket, (self.operations.len(), cancel_at));
         self.operations.push(Operation {
             client: number,
             has_session: client.state.has_session,
@@ -356,24 +438,38 @@ impl Workload {
     /// Returns whether an operation is a read for its client, but a write for the nodes. Nodes
     /// treat every request that they cannot decode as a write.
     pub(super) fn is_ordered_read(&self, operation: &Operation) -> bool {
-        operation.is_read && self.plan.new.classifier()(self.version, &operation.request) != Class::Read
+        operation.is_read
+            && self.plan.new.classifier()(self.version, &operation.request) != Class::Read
     }
 
     /// Returns an error message if the old and the new program disagree on whether `request` is a
     /// read, while both may receive it.
     fn classified_differently(&self, number: usize, request: &Bytes) -> Option<String> {
-        let old = self.plan.old.as_ref().filter(|_| self.plan.is_before_change(self.version))?;
+        let old = self
+            .plan
+            .old
+            .as_ref()
+            .filter(|_| self.plan.is_before_change(self.version))?;
         // Both programs refuse a request that the old service cannot decode, whatever its class is.
         if old.is_typed() && !old.knows(request) {
             return None;
         }
         let classes = [old, &self.plan.new].map(|build| build.classifier()(self.version, request));
         (classes[0] != classes[1]).then(|| {
-            let [before, after] = classes.map(|class| if class == Class::Read { "read" } else { "write" });
+            let [before, after] = classes.map(|class| {
+                if class == Class::Read {
+                    "read"
+                } else {
+                    "write"
+                }
+            });
             format!(
-                "`{}` is a {before} in the old program, but a {after} in the new one\n  The leader's program decides \
-                 whether all nodes execute a request. Keep its class, and add another request for the new behaviour.",
-                self.plan.build(self.clients[number].state.age).request_text(request)
+                "`{}` is a {before} in the old program, but a {after} in the new one\n  The \
+                 leader's program decides whether all nodes execute a request. Keep its class, \
+                 and add another request for the new behaviour.",
+                self.plan
+                    .build(self.clients[number].state.age)
+                    .request_text(request)
             )
         })
     }
@@ -388,9 +484,18 @@ impl Workload {
         completion: Completion,
     ) {
         let client = &mut self.clients[number];
-        let Some((place, _)) = client.outstanding.remove(&completion.ticket) else { return };
+        let Some((place, _)) = client.outstanding.remove(&completion.ticket) else {
+            return;
+        };
         let rest = client.rng.random_bool(options.sessions.rests);
-        let think = wait(&mut client.rng, if rest { options.sessions.expiry * 2 } else { options.workload.think });
+        let think = wait(
+            &mut client.rng,
+            if rest {
+                options.sessions.expiry * 2
+            } else {
+                options.workload.think
+            },
+        );
         client.next = client.next.max(at + think);
         if let Outcome::Ok(reply) = &completion.outcome {
             self.answered += 1;
@@ -400,11 +505,13 @@ impl Workload {
         let len = operation.request.len();
         // Refusals and lost replies must have a reason. Replies are compared with the log later.
         let is_wrong = match &completion.outcome {
-            Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::NotExecuted(NotExecuted::Refused(_)) => {
-                len > options.limits.request_max
-            }
+            Outcome::Ok(_)
+            | Outcome::ServiceError(_)
+            | Outcome::NotExecuted(NotExecuted::Refused(_)) => len > options.limits.request_max,
             Outcome::ClusterReplaced => true,
-            Outcome::TooLarge { limit } => len <= options.limits.request_max || *limit != options.limits.request_max,
+            Outcome::TooLarge { limit } => {
+                len <= options.limits.request_max || *limit != options.limits.request_max
+            }
             Outcome::ReplyGone => self.cache_bytes_min >= ENOUGH_FOR_ALL_REPLIES,
             // Another node may still order the request.
             Outcome::NotExecuted(NotExecuted::Dropped) => {
@@ -412,29 +519,40 @@ impl Workload {
             }
             Outcome::Expired
             | Outcome::Unknown
-            | Outcome::NotExecuted(NotExecuted::NeverSent | NotExecuted::Overloaded | NotExecuted::Key(_)) => false,
+            | Outcome::NotExecuted(
+                NotExecuted::NeverSent | NotExecuted::Overloaded | NotExecuted::Key(_),
+            ) => false,
         };
         if is_wrong {
             self.invalid_reply.get_or_insert_with(|| {
-                let outcome: String = format!("{:02x?}", completion.outcome).chars().take(200).collect();
+                let outcome: String = format!("{:02x?}", completion.outcome)
+                    .chars()
+                    .take(200)
+                    .collect();
                 format!("client {number} sent {len} bytes, and received {outcome}")
             });
         }
         // Other replies may name an entry that has executed nothing.
-        let is_executed = matches!(completion.outcome, Outcome::Ok(_) | Outcome::ServiceError(_));
+        let is_executed = matches!(
+            completion.outcome,
+            Outcome::Ok(_) | Outcome::ServiceError(_)
+        );
         // A direct copy of a read may be executed behind the bundle that has the read.
         let is_from = |index: &u64| {
             let is_received = |answer: &CallResult| match (answer, &completion.outcome) {
                 (CallResult::Reply(given), Outcome::Ok(received)) => given == received,
                 (_, outcome) => !matches!(outcome, Outcome::Ok(_)),
             };
-            self.logs
-                .all()
-                .iter()
-                .any(|log| lock(log).answers(*index, &operation.request).any(|(_, answer)| is_received(answer)))
+            self.logs.all().iter().any(|log| {
+                lock(log)
+                    .answers(*index, &operation.request)
+                    .any(|(_, answer)| is_received(answer))
+            })
         };
-        let in_bundle =
-            world.client_mut(number).number_in_bundle(&completion).filter(|index| !operation.is_read || is_from(index));
+        let in_bundle = world
+            .client_mut(number)
+            .number_in_bundle(&completion)
+            .filter(|index| !operation.is_read || is_from(index));
         operation.index = completion
             .entry_index
             .filter(|_| is_executed)

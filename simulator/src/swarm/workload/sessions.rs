@@ -65,7 +65,11 @@ impl Sessions {
     /// Creates the record of a run. `outdated` lists the clients that are incompatible with the new
     /// version of the service.
     pub(super) fn new(outdated: Vec<usize>) -> Self {
-        Self { outdated, len_max: Limits::default().reply_max, ..Self::default() }
+        Self {
+            outdated,
+            len_max: Limits::default().reply_max,
+            ..Self::default()
+        }
     }
 
     /// Records that the cluster may drop messages that are longer than `len_max` bytes.
@@ -76,31 +80,47 @@ impl Sessions {
     /// Checks all calls of the service and all events of clients since the last check.
     pub(super) fn check(&mut self, options: &Options, world: &mut World, logs: &Logs) -> Result {
         // Behind a router there are no sessions, and many logs.
-        let (None, [log]) = (options.router(), &logs.all()[..]) else { return Ok(()) };
-        let from = self.last.map_or(Bound::Unbounded, |(place, _)| Bound::Excluded(place));
+        let (None, [log]) = (options.router(), &logs.all()[..]) else {
+            return Ok(());
+        };
+        let from = self
+            .last
+            .map_or(Bound::Unbounded, |(place, _)| Bound::Excluded(place));
         for (place, (call, done, _)) in lock(log).calls.range((from, Bound::Unbounded)) {
             self.called(*place, call)?;
             match call.action {
-                Action::SessionClosed(client, SessionEnd::Expired) => check_lease(options, world, client.0)?,
+                Action::SessionClosed(client, SessionEnd::Expired) => {
+                    check_lease(options, world, client.0)?
+                }
                 Action::SessionClosed(client, SessionEnd::Closed)
                     if options.sessions.closes == 0.0 || options.sessions.abandons =>
                 {
-                    return Err(Violation::WrongSession { what: format!("{client} has not closed its session") });
+                    return Err(Violation::WrongSession {
+                        what: format!("{client} has not closed its session"),
+                    });
                 }
                 Action::SessionOpened(client) if options.sessions.anonymous => {
-                    return Err(Violation::WrongSession { what: format!("the service sees the anonymous {client}") });
+                    return Err(Violation::WrongSession {
+                        what: format!("the service sees the anonymous {client}"),
+                    });
                 }
                 _ => {}
             }
             for (client, message) in &done.messages {
                 self.bytes += message.len() + MESSAGE_COST;
-                self.all.entry(client.0).and_modify(|session| session.sent.push(message.clone()));
+                self.all
+                    .entry(client.0)
+                    .and_modify(|session| session.sent.push(message.clone()));
             }
         }
         self.compare_with_table(world, !lock(log).skipped.is_empty())?;
         for client in 0..options.clients.count() {
             for (_, session, event) in world.client_mut(client).take_events_with_sessions() {
-                self.taken(session.unwrap_or_default(), &event, self.outdated.contains(&client))?;
+                self.taken(
+                    session.unwrap_or_default(),
+                    &event,
+                    self.outdated.contains(&client),
+                )?;
             }
         }
         Ok(())
@@ -111,14 +131,26 @@ impl Sessions {
     /// are dropped.
     fn compare_with_table(&mut self, world: &World, was_skipped: bool) -> Result {
         let last = self.last.map_or(0, |((index, _), _)| index);
-        let is_ahead = |applied| applied > self.compared && world.checkers().numbers().last_of(applied) >= last;
+        let is_ahead = |applied| {
+            applied > self.compared && world.checkers().numbers().last_of(applied) >= last
+        };
         let mut appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
-        let Some(applier) = appliers.find(|of| is_ahead(of.applied()) && of.halted().is_none()) else { return Ok(()) };
+        let Some(applier) = appliers.find(|of| is_ahead(of.applied()) && of.halted().is_none())
+        else {
+            return Ok(());
+        };
         self.compared = applier.applied();
-        for (id, session) in self.all.iter_mut().filter(|(_, session)| session.is_opened && !session.has_ended) {
+        for (id, session) in self
+            .all
+            .iter_mut()
+            .filter(|(_, session)| session.is_opened && !session.has_ended)
+        {
             session.has_ended = applier.sessions().owner(*id).is_none();
             if session.has_ended && !was_skipped {
-                let what = format!("session {id} has ended before index {}, unknown to the service", self.compared);
+                let what = format!(
+                    "session {id} has ended before index {}, unknown to the service",
+                    self.compared
+                );
                 return Err(Violation::WrongSession { what });
             }
         }
@@ -138,10 +170,19 @@ impl Sessions {
     /// Returns how many of the first `count` messages to session `id` its application has not taken
     /// yet. Returns 0 if the session has ended.
     pub(crate) fn lacks(&self, id: u64, count: usize) -> usize {
-        self.all.get(&id).filter(|session| !session.has_ended).map_or(0, |session| count.saturating_sub(session.taken))
+        self.all
+            .get(&id)
+            .filter(|session| !session.has_ended)
+            .map_or(0, |session| count.saturating_sub(session.taken))
     }
 
-    fn called(&mut self, place: Place, Call { action, context, .. }: &Call) -> Result {
+    fn called(
+        &mut self,
+        place: Place,
+        Call {
+            action, context, ..
+        }: &Call,
+    ) -> Result {
         let index = context.index();
         if let Some((_, last)) = self.last.replace((place, *context))
             && (context.now() < last.now()
@@ -158,17 +199,27 @@ impl Sessions {
         }
         let (client, ends) = match (action, context.client()) {
             (Action::SessionOpened(client), _)
-                if std::mem::replace(&mut self.all.entry(client.0).or_default().is_opened, true) =>
+                if std::mem::replace(
+                    &mut self.all.entry(client.0).or_default().is_opened,
+                    true,
+                ) =>
             {
-                return Err(Violation::WrongSession { what: format!("{client} is opened again at index {index}") });
+                return Err(Violation::WrongSession {
+                    what: format!("{client} is opened again at index {index}"),
+                });
             }
             (Action::SessionClosed(client, _), _) => (*client, true),
             (Action::Write(_), Some(client)) => (client, false),
             _ => return Ok(()),
         };
-        let Some(session) = self.all.get_mut(&client.0).filter(|session| session.is_opened && !session.has_ended)
+        let Some(session) = self
+            .all
+            .get_mut(&client.0)
+            .filter(|session| session.is_opened && !session.has_ended)
         else {
-            return Err(Violation::WrongSession { what: format!("{client} acts at index {index}, but is not open") });
+            return Err(Violation::WrongSession {
+                what: format!("{client} acts at index {index}, but is not open"),
+            });
         };
         session.has_ended = ends;
         Ok(())
@@ -178,17 +229,26 @@ impl Sessions {
         let Session { sent, taken, .. } = self.all.entry(id).or_default();
         let may_miss = |at: usize| {
             let is_displaced = is_outdated || self.bytes > KEPT_BYTES;
-            sent.get(at).is_some_and(|message| is_displaced || message.len() > self.len_max)
+            sent.get(at)
+                .is_some_and(|message| is_displaced || message.len() > self.len_max)
         };
         match event {
             Event::SessionEnded | Event::ContactLost { .. } => {}
-            Event::Message { number, body } if *number == *taken as u64 + 1 && sent.get(*taken) == Some(body) => {
+            Event::Message { number, body }
+                if *number == *taken as u64 + 1 && sent.get(*taken) == Some(body) =>
+            {
                 *taken += 1
             }
-            Event::Missed { count } if (*taken..*taken + *count as usize).all(may_miss) => *taken += *count as usize,
+            Event::Missed { count } if (*taken..*taken + *count as usize).all(may_miss) => {
+                *taken += *count as usize
+            }
             _ => {
-                let (event, sent) = (format!("{event:?}"), sent.len());
-                let what = format!("after {taken} of {sent} messages, the client of session {id} takes {event:.80}");
+                let event = format!("{event:?}");
+                let sent = sent.len();
+                let what = format!(
+                    "after {taken} of {sent} messages, the client of session {id} takes \
+                     {event:.80}"
+                );
                 return Err(Violation::WrongMessage { what });
             }
         }
@@ -200,8 +260,8 @@ impl Sessions {
 /// documented.
 fn check_lease(options: &Options, world: &World, session: u64) -> Result {
     let faults = world.observer().faults();
-    let are_clocks_good =
-        options.clocks.drift_ppm_max <= LEASE_DRIFT_MAX && faults.clock_jumps + faults.clock_stalls == 0;
+    let are_clocks_good = options.clocks.drift_ppm_max <= LEASE_DRIFT_MAX
+        && faults.clock_jumps + faults.clock_stalls == 0;
     // With a wrong policy, a client takes direct reads for ordered ones.
     if !are_clocks_good
         || options.clients.policy.is_some()
@@ -209,12 +269,20 @@ fn check_lease(options: &Options, world: &World, session: u64) -> Result {
     {
         return Ok(());
     }
-    for (number, client) in
-        world.clients().iter().enumerate().filter(|(_, client)| client.core().session() == Some(session))
+    for (number, client) in world
+        .clients()
+        .iter()
+        .enumerate()
+        .filter(|(_, client)| client.core().session() == Some(session))
     {
-        let left = client.session_until().unwrap_or_default().since(world.local_now(Party::Client(number)));
+        let left = client
+            .session_until()
+            .unwrap_or_default()
+            .since(world.local_now(Party::Client(number)));
         if !left.is_zero() {
-            let what = format!("session {session} has expired, but client {number} relies on it for {left:?} more");
+            let what = format!(
+                "session {session} has expired, but client {number} relies on it for {left:?} more"
+            );
             return Err(Violation::WrongSession { what });
         }
     }

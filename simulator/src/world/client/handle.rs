@@ -33,22 +33,37 @@ pub struct ClientMut<'a> {
 }
 
 impl<'a> ClientMut<'a> {
-    pub(crate) fn new(number: usize, clients: &'a mut Clients, fabric: &'a mut Fabric, cx: &'a mut Context) -> Self {
-        Self { number, clients, fabric, cx }
+    pub(crate) fn new(
+        number: usize,
+        clients: &'a mut Clients,
+        fabric: &'a mut Fabric,
+        cx: &'a mut Context,
+    ) -> Self {
+        Self {
+            number,
+            clients,
+            fabric,
+            cx,
+        }
     }
 
     // Operations.
 
     /// Submits an operation.
     pub fn submit(&mut self, class: Class, body: impl Into<Bytes>) -> Ticket {
-        self.try_submit(class, body).expect("the client has not reached its limits")
+        self.try_submit(class, body)
+            .expect("the client has not reached its limits")
     }
 
     /// Submits an operation of a client that may have reached its limits.
     ///
     /// # Errors
     /// See [`SubmitError`].
-    pub fn try_submit(&mut self, class: Class, body: impl Into<Bytes>) -> Result<Ticket, SubmitError> {
+    pub fn try_submit(
+        &mut self,
+        class: Class,
+        body: impl Into<Bytes>,
+    ) -> Result<Ticket, SubmitError> {
         let submitted = self.hand_in(Duration::ZERO, class, body.into());
         self.drive();
         submitted
@@ -56,7 +71,10 @@ impl<'a> ClientMut<'a> {
 
     /// Submits several operations before the client sends anything, so that they may share one
     /// request (a bundle).
-    pub fn submit_together(&mut self, operations: impl IntoIterator<Item = (Class, Bytes)>) -> Vec<Ticket> {
+    pub fn submit_together(
+        &mut self,
+        operations: impl IntoIterator<Item = (Class, Bytes)>,
+    ) -> Vec<Ticket> {
         let submit = |(class, body)| self.hand_in(Duration::ZERO, class, body);
         let tickets: Result<_, _> = operations.into_iter().map(submit).collect();
         self.drive();
@@ -68,16 +86,28 @@ impl<'a> ClientMut<'a> {
     ///
     /// # Errors
     /// See [`SubmitError`].
-    pub fn hand_in(&mut self, waited: Duration, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub fn hand_in(
+        &mut self,
+        waited: Duration,
+        class: Class,
+        body: Bytes,
+    ) -> Result<Ticket, SubmitError> {
         let client = self.number;
         let now = self.cx.now();
         let local = self.local_now();
         let since = local - waited;
         let host = self.clients.host_mut(client);
-        let ticket = host.endpoint_mut().submit_since(local, since, class, body.clone())?;
+        let ticket = host
+            .endpoint_mut()
+            .submit_since(local, since, class, body.clone())?;
 
         if self.cx.config.checks {
-            host.own_fate().submitted(ticket, class, body.clone(), since + self.cx.config.client.timeout);
+            host.own_fate().submitted(
+                ticket,
+                class,
+                body.clone(),
+                since + self.cx.config.client.timeout,
+            );
         }
         if let Some(recording) = self.cx.observer.recording() {
             recording.invoked(now, client, ticket, class, body);
@@ -113,12 +143,17 @@ impl<'a> ClientMut<'a> {
     /// with that operation.
     pub(crate) fn number_in_bundle(&mut self, completion: &Completion) -> Option<u64> {
         let name = self.host().own_fate().name(completion.ticket)?;
-        self.cx.checkers[0].numbers().within(completion.entry_index?, name)
+        self.cx.checkers[0]
+            .numbers()
+            .within(completion.entry_index?, name)
     }
 
     /// Takes the messages and other events of the service since the last call, with their times.
     pub fn take_events(&mut self) -> Vec<(Instant, Event)> {
-        self.take_events_with_sessions().into_iter().map(|(at, _, event)| (at, event)).collect()
+        self.take_events_with_sessions()
+            .into_iter()
+            .map(|(at, _, event)| (at, event))
+            .collect()
     }
 
     /// Does the same as [`take_events`](Self::take_events), and adds the session that was open at
@@ -145,8 +180,13 @@ impl<'a> ClientMut<'a> {
     /// Starts the process for an operator's command. Returns the host's previous endpoint.
     pub(crate) fn begin_command(&mut self, name: &'static str, node: Option<u16>) -> Endpoint {
         self.cx.tally.count("operator_commands");
-        self.cx.record(EventKind::Command { client: self.number, name, node });
-        self.fabric.start_protectors(Party::Client(self.number), None, self.cx.date());
+        self.cx.record(EventKind::Command {
+            client: self.number,
+            name,
+            node,
+        });
+        self.fabric
+            .start_protectors(Party::Client(self.number), None, self.cx.date());
         self.end_command()
     }
 
@@ -156,9 +196,19 @@ impl<'a> ClientMut<'a> {
         // No process is left to read them.
         self.take_completions();
 
-        let nodes = (1..).zip(self.fabric.routes()).map(|(id, addresses)| (NodeId(id), addresses.requests)).collect();
-        let seed = stream(self.cx.config.seed, "command", self.cx.tally.counted("operator_commands")).random();
-        self.clients.host_mut(self.number).replace_process(nodes, seed, &self.cx.config)
+        let nodes = (1..)
+            .zip(self.fabric.routes())
+            .map(|(id, addresses)| (NodeId(id), addresses.requests))
+            .collect();
+        let seed = stream(
+            self.cx.config.seed,
+            "command",
+            self.cx.tally.counted("operator_commands"),
+        )
+        .random();
+        self.clients
+            .host_mut(self.number)
+            .replace_process(nodes, seed, &self.cx.config)
     }
 
     // Input and output.
@@ -172,7 +222,11 @@ impl<'a> ClientMut<'a> {
 
     /// Handles a datagram that reaches the client.
     pub(crate) fn receive(&mut self, datagram: Datagram) {
-        let Some(Datagram { from, packet, .. }) = self.fabric.open(datagram, self.cx.date(), self.cx) else { return };
+        let Some(Datagram { from, packet, .. }) =
+            self.fabric.open(datagram, self.cx.date(), self.cx)
+        else {
+            return;
+        };
         let local = self.local_now();
         let host = self.clients.host_mut(self.number);
         if self.cx.config.checks {
@@ -191,7 +245,12 @@ impl<'a> ClientMut<'a> {
         let local = self.local_now();
         let date = self.cx.date();
         let key_due = match self.fabric.seals_mut() {
-            Some(seals) => seals.follow_key(number, self.clients.host_mut(number).endpoint_mut(), local, date),
+            Some(seals) => seals.follow_key(
+                number,
+                self.clients.host_mut(number).endpoint_mut(),
+                local,
+                date,
+            ),
             None => Instant::FAR_FUTURE,
         };
 
@@ -228,11 +287,18 @@ impl<'a> ClientMut<'a> {
 
         let from = (Party::Client(self.number), address);
         match (to, host.endpoint().group()) {
-            (Recipient::Address(to), _) => self.fabric.transmit(from, to, Via::Unicast, packet, self.cx),
+            (Recipient::Address(to), _) => {
+                self.fabric
+                    .transmit(from, to, Via::Unicast, packet, self.cx)
+            }
             (Recipient::Group, Receivers::Unicast(members)) => {
                 for &to in members {
                     // The client treats a gateway as a single server.
-                    let via = if to == gateway_address() { Via::Unicast } else { Via::Group };
+                    let via = if to == gateway_address() {
+                        Via::Unicast
+                    } else {
+                        Via::Group
+                    };
                     self.fabric.transmit(from, to, via, packet.clone(), self.cx);
                 }
             }
@@ -246,13 +312,21 @@ impl<'a> ClientMut<'a> {
         let client = self.number;
         let now = self.cx.now();
         if !self.clients.is_operator(client) {
-            self.cx.judge(self.clients.host_mut(client).check_completion(&completion));
+            self.cx
+                .judge(self.clients.host_mut(client).check_completion(&completion));
             if let Some(recording) = self.cx.observer.recording() {
                 recording.ended(now, client, &completion);
             }
             let outcome = outcome_name(&completion.outcome);
-            self.cx.record(EventKind::Ended { client, ticket: completion.ticket, outcome });
-            self.cx.observer.failovers_mut().answered(now, completion.entry_index);
+            self.cx.record(EventKind::Ended {
+                client,
+                ticket: completion.ticket,
+                outcome,
+            });
+            self.cx
+                .observer
+                .failovers_mut()
+                .answered(now, completion.entry_index);
             self.cx.exchanges.end();
         }
         self.clients.complete(client, now, completion);

@@ -48,14 +48,35 @@ impl ClientHost {
     pub(super) fn new(number: usize, world: &WorldConfig) -> Self {
         let seed = stream(world.seed, "client", number as u64).random();
         let sessions = world.client.sessions && number >= world.plain_clients;
-        let client_hello = world.client_hellos.get(number).unwrap_or(&world.client.client_hello).clone();
-        let nonce_seed = if world.seals { Some(scramble(seed)) } else { world.client.nonce_seed };
-        let rid_count = world.rid_count.filter(|_| sessions).unwrap_or(world.client.rid_count);
+        let client_hello = world
+            .client_hellos
+            .get(number)
+            .unwrap_or(&world.client.client_hello)
+            .clone();
+        let nonce_seed = if world.seals {
+            Some(scramble(seed))
+        } else {
+            world.client.nonce_seed
+        };
+        let rid_count = world
+            .rid_count
+            .filter(|_| sessions)
+            .unwrap_or(world.client.rid_count);
         let mut timer = Timer::default();
-        timer.start(Clock::start(Instant::ZERO, world.clocks, &mut stream(world.seed, "client clock", number as u64)));
+        timer.start(Clock::start(
+            Instant::ZERO,
+            world.clocks,
+            &mut stream(world.seed, "client clock", number as u64),
+        ));
         Self {
             endpoint: Endpoint::new(
-                ClientConfig { sessions, client_hello, nonce_seed, rid_count, ..world.client.clone() },
+                ClientConfig {
+                    sessions,
+                    client_hello,
+                    nonce_seed,
+                    rid_count,
+                    ..world.client.clone()
+                },
                 contacts(world),
                 seed,
             ),
@@ -92,7 +113,15 @@ impl ClientHost {
         };
         std::mem::replace(
             &mut self.endpoint,
-            Endpoint::new(config, Contacts { epoch: 0, nodes, ..contacts(world) }, seed),
+            Endpoint::new(
+                config,
+                Contacts {
+                    epoch: 0,
+                    nodes,
+                    ..contacts(world)
+                },
+                seed,
+            ),
         )
     }
 
@@ -122,9 +151,13 @@ impl ClientHost {
                 return output;
             }
             let session = self.endpoint.core().session();
-            let waits = self.ignores_events || self.is_slow && (session.is_none() || session == self.session);
+            let waits = self.ignores_events
+                || self.is_slow && (session.is_none() || session == self.session);
             let Some(event) = (!waits).then(|| self.endpoint.poll_event()).flatten() else {
-                self.unread = self.unread.or(session).filter(|_| self.is_slow && self.endpoint.core().has_event());
+                self.unread = self
+                    .unread
+                    .or(session)
+                    .filter(|_| self.is_slow && self.endpoint.core().has_event());
                 self.session = session;
                 return output;
             };
@@ -171,9 +204,17 @@ impl ClientHost {
     }
 
     /// Hands a datagram to the client, whose clock shows `local`, and checks its immediate effect.
-    pub(super) fn receive_checked(&mut self, local: Instant, from: Address, packet: &Bytes) -> checkers::Result {
+    pub(super) fn receive_checked(
+        &mut self,
+        local: Instant,
+        from: Address,
+        packet: &Bytes,
+    ) -> checkers::Result {
         let core = self.endpoint.core();
-        self.outcomes.receives(from, packet, core.config().reply_max, |header| core.ticket_of(header));
+        self.outcomes
+            .receives(from, packet, core.config().reply_max, |header| {
+                core.ticket_of(header)
+            });
         self.endpoint.handle_datagram(local, from, packet);
         self.session_use.received(packet, self.endpoint.core())
     }
@@ -181,18 +222,25 @@ impl ClientHost {
     /// Checks a packet that the client sends when its clock shows `local`.
     pub(super) fn check_packet(&mut self, local: Instant, packet: &[u8]) -> checkers::Result {
         let core = self.endpoint.core();
-        self.own_fate.sends(packet, |header| core.ticket_of(header))?;
+        self.own_fate
+            .sends(packet, |header| core.ticket_of(header))?;
         for (header, body) in bundles::operations(packet) {
             // Pulls and inquiries have a session and an entry index.
-            if !header.first || header.extensions.session.is_some() && header.extensions.entry_index.is_some() {
+            if !header.first
+                || header.extensions.session.is_some() && header.extensions.entry_index.is_some()
+            {
                 continue;
             }
             // Probes and session updates hold no rid, so an operation may have theirs by now.
-            let is_operation = !header.extensions.admin && header.extensions.session.is_none_or(|of| of.seq != 0);
-            let ticket = core.ticket_of(&header).filter(|ticket| is_operation && self.own_fate.is_open(*ticket));
+            let is_operation =
+                !header.extensions.admin && header.extensions.session.is_none_or(|of| of.seq != 0);
+            let ticket = core
+                .ticket_of(&header)
+                .filter(|ticket| is_operation && self.own_fate.is_open(*ticket));
             let is_new = ticket.is_some_and(|ticket| self.outcomes.first_packet(ticket).is_none());
             ticket.map_or(Ok(()), |ticket| self.outcomes.sends(local, ticket, &header))?;
-            self.session_use.sends(local, &header, body, is_new, core.config())?;
+            self.session_use
+                .sends(local, &header, body, is_new, core.config())?;
         }
         Ok(())
     }
@@ -200,13 +248,15 @@ impl ClientHost {
     /// Checks a completion before it is [kept](Self::complete).
     pub(super) fn check_completion(&mut self, completion: &Completion) -> checkers::Result {
         if let Some(first) = self.outcomes.first_packet(completion.ticket) {
-            self.session_use.ended(first, &completion.outcome, self.endpoint.core().config());
+            self.session_use
+                .ended(first, &completion.outcome, self.endpoint.core().config());
         }
         if !self.own_fate.is_open(completion.ticket) {
             return Ok(());
         }
 
-        self.outcomes.check_position(completion, self.endpoint.position())?;
+        self.outcomes
+            .check_position(completion, self.endpoint.position())?;
         self.outcomes.ended(completion)
     }
 
@@ -232,7 +282,9 @@ fn contacts(world: &WorldConfig) -> Contacts {
     Contacts {
         group_id: world.node.group,
         epoch: 1,
-        nodes: (1..=world.nodes).map(|id| (NodeId(id), request_address(id))).collect(),
+        nodes: (1..=world.nodes)
+            .map(|id| (NodeId(id), request_address(id)))
+            .collect(),
         group,
         group_stays: world.has_forwarder(),
     }

@@ -23,7 +23,9 @@ pub struct Clients {
 impl Clients {
     pub(crate) fn new(config: &WorldConfig) -> Self {
         Self {
-            hosts: (0..config.clients).map(|number| ClientHost::new(number, config)).collect(),
+            hosts: (0..config.clients)
+                .map(|number| ClientHost::new(number, config))
+                .collect(),
             first_operator: config.clients - config.operators,
             completed: BTreeSet::new(),
             acknowledged: 0,
@@ -37,7 +39,9 @@ impl Clients {
 
     /// Returns the endpoints of all clients, without those of operators.
     pub fn iter(&self) -> impl Iterator<Item = &Endpoint> {
-        self.hosts[..self.first_operator].iter().map(ClientHost::endpoint)
+        self.hosts[..self.first_operator]
+            .iter()
+            .map(ClientHost::endpoint)
     }
 
     /// Returns the number of the client on which the commands of this `operator` run.

@@ -38,21 +38,33 @@ impl Eavesdropper {
         if self.recorded.len() == RECORDED_MAX {
             self.recorded.drain(..RECORDED_MAX / 2);
         }
-        self.recorded.push(datagram.copy_for(datagram.to, datagram.address));
+        self.recorded
+            .push(datagram.copy_for(datagram.to, datagram.address));
     }
 
     /// Draws the datagrams of one attack.
     pub(super) fn attack(&self, rng: &mut SmallRng) -> Vec<Datagram> {
         let all = &self.recorded;
-        let Some(victim) = all.choose(rng).map(|datagram| datagram.to) else { return Vec::new() };
+        let Some(victim) = all.choose(rng).map(|datagram| datagram.to) else {
+            return Vec::new();
+        };
         let chosen: Vec<&Datagram> = match rng.random_range(0..4) {
             // Some of the latest datagrams are still on their way.
             0 => all.iter().rev().take(BURST).collect(),
-            1 => all[rng.random_range(0..all.len())..].iter().take(BURST).collect(),
-            2 => all.iter().filter(|datagram| datagram.to == victim).choose_multiple(rng, BURST),
+            1 => all[rng.random_range(0..all.len())..]
+                .iter()
+                .take(BURST)
+                .collect(),
+            2 => all
+                .iter()
+                .filter(|datagram| datagram.to == victim)
+                .choose_multiple(rng, BURST),
             _ => all.choose_multiple(rng, BURST).collect(),
         };
-        chosen.into_iter().map(|datagram| self.vary(datagram, rng)).collect()
+        chosen
+            .into_iter()
+            .map(|datagram| self.vary(datagram, rng))
+            .collect()
     }
 
     fn vary(&self, original: &Datagram, rng: &mut SmallRng) -> Datagram {
@@ -61,10 +73,18 @@ impl Eavesdropper {
         if rng.random_bool(0.25) {
             (copy.to, copy.address) = (other.to, other.address);
             // Multicast reaches only nodes and aggregators.
-            copy.via = if rng.random_bool(0.5) { other.via } else { Via::Unicast };
+            copy.via = if rng.random_bool(0.5) {
+                other.via
+            } else {
+                Via::Unicast
+            };
         }
         if rng.random_bool(0.25) {
-            copy.from = if rng.random_bool(0.5) { OWN } else { other.from };
+            copy.from = if rng.random_bool(0.5) {
+                OWN
+            } else {
+                other.from
+            };
         }
         if rng.random_bool(0.2) {
             (copy.sealed, copy.is_corrupt) = (Some(alter(original.wire(), rng).into()), true);
@@ -79,11 +99,18 @@ pub(super) fn alter(wire: &Bytes, rng: &mut SmallRng) -> Bytes {
     let end = match rng.random_range(0..8) {
         0 => return wire.slice(..rng.random_range(0..wire.len())),
         // The header has most of the fields.
-        1..5 => wire.get(1).map_or(wire.len(), |len| usize::from(*len)).clamp(1, wire.len()),
+        1..5 => wire
+            .get(1)
+            .map_or(wire.len(), |len| usize::from(*len))
+            .clamp(1, wire.len()),
         _ => wire.len(),
     };
     let at = rng.random_range(0..end);
     let mut bytes = wire.to_vec();
-    bytes[if forwarded_range(wire).contains(&at) { wire.len() - 1 } else { at }] ^= 1 << rng.random_range(0..8);
+    bytes[if forwarded_range(wire).contains(&at) {
+        wire.len() - 1
+    } else {
+        at
+    }] ^= 1 << rng.random_range(0..8);
     bytes.into()
 }

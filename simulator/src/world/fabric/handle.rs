@@ -44,8 +44,13 @@ impl<'a> NetworkMut<'a> {
     /// Cuts a node off from all other nodes, clients and aggregators, except for the nodes in
     /// `friends`.
     pub fn isolate(&mut self, id: u16, friends: &[u16]) {
-        for other in self.cx.nodes_and_clients().chain((0..self.cx.config.aggregators).map(Party::Aggregator)) {
-            let friend = matches!(other, Party::Node(node) if friends.contains(&node) || node == id);
+        for other in self
+            .cx
+            .nodes_and_clients()
+            .chain((0..self.cx.config.aggregators).map(Party::Aggregator))
+        {
+            let friend =
+                matches!(other, Party::Node(node) if friends.contains(&node) || node == id);
             if !friend {
                 self.block(Party::Node(id), other);
                 self.block(other, Party::Node(id));
@@ -64,7 +69,8 @@ impl<'a> NetworkMut<'a> {
     /// Changes the network's configuration.
     pub fn set_config(&mut self, config: NetworkConfig) {
         self.fabric.transit_mut().set_config(config);
-        self.cx.record_with(EventKind::NetworkChanged, || config.to_string());
+        self.cx
+            .record_with(EventKind::NetworkChanged, || config.to_string());
     }
 
     /// Puts a client behind a new NAT, or behind none. Its public address changes, unless it had no
@@ -77,9 +83,23 @@ impl<'a> NetworkMut<'a> {
     /// network faults. `packet` and `wire` are the fields of its [`Flight`](crate::Flight).
     pub fn arrive_late(&mut self, from: Address, to: Address, packet: Bytes, wire: Bytes) {
         let sender = self.cx.party(from);
-        let datagram = Datagram::new(self.cx.now(), (sender, from), (self.cx.party(to), to), Via::Unicast, packet);
-        let datagram = Datagram { sealed: self.cx.config.seals.then(|| Box::new(wire)), ..datagram };
-        self.fabric.transit_mut().bypass(sender, datagram, &mut self.cx.event_queue, &mut self.cx.observer);
+        let datagram = Datagram::new(
+            self.cx.now(),
+            (sender, from),
+            (self.cx.party(to), to),
+            Via::Unicast,
+            packet,
+        );
+        let datagram = Datagram {
+            sealed: self.cx.config.seals.then(|| Box::new(wire)),
+            ..datagram
+        };
+        self.fabric.transit_mut().bypass(
+            sender,
+            datagram,
+            &mut self.cx.event_queue,
+            &mut self.cx.observer,
+        );
     }
 
     // Attackers.
@@ -87,7 +107,8 @@ impl<'a> NetworkMut<'a> {
     /// Injects invalid messages before the fraction `share` of the messages that nodes and
     /// aggregators receive from each other, until [`heal`](Self::heal).
     pub fn impersonate(&mut self, share: f64) {
-        self.fabric.set_imposter((share > 0.0).then(|| Imposter::new(share, &self.cx.config)));
+        self.fabric
+            .set_imposter((share > 0.0).then(|| Imposter::new(share, &self.cx.config)));
     }
 
     /// Lets an attacker without a key replay some of the encrypted datagrams of the run.
@@ -99,12 +120,14 @@ impl<'a> NetworkMut<'a> {
 
     /// Sends a datagram from an address outside the world to one address.
     pub fn send_raw(&mut self, from: Address, to: Address, packet: Bytes) {
-        self.fabric.transmit((Party::Raw, from), to, Via::Unicast, packet, self.cx);
+        self.fabric
+            .transmit((Party::Raw, from), to, Via::Unicast, packet, self.cx);
     }
 
     /// Sends a datagram from an address outside the world to the request group of all nodes.
     pub fn send_raw_to_group(&mut self, from: Address, packet: Bytes) {
-        self.fabric.multicast((Party::Raw, from), GROUP, packet, self.cx);
+        self.fabric
+            .multicast((Party::Raw, from), GROUP, packet, self.cx);
     }
 
     /// Takes the datagrams that have arrived at an address outside the world.
@@ -118,7 +141,11 @@ impl<'a> NetworkMut<'a> {
         for (from, to, packet) in self.fabric.outside_mut().take_exports() {
             other.cx.observer.faults_mut().of_neighbour += 1;
             match to {
-                GROUP | PEER_GROUP => other.fabric.multicast((Party::Raw, from), to, packet, other.cx),
+                GROUP | PEER_GROUP => {
+                    other
+                        .fabric
+                        .multicast((Party::Raw, from), to, packet, other.cx)
+                }
                 _ => other.send_raw(from, to, packet),
             }
         }

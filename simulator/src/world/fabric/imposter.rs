@@ -45,7 +45,11 @@ pub(crate) struct Imposter {
 impl Imposter {
     /// Creates a source that injects invalid messages before the fraction `share` of the real ones.
     pub(super) fn new(share: f64, world: &WorldConfig) -> Self {
-        Self { share, hosts: world.hosts(), rng: stream(world.seed, "imposter", 0) }
+        Self {
+            share,
+            hosts: world.hosts(),
+            rng: stream(world.seed, "imposter", 0),
+        }
     }
 
     /// At random, hands invalid messages to a node that is about to receive `packet` from `sender`,
@@ -59,7 +63,8 @@ impl Imposter {
     ) -> checkers::Result {
         let attempts = self.attempts(packet);
         let Some(node) = node else { return Ok(()) };
-        let (receiver, is_node) = (Party::Node(node.me().node().0), matches!(sender, Party::Node(_)));
+        let receiver = Party::Node(node.me().node().0);
+        let is_node = matches!(sender, Party::Node(_));
         if sender == receiver || attempts == 0 || !is_author(sender, packet) {
             return Ok(());
         }
@@ -68,11 +73,17 @@ impl Imposter {
             if node.stale_store().is_some() {
                 break;
             }
-            let Some(invalid) = for_node(&mut self.rng, node, (from, is_node), packet, self.hosts) else { continue };
+            let Some(invalid) = for_node(&mut self.rng, node, (from, is_node), packet, self.hosts)
+            else {
+                continue;
+            };
             let before = (state(node), refused(node));
             node.handle_peer_packet(now, invalid.from, &invalid.packet);
             if before.0 != state(node) || invalid.is_counted && before.1 == refused(node) {
-                return Err(Violation::InvalidMessageAccepted { receiver, what: invalid.what });
+                return Err(Violation::InvalidMessageAccepted {
+                    receiver,
+                    what: invalid.what,
+                });
             }
         }
         Ok(())
@@ -89,14 +100,24 @@ impl Imposter {
         packet: &Bytes,
     ) -> checkers::Result {
         let accepted = |counters: &Counters| {
-            (counters.acks_counted, counters.acks_early, counters.arms_accepted, counters.appends_accepted)
+            (
+                counters.acks_counted,
+                counters.acks_early,
+                counters.arms_accepted,
+                counters.appends_accepted,
+            )
         };
         for _ in 0..self.attempts(packet) {
-            let Some((from, packet, what)) = for_aggregator(&mut self.rng, from, packet) else { continue };
+            let Some((from, packet, what)) = for_aggregator(&mut self.rng, from, packet) else {
+                continue;
+            };
             let before = accepted(core.totals());
             core.handle_packet(now, from, &packet);
             if accepted(core.totals()) != before {
-                return Err(Violation::InvalidMessageAccepted { receiver: Party::Aggregator(number), what });
+                return Err(Violation::InvalidMessageAccepted {
+                    receiver: Party::Aggregator(number),
+                    what,
+                });
             }
         }
         Ok(())
@@ -105,8 +126,15 @@ impl Imposter {
     /// Draws the number of attempts to make an invalid message from the real `packet`. Rare kinds
     /// of messages always get attempts.
     fn attempts(&mut self, packet: &Bytes) -> u32 {
-        let is_rare = matches!(internal(packet), "arm" | "armed" | "installed" | "timeout_now" | "snapshot_chunk");
-        if is_rare || self.rng.random_bool(self.share) { ATTEMPTS } else { 0 }
+        let is_rare = matches!(
+            internal(packet),
+            "arm" | "armed" | "installed" | "timeout_now" | "snapshot_chunk"
+        );
+        if is_rare || self.rng.random_bool(self.share) {
+            ATTEMPTS
+        } else {
+            0
+        }
     }
 }
 
@@ -156,7 +184,9 @@ fn for_node(
             | Message::Probed(_)
             | Message::RepairReply(_)
     );
-    let (mut at, mut tail, mut is_counted) = (from, Tail::Whole, true);
+    let mut at = from;
+    let mut tail = Tail::Whole;
+    let mut is_counted = true;
     let what = match rng.random_range(0..23) {
         0 => {
             envelope.term = NUMBER_MAX;
@@ -177,11 +207,17 @@ fn for_node(
         }
         4 if is_node && !matches!(message, Message::Members(_)) => {
             // The very next incarnation may have become a member while this message was under way.
-            envelope.from = MemberId::new(sender.node(), Incarnation(sender.incarnation().0.saturating_add(1000)));
+            envelope.from = MemberId::new(
+                sender.node(),
+                Incarnation(sender.incarnation().0.saturating_add(1000)),
+            );
             "a later incarnation"
         }
         5 => {
-            envelope.from = MemberId::new(NodeId(u16::from(!is_node)), Incarnation(u32::from(!is_node)));
+            envelope.from = MemberId::new(
+                NodeId(u16::from(!is_node)),
+                Incarnation(u32::from(!is_node)),
+            );
             "a node id that messages of this kind must not have"
         }
         6 => {
@@ -191,7 +227,11 @@ fn for_node(
         7 if !matches!(message, Message::Members(_)) => {
             let other = peer_address(rng.random_range(1..=hosts));
             // A node that has moved may still be accepted at its first address.
-            at = if other == peer_address(sender.node().0) || !is_node { STRANGER } else { other };
+            at = if other == peer_address(sender.node().0) || !is_node {
+                STRANGER
+            } else {
+                other
+            };
             "the address of another node"
         }
         8 => {
@@ -202,27 +242,42 @@ fn for_node(
             tail = Tail::Shorter;
             "a missing byte"
         }
-        10 if matches!(message, Message::AppendAck(_) | Message::Vote(_) | Message::VoteReply(_)) => {
+        10 if matches!(
+            message,
+            Message::AppendAck(_) | Message::Vote(_) | Message::VoteReply(_)
+        ) =>
+        {
             tail = Tail::Flag;
             "a flag out of range"
         }
         10 if matches!(&message, Message::Bodies(bodies) if matches!(&bodies.found[..], [piece] if piece.is_whole())) =>
         {
-            tail = if rng.random_bool(0.5) { Tail::Head } else { Tail::Body };
+            tail = if rng.random_bool(0.5) {
+                Tail::Head
+            } else {
+                Tail::Body
+            };
 
             "a damaged request"
         }
         16 if is_node && node.consensus().is_leader() => {
-            let (last, term) = (node.consensus().log().last(), node.consensus().term());
+            let last = node.consensus().log().last();
+            let term = node.consensus().term();
             envelope.term = term;
-            message = Message::Installed(Installed { index: last, term: FAR });
+            message = Message::Installed(Installed {
+                index: last,
+                term: FAR,
+            });
             // The sender may have left the group, and is then ignored.
             is_counted = false;
             "a snapshot whose last entry the leader does not have"
         }
         17 if !is_node && node.consensus().is_leader() => {
             envelope.term = node.consensus().term();
-            message = Message::Armed(Armed { request: FAR, arm: 7 });
+            message = Message::Armed(Armed {
+                request: FAR,
+                arm: 7,
+            });
             "the reply to a request that was not sent"
         }
         18 if node.cluster().is_complete() => {
@@ -231,12 +286,16 @@ fn for_node(
         }
         19 if is_node && node.consensus().is_leader() => {
             (envelope.term, is_counted) = (node.consensus().term(), false);
-            message =
-                Message::AppendAck(AppendAck { matched: node.consensus().log().last() + 1, ..AppendAck::default() });
+            message = Message::AppendAck(AppendAck {
+                matched: node.consensus().log().last() + 1,
+                ..AppendAck::default()
+            });
             "an acknowledgement beyond the leader's log"
         }
         20 => {
-            let Message::SnapshotChunk(said) = &mut message else { return None };
+            let Message::SnapshotChunk(said) = &mut message else {
+                return None;
+            };
             said.chunk.checksum ^= 1;
             (envelope.term, is_counted) = (node.consensus().term(), false);
             "a damaged chunk of a snapshot"
@@ -254,7 +313,10 @@ fn for_node(
             envelope.term = node.consensus().term() - 1;
             "an earlier term"
         }
-        22 if is_node && node.consensus().term() > 0 && node.consensus().leader() != Some(sender) => {
+        22 if is_node
+            && node.consensus().term() > 0
+            && node.consensus().leader() != Some(sender) =>
+        {
             envelope.term = node.consensus().term();
             message = Message::TimeoutNow;
             "a TimeoutNow from a node that does not lead"
@@ -282,7 +344,9 @@ fn for_node(
             members.members.remove(&node.me());
             members.names.remove(&node.me());
             members.boot_ids.remove(&node.me());
-            members.removed.insert(node.me().node(), node.me().incarnation());
+            members
+                .removed
+                .insert(node.me().node(), node.me().incarnation());
             if node.cluster().is_complete() && rng.random_bool(0.5) {
                 (at, envelope.cluster.0, members.epoch) = (STRANGER, 0, members.epoch + 100);
             }
@@ -292,7 +356,12 @@ fn for_node(
         }
         _ => return None,
     };
-    Some(Invalid { from: at, packet: datagram(&envelope, &message, tail)?, what, is_counted })
+    Some(Invalid {
+        from: at,
+        packet: datagram(&envelope, &message, tail)?,
+        what,
+        is_counted,
+    })
 }
 
 /// Makes one field of a message invalid.
@@ -301,7 +370,9 @@ fn spoil(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Option<()> {
     let is_later = rng.random_bool(0.5);
     let leads = node.consensus().is_leader();
     match message {
-        Message::Append(append) if is_later && !append.entries.0.is_empty() => append.entries_term = FAR,
+        Message::Append(append) if is_later && !append.entries.0.is_empty() => {
+            append.entries_term = FAR
+        }
         Message::Append(append) => match pick {
             0 => append.prev = NUMBER_MAX,
             1 => append.commit = NUMBER_MAX,
@@ -313,7 +384,14 @@ fn spoil(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Option<()> {
             0 => ack.matched = NUMBER_MAX,
             1 => ack.applied = NUMBER_MAX,
             2 => ack.commit = NUMBER_MAX,
-            _ => *ack = AppendAck { arm: 1, heartbeat: true, reject: None, ..*ack },
+            _ => {
+                *ack = AppendAck {
+                    arm: 1,
+                    heartbeat: true,
+                    reject: None,
+                    ..*ack
+                }
+            }
         },
         Message::Heartbeat(heartbeat) if pick < 2 => heartbeat.last = NUMBER_MAX,
         Message::Heartbeat(heartbeat) => heartbeat.commit = NUMBER_MAX,
@@ -321,7 +399,12 @@ fn spoil(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Option<()> {
         Message::ReadRound(round) => round.commit = NUMBER_MAX,
         Message::ReadAck(ack) => ack.round = Some(NUMBER_MAX),
         Message::Vote(vote) => {
-            *[&mut vote.last, &mut vote.last_term, &mut vote.commit, &mut vote.commit_term][pick] = NUMBER_MAX;
+            *[
+                &mut vote.last,
+                &mut vote.last_term,
+                &mut vote.commit,
+                &mut vote.commit_term,
+            ][pick] = NUMBER_MAX;
         }
         Message::VoteReply(reply) if pick < 2 => reply.commit = NUMBER_MAX,
         Message::VoteReply(reply) => reply.commit_term = NUMBER_MAX,
@@ -337,7 +420,11 @@ fn spoil(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Option<()> {
 
 /// Makes an invalid message for an aggregator from a real one. Returns its sender's address, the
 /// datagram, and what is wrong.
-fn for_aggregator(rng: &mut SmallRng, from: Address, packet: &Bytes) -> Option<(Address, Bytes, &'static str)> {
+fn for_aggregator(
+    rng: &mut SmallRng,
+    from: Address,
+    packet: &Bytes,
+) -> Option<(Address, Bytes, &'static str)> {
     let (mut envelope, mut message) = message(packet)?;
     let mut at = from;
     let what = match (rng.random_range(0..7), &mut message) {
@@ -366,7 +453,10 @@ fn for_aggregator(rng: &mut SmallRng, from: Address, packet: &Bytes) -> Option<(
             "another group id"
         }
         (6, Message::Arm(arm)) => {
-            arm.members.iter_mut().filter(|member| member.id == envelope.from).for_each(|member| member.voter = false);
+            arm.members
+                .iter_mut()
+                .filter(|member| member.id == envelope.from)
+                .for_each(|member| member.voter = false);
             "a leader that does not vote"
         }
         _ => return None,
@@ -399,7 +489,9 @@ fn datagram(envelope: &Envelope, message: &Message, tail: Tail) -> Option<Bytes>
         Tail::Flag => body[ENVELOPE_LEN] = 3,
         Tail::Body => *body.last_mut()? ^= 1,
         Tail::Head => {
-            let Message::Bodies(bodies) = message else { return None };
+            let Message::Bodies(bodies) = message else {
+                return None;
+            };
             // Numbers of identities and bodies, the flag for a session, and the rest of the head.
             let at = ENVELOPE_LEN + 4 + 16 * bodies.missing.len() + 4 + 1 + 51;
             *body.get_mut(at)? ^= 1;
@@ -411,7 +503,8 @@ fn datagram(envelope: &Envelope, message: &Message, tail: Tail) -> Option<Bytes>
 
 /// Everything that an invalid message must not change.
 fn state(node: &Node) -> [u64; 15] {
-    let (consensus, counters) = (node.consensus(), node.counters());
+    let consensus = node.consensus();
+    let counters = node.counters();
     let hard_state = consensus.hard_state();
     [
         hard_state.term,

@@ -29,24 +29,40 @@ pub(super) struct Translation {
 
 impl Translation {
     pub(super) fn reset(&mut self, nat: Option<Nat>) {
-        *self = Self { nat, generation: self.generation.wrapping_add(1), open: BTreeSet::new() };
+        *self = Self {
+            nat,
+            generation: self.generation.wrapping_add(1),
+            open: BTreeSet::new(),
+        };
     }
 
     /// Returns the source that the receiver of a datagram sees, or `None` if it does not pass.
-    pub(super) fn outbound(&mut self, own: Address, to: Address, is_multicast: bool) -> Option<Address> {
+    pub(super) fn outbound(
+        &mut self,
+        own: Address,
+        to: Address,
+        is_multicast: bool,
+    ) -> Option<Address> {
         let receiver = match self.nat {
             None => return Some(own),
             Some(_) if is_multicast => return None,
             Some(Nat::Cone) => 0,
             Some(Nat::Symmetric) => octets(to)[1] % 4 * 32 + octets(to)[3] % 32,
         };
-        let public = Address::new(own.ip(), 10_000 + u16::from(self.generation) * 128 + u16::from(receiver));
+        let public = Address::new(
+            own.ip(),
+            10_000 + u16::from(self.generation) * 128 + u16::from(receiver),
+        );
         self.open.insert((public, to));
         Some(public)
     }
 
     /// Whether a datagram reaches the client, whose own address is `own`.
     pub(super) fn admits(&self, own: Address, from: Address, to: Address) -> bool {
-        if self.nat.is_some() { self.open.contains(&(to, from)) } else { to == own }
+        if self.nat.is_some() {
+            self.open.contains(&(to, from))
+        } else {
+            to == own
+        }
     }
 }

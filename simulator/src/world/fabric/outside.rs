@@ -42,7 +42,11 @@ impl Outside {
             && octets(from)[0] != OTHER
             && (is_multicast || octets(to)[0] == OTHER)
         {
-            exports.push((translated(from), if is_multicast { to } else { translated(to) }, packet.clone()));
+            exports.push((
+                translated(from),
+                if is_multicast { to } else { translated(to) },
+                packet.clone(),
+            ));
         }
     }
 
@@ -66,14 +70,27 @@ mod tests {
 
     #[test]
     fn the_other_world_gets_multicast_and_answers_but_not_its_own_datagrams() {
-        let (here, there, packet) = (peer_address(1), translated(peer_address(2)), Bytes::new());
+        let here = peer_address(1);
+        let there = translated(peer_address(2));
+        let packet = Bytes::new();
         let mut outside = Outside::default();
         outside.export(here, GROUP, &packet);
         assert_eq!(outside.take_exports(), [], "the worlds were not connected");
-        for (from, to) in [(here, GROUP), (there, GROUP), (here, there), (here, peer_address(9))] {
+        for (from, to) in [
+            (here, GROUP),
+            (there, GROUP),
+            (here, there),
+            (here, peer_address(9)),
+        ] {
             outside.export(from, to, &packet);
         }
         let seen = translated(here);
-        assert_eq!(outside.take_exports(), [(seen, GROUP, packet.clone()), (seen, peer_address(2), packet)]);
+        assert_eq!(
+            outside.take_exports(),
+            [
+                (seen, GROUP, packet.clone()),
+                (seen, peer_address(2), packet)
+            ]
+        );
     }
 }

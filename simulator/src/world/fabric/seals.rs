@@ -19,8 +19,8 @@ use r2p2::server::Via;
 use r2p2::wire::ClientKey;
 use r2p2::{Address, Instant};
 use r2p2_seal::{
-    AggregatedMessages, Batch, ClientKeys, ClusterSecrets, Outbound, PacketProtector, ProtectorConfig,
-    ProtectorCounters, Rotation, Secret, SocketRole, WallTime,
+    AggregatedMessages, Batch, ClientKeys, ClusterSecrets, Outbound, PacketProtector,
+    ProtectorConfig, ProtectorCounters, Rotation, Secret, SocketRole, WallTime,
 };
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -34,8 +34,10 @@ use crate::world::config::WorldConfig;
 use crate::world::datagram::Datagram;
 use crate::world::record::tally::{CounterTotals, add_protector};
 
-const AGGREGATED: AggregatedMessages =
-    AggregatedMessages { reads: is_for_aggregator, writes: may_come_from_aggregator };
+const AGGREGATED: AggregatedMessages = AggregatedMessages {
+    reads: is_for_aggregator,
+    writes: may_come_from_aggregator,
+};
 
 /// Index of a node's socket for requests. The socket for multicast requests follows it.
 const REQUESTS: usize = 0;
@@ -133,12 +135,16 @@ impl Seals {
     /// # Errors
     /// Returns the step that is due, if `step` is a different one.
     pub fn rotate(&mut self, step: Rotation) -> Result<(), Rotation> {
-        self.secrets.rotate(step, || Secret::new(self.rng.random())).map(|()| self.steps += 1)
+        self.secrets
+            .rotate(step, || Secret::new(self.rng.random()))
+            .map(|()| self.steps += 1)
     }
 
     /// Returns whether the current or last process of a party uses the operator's present key file.
     pub fn has_present_keys(&self, party: Party) -> bool {
-        self.machines.get(&party).is_some_and(|machine| machine.steps_read == self.steps)
+        self.machines
+            .get(&party)
+            .is_some_and(|machine| machine.steps_read == self.steps)
     }
 
     /// Gives a machine the key file with which the cluster began.
@@ -160,8 +166,13 @@ impl Seals {
 
     /// Adds the most useful counters of all protectors to `totals`.
     pub(crate) fn add_counters(&self, totals: &mut CounterTotals) {
-        self.ended.iter().for_each(|(name, count)| *totals.entry(name).or_default() += count);
-        let protectors = self.machines.values().flat_map(|machine| &machine.protectors);
+        self.ended
+            .iter()
+            .for_each(|(name, count)| *totals.entry(name).or_default() += count);
+        let protectors = self
+            .machines
+            .values()
+            .flat_map(|machine| &machine.protectors);
         protectors.for_each(|(_, protector)| add_protector(totals, protector.counters()));
     }
 
@@ -173,21 +184,38 @@ impl Seals {
 
     /// Lets a client read its key file again; see [`follow_key`](Self::follow_key).
     pub(crate) fn begin_key_change(&mut self, client: usize) {
-        self.machines.entry(Party::Client(client)).or_default().change.get_or_insert_default();
+        self.machines
+            .entry(Party::Client(client))
+            .or_default()
+            .change
+            .get_or_insert_default();
     }
 
     /// Gives a process new protectors with the keys of its machine. `addresses` are those of a
     /// running node, and `date` is the time of day of the machine.
     pub(crate) fn start(&mut self, party: Party, addresses: Option<Addresses>, date: WallTime) {
         let machine = self.machines.entry(party).or_default();
-        let (secrets, now) = (machine.file.as_ref().unwrap_or(&self.first), machine.time(date));
-        machine.protectors.drain(..).for_each(|(_, protector)| add_protector(&mut self.ended, protector.counters()));
-        for _ in 0..if addresses.is_some() { self.rng.random_range(1..=2) } else { 1 } {
+        let secrets = machine.file.as_ref().unwrap_or(&self.first);
+        let now = machine.time(date);
+        machine
+            .protectors
+            .drain(..)
+            .for_each(|(_, protector)| add_protector(&mut self.ended, protector.counters()));
+        for _ in 0..if addresses.is_some() {
+            self.rng.random_range(1..=2)
+        } else {
+            1
+        } {
             let mut blank = ProtectorConfig::new(Secret::new(self.rng.random()), now);
             blank.window_max = self.window_max.unwrap_or(blank.window_max);
             blank.salt_packets_max = self.salt_packets_max.unwrap_or(blank.salt_packets_max);
             let mut protector = PacketProtector::new(match (party, addresses) {
-                (_, Some(Addresses { peers, requests, .. })) => {
+                (
+                    _,
+                    Some(Addresses {
+                        peers, requests, ..
+                    }),
+                ) => {
                     let [requests, peers] = [(requests, REQUESTS), (peers, PEERS)]
                         .map(|(address, answers)| SocketRole { address, answers });
                     secrets.protector(blank, vec![requests, requests, peers, peers], AGGREGATED)
@@ -200,8 +228,13 @@ impl Seals {
                 // A node that does not run yet asks the members as an operator does.
                 (Party::Node(_), None) => secrets.owner().protector(blank, self.frontend),
                 (Party::Aggregator(_), _) => {
-                    let own = SocketRole { address: aggregator_address(), answers: 0 };
-                    secrets.aggregator().protector(blank, vec![own; 2], AGGREGATED)
+                    let own = SocketRole {
+                        address: aggregator_address(),
+                        answers: 0,
+                    };
+                    secrets
+                        .aggregator()
+                        .protector(blank, vec![own; 2], AGGREGATED)
                 }
                 _ => secrets.gateway().protector(blank, gateway_address()),
             });
@@ -217,15 +250,31 @@ impl Seals {
 
     /// Switches a client to the key in its new key file, as soon as its operations in flight permit
     /// that. Returns the time on the client's clock at which the next call is due.
-    pub(crate) fn follow_key(&mut self, number: usize, client: &mut Endpoint, now: Instant, date: WallTime) -> Instant {
-        let Some(Machine { file, change: change @ Some(_), client_key, .. }) =
-            self.machines.get_mut(&Party::Client(number))
+    pub(crate) fn follow_key(
+        &mut self,
+        number: usize,
+        client: &mut Endpoint,
+        now: Instant,
+        date: WallTime,
+    ) -> Instant {
+        let Some(Machine {
+            file,
+            change: change @ Some(_),
+            client_key,
+            ..
+        }) = self.machines.get_mut(&Party::Client(number))
         else {
             return Instant::FAR_FUTURE;
         };
-        let owns_session =
-            client_keys(file.as_ref().unwrap_or(&self.first), number, self.first_operator).request.name.number()
-                == *client_key;
+        let owns_session = client_keys(
+            file.as_ref().unwrap_or(&self.first),
+            number,
+            self.first_operator,
+        )
+        .request
+        .name
+        .number()
+            == *client_key;
         if let Some(change) = change
             && !owns_session
             && !change.is_drained(now, client, false)
@@ -257,7 +306,14 @@ impl Seals {
     }
 
     fn protector_of(&mut self, node: u16) -> Option<&mut PacketProtector> {
-        Some(&mut self.machines.get_mut(&Party::Node(node))?.protectors.first_mut()?.1)
+        Some(
+            &mut self
+                .machines
+                .get_mut(&Party::Node(node))?
+                .protectors
+                .first_mut()?
+                .1,
+        )
     }
 
     /// Keeps a datagram for the next call of [`seal`](Self::seal).
@@ -267,24 +323,41 @@ impl Seals {
 
     /// Encrypts the datagrams that a thread has queued. Returns them, with the verdict of the
     /// checker.
-    pub(super) fn seal(&mut self, party: Party, thread: Thread, date: WallTime) -> (Vec<Datagram>, checkers::Result) {
+    pub(super) fn seal(
+        &mut self,
+        party: Party,
+        thread: Thread,
+        date: WallTime,
+    ) -> (Vec<Datagram>, checkers::Result) {
         let mut datagrams = std::mem::take(&mut self.outbox);
-        let Some(machine) = self.machines.get_mut(&party).filter(|_| !datagrams.is_empty()) else {
+        let Some(machine) = self
+            .machines
+            .get_mut(&party)
+            .filter(|_| !datagrams.is_empty())
+        else {
             return (datagrams, Ok(()));
         };
-        let batch = Batch { now: machine.time(date), random: self.rng.random() };
-        let protector =
-            if thread == Thread::Apply { machine.protectors.last_mut() } else { machine.protectors.first_mut() };
+        let batch = Batch {
+            now: machine.time(date),
+            random: self.rng.random(),
+        };
+        let protector = if thread == Thread::Apply {
+            machine.protectors.last_mut()
+        } else {
+            machine.protectors.first_mut()
+        };
         let (id, protector) = protector.expect("a process that sends has a protector");
         protector.seal_all(batch, &mut datagrams);
         // A gateway or router forwards requests with the seals of their clients.
         let own = datagrams.chunk_by(|a, b| is_same(a.wire(), b.wire()));
-        let found =
-            own.filter(|copies| party != Party::Gateway || copies[0].what != "request").try_for_each(|copies| {
+        let found = own
+            .filter(|copies| party != Party::Gateway || copies[0].what != "request")
+            .try_for_each(|copies| {
                 let one = &copies[0];
                 let receiver = (copies.len() == 1 && !one.is_multicast()).then_some(one.to);
                 self.checker.addressed(one.wire(), one.address);
-                self.checker.sealed(*id, batch.now, receiver, Some(&one.packet), one.wire())
+                self.checker
+                    .sealed(*id, batch.now, receiver, Some(&one.packet), one.wire())
             });
         (datagrams, found)
     }
@@ -303,27 +376,57 @@ impl Seals {
             Party::Node(_) | Party::Aggregator(_) => is_multicast,
             _ => 0,
         };
-        let machine = self.machines.get_mut(&sealed.to).expect("a process that receives has a protector");
-        let (time, mut bytes) = (machine.time(date), sealed.wire().to_vec());
+        let machine = self
+            .machines
+            .get_mut(&sealed.to)
+            .expect("a process that receives has a protector");
+        let time = machine.time(date);
+        let mut bytes = sealed.wire().to_vec();
         let (id, protector) = &mut machine.protectors[0];
         let unknown_keys = protector.counters().packets_refused_unknown_key;
         let Some(range) = protector.open(time, socket, sealed.from, &mut bytes) else {
-            let lacks_key = protector.counters().packets_refused_unknown_key > unknown_keys && !sealed.is_corrupt;
-            return (None, if lacks_key { self.checker.lacks_key(*id, sealed.wire()) } else { Ok(()) });
+            let lacks_key = protector.counters().packets_refused_unknown_key > unknown_keys
+                && !sealed.is_corrupt;
+            return (
+                None,
+                if lacks_key {
+                    self.checker.lacks_key(*id, sealed.wire())
+                } else {
+                    Ok(())
+                },
+            );
         };
         let packet = Bytes::from(bytes).slice(range);
         let what = describe(now, Party::Raw, sealed.to, sealed.via, &packet).what;
-        (Some(Datagram { what, packet, sealed: None, ..*sealed }), self.checker.passed(*id, sealed.from, sealed.wire()))
+        (
+            Some(Datagram {
+                what,
+                packet,
+                sealed: None,
+                ..*sealed
+            }),
+            self.checker.passed(*id, sealed.from, sealed.wire()),
+        )
     }
 
     /// Returns the next message of a protector to another: its destination, the packet, and the
     /// verdict of the checker. The protector sends it from the port at which the last datagram has
     /// arrived.
-    pub(super) fn poll_control(&mut self, party: Party, date: WallTime) -> Option<(Address, Bytes, checkers::Result)> {
+    pub(super) fn poll_control(
+        &mut self,
+        party: Party,
+        date: WallTime,
+    ) -> Option<(Address, Bytes, checkers::Result)> {
         let machine = self.machines.get_mut(&party)?;
         let now = machine.time(date);
-        let (id, protector) = machine.protectors.first_mut().filter(|(_, protector)| protector.has_control())?;
-        let (_, to, packet) = protector.poll_control(Batch { now, random: self.rng.random() })?;
+        let (id, protector) = machine
+            .protectors
+            .first_mut()
+            .filter(|(_, protector)| protector.has_control())?;
+        let (_, to, packet) = protector.poll_control(Batch {
+            now,
+            random: self.rng.random(),
+        })?;
         self.checker.addressed(&packet, to);
         let found = self.checker.sealed(*id, now, None, None, &packet);
         Some((to, packet, found))
@@ -339,7 +442,14 @@ impl Machine {
 
 impl Outbound for Datagram {
     fn route(&self) -> (usize, Address) {
-        (if self.from.port() == PEER_PORT { PEERS } else { REQUESTS }, self.address)
+        (
+            if self.from.port() == PEER_PORT {
+                PEERS
+            } else {
+                REQUESTS
+            },
+            self.address,
+        )
     }
 
     fn packet(&self) -> &Bytes {

@@ -40,7 +40,10 @@ pub struct Traffic {
 
 impl Default for Traffic {
     fn default() -> Self {
-        Self { fates: [Fates::default(); KINDS.len()], newest: Vec::new() }
+        Self {
+            fates: [Fates::default(); KINDS.len()],
+            newest: Vec::new(),
+        }
     }
 }
 
@@ -63,8 +66,13 @@ impl Traffic {
     /// Returns the statistics of one kind, so that the caller can count a datagram.
     pub(super) fn of(&mut self, what: &str) -> &mut Fates {
         // The comparison of one byte saves most calls of `memcmp`.
-        let is_it = |(kind, _): &(&str, _)| kind.as_bytes().first() == what.as_bytes().first() && *kind == what;
-        &mut self.fates[KINDS.iter().position(is_it).expect("`KINDS` lists every kind that `describe` returns")]
+        let is_it = |(kind, _): &(&str, _)| {
+            kind.as_bytes().first() == what.as_bytes().first() && *kind == what
+        };
+        &mut self.fates[KINDS
+            .iter()
+            .position(is_it)
+            .expect("`KINDS` lists every kind that `describe` returns")]
     }
 }
 
@@ -89,13 +97,26 @@ mod tests {
 
     #[test]
     fn an_overtaken_datagram_counts_as_reordered() {
-        let (a, b) = (Party::Node(1), Party::Node(2));
+        let a = Party::Node(1);
+        let b = Party::Node(2);
         let mut traffic = Traffic::default();
         for (from, to, number) in [(a, b, 2), (b, a, 1), (a, b, 1), (a, b, 3)] {
             traffic.of("append").sent += 1;
             traffic.delivered(from, to, number, "append");
         }
-        let append = traffic.iter().find(|(kind, _)| *kind == "append").unwrap().1;
-        assert_eq!(append, Fates { sent: 4, delivered: 4, reordered: 1, ..Fates::default() });
+        let append = traffic
+            .iter()
+            .find(|(kind, _)| *kind == "append")
+            .unwrap()
+            .1;
+        assert_eq!(
+            append,
+            Fates {
+                sent: 4,
+                delivered: 4,
+                reordered: 1,
+                ..Fates::default()
+            }
+        );
     }
 }

@@ -53,7 +53,11 @@ impl Transit {
         let aggregator_links = client_links + config.clients;
         let links = aggregator_links + usize::from(config.aggregators) + 1;
         Self {
-            network: Network::new(stream(config.seed, "network", 0).random(), links, config.network),
+            network: Network::new(
+                stream(config.seed, "network", 0).random(),
+                links,
+                config.network,
+            ),
             seed: config.seed,
             corruption: stream(config.seed, "corruption", 0),
             client_links,
@@ -146,7 +150,9 @@ impl Transit {
 
     /// Returns when a datagram of `len` bytes has left its host, or `None` if the queue was full.
     pub(super) fn depart(&mut self, now: Instant, from: Party, len: usize) -> Option<Instant> {
-        let Some(link) = self.link_of(from) else { return Some(now) };
+        let Some(link) = self.link_of(from) else {
+            return Some(now);
+        };
         self.departed.datagrams += 1;
         self.departed.bytes += len as u64;
         self.network.depart(now, link, len)
@@ -163,7 +169,9 @@ impl Transit {
         event_queue: &mut EventQueue,
         observer: &mut Observer,
     ) {
-        let (now, kind, corrupt) = (event_queue.now(), datagram.what, self.network.config().corrupt);
+        let now = event_queue.now();
+        let kind = datagram.what;
+        let corrupt = self.network.config().corrupt;
         self.traffic.of(kind).sent += 1;
         if corrupt > 0.0 && self.corruption.random_bool(corrupt) {
             observer.faults_mut().corrupted += 1;
@@ -173,19 +181,43 @@ impl Transit {
                 **sealed = alter(sealed, rng);
             } else {
                 datagram.packet = flip_a_bit(datagram.packet, rng);
-                datagram.what = describe(now, from, datagram.to, datagram.via, &datagram.packet).what;
+                datagram.what =
+                    describe(now, from, datagram.to, datagram.via, &datagram.packet).what;
             }
             datagram.is_corrupt = true;
         }
-        let Datagram { to, via, address, from: source, what, ref packet, is_corrupt, .. } = datagram;
-        let (flight, len) =
-            (Flight { at: now, from, to, via, what, packet, wire: datagram.wire() }, datagram.wire().len());
-        let how = Sent { corrupted: is_corrupt, ..Sent::default() };
+        let Datagram {
+            to,
+            via,
+            address,
+            from: source,
+            what,
+            ref packet,
+            is_corrupt,
+            ..
+        } = datagram;
+        let flight = Flight {
+            at: now,
+            from,
+            to,
+            via,
+            what,
+            packet,
+            wire: datagram.wire(),
+        };
+        let len = datagram.wire().len();
+        let how = Sent {
+            corrupted: is_corrupt,
+            ..Sent::default()
+        };
         let id = self.number(&flight, [source, address], how, observer);
         // Every random value is drawn whatever the rules decide, so that a rule changes nothing
         // else in the run.
-        let Crossing { lost, at, copy_at } =
-            self.network.cross(departed.unwrap_or(now), self.link_of(from), self.link_of(to));
+        let Crossing { lost, at, copy_at } = self.network.cross(
+            departed.unwrap_or(now),
+            self.link_of(from),
+            self.link_of(to),
+        );
         let is_ruled_out = self.rules.iter_mut().any(|(_, rule)| rule(&flight));
         let faults = observer.faults_mut();
         let loss = if departed.is_none() {
@@ -200,15 +232,43 @@ impl Transit {
         if let Some((count, fate)) = loss {
             *count += 1;
             self.traffic.of(kind).lost += 1;
-            return observer.record(now, EventKind::Datagram { id, from, to, what, len, fate });
+            return observer.record(
+                now,
+                EventKind::Datagram {
+                    id,
+                    from,
+                    to,
+                    what,
+                    len,
+                    fate,
+                },
+            );
         }
         let has_link = from != to && self.network.has_links() && self.link_of(to).is_some();
-        let event = if has_link { ScheduledEvent::Arrive } else { ScheduledEvent::Deliver };
+        let event = if has_link {
+            ScheduledEvent::Arrive
+        } else {
+            ScheduledEvent::Deliver
+        };
         if let Some(copy_at) = copy_at {
             observer.faults_mut().duplicated += 1;
             self.traffic.of(kind).duplicated += 1;
-            let id = self.number(&flight, [source, address], Sent { copy_of: Some(id), ..how }, observer);
-            event_queue.schedule(copy_at, event(Datagram { id, ..datagram.copy_for(to, address) }));
+            let id = self.number(
+                &flight,
+                [source, address],
+                Sent {
+                    copy_of: Some(id),
+                    ..how
+                },
+                observer,
+            );
+            event_queue.schedule(
+                copy_at,
+                event(Datagram {
+                    id,
+                    ..datagram.copy_for(to, address)
+                }),
+            );
         }
         event_queue.schedule(at, event(Datagram { id, ..datagram }));
     }
@@ -221,26 +281,66 @@ impl Transit {
         event_queue: &mut EventQueue,
         observer: &mut Observer,
     ) {
-        let Datagram { to, via, what, ref packet, .. } = datagram;
-        let flight = Flight { at: event_queue.now(), from, to, via, what, packet, wire: datagram.wire() };
-        let id = self.number(&flight, [datagram.from, datagram.address], Sent::default(), observer);
+        let Datagram {
+            to,
+            via,
+            what,
+            ref packet,
+            ..
+        } = datagram;
+        let flight = Flight {
+            at: event_queue.now(),
+            from,
+            to,
+            via,
+            what,
+            packet,
+            wire: datagram.wire(),
+        };
+        let id = self.number(
+            &flight,
+            [datagram.from, datagram.address],
+            Sent::default(),
+            observer,
+        );
         self.traffic.of(what).sent += 1;
-        event_queue.schedule(event_queue.now(), ScheduledEvent::Deliver(Datagram { id, ..datagram }));
+        event_queue.schedule(
+            event_queue.now(),
+            ScheduledEvent::Deliver(Datagram { id, ..datagram }),
+        );
     }
 
     /// Returns when a datagram has passed the link of its receiver, or `None` if the queue is full.
     pub(super) fn arrive(&mut self, now: Instant, datagram: &Datagram) -> Option<Instant> {
-        let link = self.link_of(datagram.to).expect("only datagrams to parties with a link arrive here");
+        let link = self
+            .link_of(datagram.to)
+            .expect("only datagrams to parties with a link arrive here");
         self.network.arrive(now, link, datagram.wire().len())
     }
 
     /// Records that the receiver's queue or socket had no room for a datagram of the party `from`.
-    pub(super) fn overflowed(&mut self, now: Instant, from: Party, datagram: &Datagram, observer: &mut Observer) {
-        let (&Datagram { id, to, what, .. }, packet) = (datagram, datagram.wire());
+    pub(super) fn overflowed(
+        &mut self,
+        now: Instant,
+        from: Party,
+        datagram: &Datagram,
+        observer: &mut Observer,
+    ) {
+        let &Datagram { id, to, what, .. } = datagram;
+        let packet = datagram.wire();
         self.traffic.of(what).lost += 1;
         observer.faults_mut().overflowed += 1;
-        observer
-            .record(now, EventKind::Datagram { id, from, to, what, len: packet.len(), fate: Fate::Overflowed(now) });
+        observer.record(
+            now,
+            EventKind::Datagram {
+                id,
+                from,
+                to,
+                what,
+                len: packet.len(),
+                fate: Fate::Overflowed(now),
+            },
+        );
     }
 
     /// Counts a datagram of the party `from` that is handed to its receiver, and adds it to the
@@ -248,15 +348,31 @@ impl Transit {
     pub(super) fn count_delivery(&mut self, now: Instant, from: Party, datagram: &Datagram) {
         let (words, rest) = datagram.wire().as_chunks::<8>();
         let head = mix(mix(self.trace, now.as_nanos()), datagram.address.word());
-        let body = words.iter().fold(head, |hash, word| mix(hash, u64::from_be_bytes(*word)));
-        self.trace = mix(body, rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)));
+        let body = words
+            .iter()
+            .fold(head, |hash, word| mix(hash, u64::from_be_bytes(*word)));
+        self.trace = mix(
+            body,
+            rest.iter()
+                .fold(0, |word, byte| word << 8 | u64::from(*byte)),
+        );
         self.delivered += 1;
-        let what = if datagram.is_corrupt { "garbage" } else { datagram.what };
+        let what = if datagram.is_corrupt {
+            "garbage"
+        } else {
+            datagram.what
+        };
         self.traffic.delivered(from, datagram.to, datagram.id, what);
     }
 
     /// Assigns the next number to a datagram, and records the datagram.
-    fn number(&mut self, flight: &Flight<'_>, addresses: [Address; 2], how: Sent, observer: &mut Observer) -> u64 {
+    fn number(
+        &mut self,
+        flight: &Flight<'_>,
+        addresses: [Address; 2],
+        how: Sent,
+        observer: &mut Observer,
+    ) -> u64 {
         self.sent += 1;
         if let Some(recording) = observer.recording() {
             recording.sent(self.sent, flight, addresses, how);
@@ -278,7 +394,9 @@ impl Transit {
 }
 
 fn mix(hash: u64, word: u64) -> u64 {
-    (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23)
+    (hash ^ word)
+        .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+        .rotate_left(23)
 }
 
 /// Flips one bit; see [`NetworkConfig::corrupt`].
@@ -291,9 +409,12 @@ fn flip_a_bit(packet: Bytes, rng: &mut SmallRng) -> Bytes {
     if packet.len() < 8 {
         return packet;
     }
-    let fetched = packet[2] >> 4 == INTERNAL && matches!(internal(&packet), "fetch" | "bodies" | "forward_ids");
+    let fetched = packet[2] >> 4 == INTERNAL
+        && matches!(internal(&packet), "fetch" | "bodies" | "forward_ids");
     let bit = match rng.random_range(0..3) {
-        0 if fetched && packet.len() * 8 > ENVELOPE_END => rng.random_range(ENVELOPE_END..packet.len() * 8),
+        0 if fetched && packet.len() * 8 > ENVELOPE_END => {
+            rng.random_range(ENVELOPE_END..packet.len() * 8)
+        }
         1 => rng.random_range(MAGIC),
         // With that bit flipped, an ACK *is* a valid response: nothing in the published format
         // distinguishes them.
@@ -317,14 +438,30 @@ mod tests {
     const B: Party = Party::Node(2);
 
     fn datagram(packet: &'static str) -> Datagram {
-        Datagram::new(Instant::ZERO, (A, peer_address(1)), (B, peer_address(2)), Via::Unicast, packet.into())
+        Datagram::new(
+            Instant::ZERO,
+            (A, peer_address(1)),
+            (B, peer_address(2)),
+            Via::Unicast,
+            packet.into(),
+        )
     }
 
     /// Returns the time at which a datagram from `A` reaches `B`, if it does.
     fn arrival(transit: &mut Transit, is_reachable: bool) -> Option<Instant> {
-        let (mut event_queue, mut observer) = (EventQueue::default(), Observer::new(&WorldConfig::new(0, 2)));
-        transit.cross(Some(Instant::ZERO), A, datagram("a"), is_reachable, &mut event_queue, &mut observer);
-        event_queue.advance(Instant::FAR_FUTURE).map(|_| event_queue.now())
+        let mut event_queue = EventQueue::default();
+        let mut observer = Observer::new(&WorldConfig::new(0, 2));
+        transit.cross(
+            Some(Instant::ZERO),
+            A,
+            datagram("a"),
+            is_reachable,
+            &mut event_queue,
+            &mut observer,
+        );
+        event_queue
+            .advance(Instant::FAR_FUTURE)
+            .map(|_| event_queue.now())
     }
 
     #[test]
@@ -343,12 +480,17 @@ mod tests {
 
     #[test]
     fn the_trace_depends_on_time_and_contents() {
-        let traces =
-            [(0, "0123456789"), (1, "0123456789"), (0, "x123456789"), (0, "012345678x")].map(|(at, packet)| {
-                let mut transit = Transit::new(&WorldConfig::new(0, 2));
-                transit.count_delivery(Instant::from_nanos(at), A, &datagram(packet));
-                transit.trace()
-            });
+        let traces = [
+            (0, "0123456789"),
+            (1, "0123456789"),
+            (0, "x123456789"),
+            (0, "012345678x"),
+        ]
+        .map(|(at, packet)| {
+            let mut transit = Transit::new(&WorldConfig::new(0, 2));
+            transit.count_delivery(Instant::from_nanos(at), A, &datagram(packet));
+            transit.trace()
+        });
         assert_eq!(BTreeSet::from(traces).len(), traces.len());
     }
 }

@@ -46,7 +46,10 @@ impl Backlog {
 
     /// Discards everything, because the process has ended.
     pub(super) fn clear(&mut self) {
-        *self = Self { generation: self.generation + 1, ..Self::default() };
+        *self = Self {
+            generation: self.generation + 1,
+            ..Self::default()
+        };
     }
 
     /// Returns whether a datagram that arrives now need not wait for a pause or for other
@@ -57,8 +60,17 @@ impl Backlog {
 
     /// Puts a datagram that arrives `now` into its socket, which holds at most `bytes_max` bytes.
     #[expect(clippy::result_large_err, reason = "the caller gets its argument back")]
-    pub(super) fn push(&mut self, now: Instant, datagram: Datagram, bytes_max: usize) -> Result<(), Full<Datagram>> {
-        let socket = if datagram.address.port() == PEER_PORT { Socket::Peers } else { Socket::Clients };
+    pub(super) fn push(
+        &mut self,
+        now: Instant,
+        datagram: Datagram,
+        bytes_max: usize,
+    ) -> Result<(), Full<Datagram>> {
+        let socket = if datagram.address.port() == PEER_PORT {
+            Socket::Peers
+        } else {
+            Socket::Clients
+        };
         self.sockets
             .push(socket, datagram.wire().len(), (datagram, now), bytes_max)
             .map_err(|Full((datagram, _))| Full(datagram))
@@ -114,7 +126,8 @@ impl Backlog {
     /// If the node is paused, stores the notification that a member's process has exited. Returns
     /// whether the node is paused.
     pub(super) fn defer_exit(&mut self, member: MemberId, boot_id: u64) -> bool {
-        self.exits.extend(self.is_paused.then_some((member, boot_id)));
+        self.exits
+            .extend(self.is_paused.then_some((member, boot_id)));
         self.is_paused
     }
 
@@ -136,7 +149,11 @@ mod tests {
         let end = (Party::Node(1), peer_address(1));
         assert!(
             backlog
-                .push(Instant::ZERO, Datagram::new(Instant::ZERO, end, end, Via::Unicast, "a".into()), usize::MAX)
+                .push(
+                    Instant::ZERO,
+                    Datagram::new(Instant::ZERO, end, end, Via::Unicast, "a".into()),
+                    usize::MAX
+                )
                 .is_ok()
         );
     }
@@ -144,7 +161,12 @@ mod tests {
     #[test]
     fn input_waits_during_a_pause() {
         let mut backlog = Backlog::default();
-        assert!(!backlog.defer(Notice::Synced) && !backlog.resume() && backlog.pause() && !backlog.pause());
+        assert!(
+            !backlog.defer(Notice::Synced)
+                && !backlog.resume()
+                && backlog.pause()
+                && !backlog.pause()
+        );
         push(&mut backlog);
         assert!(backlog.defer(Notice::SnapshotStoreDone) && backlog.defer_exit(member(2), 7));
         assert_eq!(backlog.begin_read(), None);

@@ -83,7 +83,10 @@ impl<'a> DiskMut<'a> {
 
         let host = &self.nodes[self.id];
         let identity = host.stored_identity().expect("the node has data").clone();
-        let volume = Unmounted { identity, data: host.volume().copy() };
+        let volume = Unmounted {
+            identity,
+            data: host.volume().copy(),
+        };
         self.replace();
         volume
     }
@@ -114,7 +117,8 @@ impl<'a> DiskMut<'a> {
 
         match restoration.clone() {
             Restoration::Complete(identity) => {
-                self.cx.record(EventKind::Start(self.id, "is restored from a backup"));
+                self.cx
+                    .record(EventKind::Start(self.id, "is restored from a backup"));
                 self.cx.checkers[0].restored_with(&identity.membership);
                 host.write(Write::Store(identity), &self.cx.config);
             }

@@ -41,12 +41,27 @@ pub(super) enum Next {
 }
 
 impl<'a> Driver<'a> {
-    pub(super) fn new(id: u16, nodes: &'a mut Nodes, fabric: &'a mut Fabric, cx: &'a mut Context) -> Self {
-        Self { id, nodes, fabric, cx }
+    pub(super) fn new(
+        id: u16,
+        nodes: &'a mut Nodes,
+        fabric: &'a mut Fabric,
+        cx: &'a mut Context,
+    ) -> Self {
+        Self {
+            id,
+            nodes,
+            fabric,
+            cx,
+        }
     }
 
     /// Hands a datagram to the node. Its outputs are executed later, by [`drive`](Self::drive).
-    pub(super) fn receive(&mut self, datagram: Datagram, arrived: Instant, is_first_of_batch: bool) {
+    pub(super) fn receive(
+        &mut self,
+        datagram: Datagram,
+        arrived: Instant,
+        is_first_of_batch: bool,
+    ) {
         let now = self.cx.now();
         let host = &mut self.nodes[self.id];
         let is_running = host.node().is_some();
@@ -58,14 +73,18 @@ impl<'a> Driver<'a> {
         if let Some(seals) = self.fabric.seals_mut() {
             seals.set_members(self.id, host.others().len() + 1);
         }
-        let Some(datagram) = &self.fabric.open(datagram, host.date(now), self.cx) else { return };
+        let Some(datagram) = &self.fabric.open(datagram, host.date(now), self.cx) else {
+            return;
+        };
 
         host.take_left_report(now);
         if sender != Party::Raw
             && Checkers::inspects(datagram.what)
             && let Some((envelope, message)) = message(&datagram.packet)
         {
-            self.cx.checkers_of(self.id).received(NodeId(self.id), &envelope, &message);
+            self.cx
+                .checkers_of(self.id)
+                .received(NodeId(self.id), &envelope, &message);
         }
 
         // An earlier datagram of the batch may have stopped the node, which then counts nothing.
@@ -74,7 +93,12 @@ impl<'a> Driver<'a> {
             && is_first_of_batch
         {
             let local = host.timer().local(now);
-            self.cx.judge(imposter.deceive_node(local, host.node_mut(), (sender, datagram.from), &datagram.packet));
+            self.cx.judge(imposter.deceive_node(
+                local,
+                host.node_mut(),
+                (sender, datagram.from),
+                &datagram.packet,
+            ));
         }
         self.cx.judge(host.receive(now, arrived, datagram));
     }
@@ -95,15 +119,27 @@ impl<'a> Driver<'a> {
 
         let host = &self.nodes[id];
         host.schedule_storage_work(Notice::Synced, drained.sync, &mut self.cx.event_queue);
-        host.schedule_storage_work(Notice::SnapshotStoreDone, drained.snapshot_store, &mut self.cx.event_queue);
+        host.schedule_storage_work(
+            Notice::SnapshotStoreDone,
+            drained.snapshot_store,
+            &mut self.cx.event_queue,
+        );
 
         let local = host.timer().local(now);
         let date = host.date(now);
         let load = host.node().map(Node::load).unwrap_or_default();
-        drained.sends.into_iter().for_each(|output| self.send(output));
+        drained
+            .sends
+            .into_iter()
+            .for_each(|output| self.send(output));
         self.fabric.flush(me, Thread::Network, date, self.cx);
-        let replies = drained.replies.into_iter().map(|(to, packet)| (to, r2p2::wire::stamp(local, load, packet)));
-        replies.chain(drained.feedback).for_each(|(to, packet)| self.send(Output::Client { to, packet }));
+        let replies = drained
+            .replies
+            .into_iter()
+            .map(|(to, packet)| (to, r2p2::wire::stamp(local, load, packet)));
+        replies
+            .chain(drained.feedback)
+            .for_each(|(to, packet)| self.send(Output::Client { to, packet }));
         self.fabric.flush(me, Thread::Apply, date, self.cx);
 
         match drained.end {
@@ -123,12 +159,21 @@ impl<'a> Driver<'a> {
         let host = &mut self.nodes[self.id];
         if let Some(node) = host.node() {
             self.cx.exchanges.acted(node);
-            let found = self.cx.lineage.follow(node, self.cx.config.left_behind.contains(&self.id));
+            let found = self
+                .cx
+                .lineage
+                .follow(node, self.cx.config.left_behind.contains(&self.id));
             self.cx.judge(found);
         }
 
         if let Some(change) = host.take_role_change() {
-            if matches!(change, EventKind::Role { role: Role::Leader, .. }) {
+            if matches!(
+                change,
+                EventKind::Role {
+                    role: Role::Leader,
+                    ..
+                }
+            ) {
                 self.count_longer_logs();
             }
             self.cx.record(change);
@@ -139,7 +184,8 @@ impl<'a> Driver<'a> {
     /// leader has to replace.
     fn count_longer_logs(&mut self) {
         let last = |host: &Host| host.node().map_or(0, |node| node.consensus().log().last());
-        let excess = self.nodes.iter().map(last).max().unwrap_or_default() - last(&self.nodes[self.id]);
+        let excess =
+            self.nodes.iter().map(last).max().unwrap_or_default() - last(&self.nodes[self.id]);
         if excess > 0 {
             self.cx.tally.count("leaders_with_shorter_log");
         }
@@ -154,21 +200,44 @@ impl<'a> Driver<'a> {
         let me = Party::Node(self.id);
         let addresses = host.addresses();
         match output {
-            Output::Peers { to: Destination::Group, packet } if self.cx.config.unicast => {
-                for at in host.others().to_vec().into_iter().chain(self.cx.config.node.aggregator) {
+            Output::Peers {
+                to: Destination::Group,
+                packet,
+            } if self.cx.config.unicast => {
+                for at in host
+                    .others()
+                    .to_vec()
+                    .into_iter()
+                    .chain(self.cx.config.node.aggregator)
+                {
                     host.count_sent();
-                    self.fabric.transmit((me, addresses.peers), at, Via::Group, packet.clone(), self.cx);
+                    self.fabric.transmit(
+                        (me, addresses.peers),
+                        at,
+                        Via::Group,
+                        packet.clone(),
+                        self.cx,
+                    );
                 }
                 return;
             }
-            Output::Peers { to: Destination::Group, packet } => {
-                self.fabric.multicast((me, addresses.peers), PEER_GROUP, packet, self.cx);
+            Output::Peers {
+                to: Destination::Group,
+                packet,
+            } => {
+                self.fabric
+                    .multicast((me, addresses.peers), PEER_GROUP, packet, self.cx);
             }
-            Output::Peers { to: Destination::Peer { at, .. } | Destination::Aggregator { at }, packet } => {
-                self.fabric.transmit((me, addresses.peers), at, Via::Unicast, packet, self.cx);
+            Output::Peers {
+                to: Destination::Peer { at, .. } | Destination::Aggregator { at },
+                packet,
+            } => {
+                self.fabric
+                    .transmit((me, addresses.peers), at, Via::Unicast, packet, self.cx);
             }
             Output::Client { to, packet } => {
-                self.fabric.transmit((me, addresses.requests), to, Via::Unicast, packet, self.cx);
+                self.fabric
+                    .transmit((me, addresses.requests), to, Via::Unicast, packet, self.cx);
             }
             _ => unreachable!("a host carries out all other outputs itself"),
         }
@@ -177,14 +246,22 @@ impl<'a> Driver<'a> {
 
     /// Ends the process of a node that has stopped by itself.
     fn stop(&mut self, reason: StopReason) -> Next {
-        self.cx.record_with(EventKind::Stopped(self.id), || reason.to_string());
-        let found = self.cx.checkers_of(self.id).stopped(NodeId(self.id), &reason);
+        self.cx
+            .record_with(EventKind::Stopped(self.id), || reason.to_string());
+        let found = self
+            .cx
+            .checkers_of(self.id)
+            .stopped(NodeId(self.id), &reason);
         self.cx.judge(found);
         if matches!(reason, StopReason::Incompatible(_)) {
             self.cx.tally.count("programs_refused");
         }
 
-        let next = if reason.is_damage() { Next::Restart } else { Next::Nothing };
+        let next = if reason.is_damage() {
+            Next::Restart
+        } else {
+            Next::Nothing
+        };
         self.nodes.end_process(self.id, Some(reason), self.cx);
         next
     }

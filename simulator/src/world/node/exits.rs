@@ -26,7 +26,8 @@ const LATE: std::ops::Range<u64> = 400..300_000;
 impl ExitDetectionConfig {
     /// Draws the time after which one node learns of an exit, or `None` if it never does.
     pub(super) fn draw_delay(self, rng: &mut SmallRng) -> Option<Duration> {
-        let (never, late) = (rng.random_bool(self.never), rng.random_bool(self.late));
+        let never = rng.random_bool(self.never);
+        let late = rng.random_bool(self.late);
         let delay = Duration::from_micros(rng.random_range(if late { LATE } else { SOON }));
         (!never).then_some(delay)
     }

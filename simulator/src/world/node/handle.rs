@@ -35,8 +35,18 @@ pub struct NodeMut<'a> {
 }
 
 impl<'a> NodeMut<'a> {
-    pub(crate) fn new(id: u16, nodes: &'a mut Nodes, fabric: &'a mut Fabric, cx: &'a mut Context) -> Self {
-        Self { id, nodes, fabric, cx }
+    pub(crate) fn new(
+        id: u16,
+        nodes: &'a mut Nodes,
+        fabric: &'a mut Fabric,
+        cx: &'a mut Context,
+    ) -> Self {
+        Self {
+            id,
+            nodes,
+            fabric,
+            cx,
+        }
     }
 
     // The life of the process.
@@ -51,11 +61,17 @@ impl<'a> NodeMut<'a> {
         let config = &self.cx.config;
         let host = &mut self.nodes[self.id];
         if self.id <= config.nodes && host.is_blank() {
-            let identity = Identity { boot_id: host.next_boot_id(config), ..config.first_identity(self.id) };
+            let identity = Identity {
+                boot_id: host.next_boot_id(config),
+                ..config.first_identity(self.id)
+            };
             host.write(Write::Store(identity), config);
         }
 
-        self.start_with(Launch { is_prompt: true, ..Launch::default() });
+        self.start_with(Launch {
+            is_prompt: true,
+            ..Launch::default()
+        });
     }
 
     /// Starts a process on a host where no node runs. It decides its member identity as a real
@@ -95,7 +111,11 @@ impl<'a> NodeMut<'a> {
             let number = host.program();
             let version = self.cx.programs[number].versions().version();
             self.cx.tally.count("programs_replaced");
-            self.cx.record(EventKind::Installed { id, number, version });
+            self.cx.record(EventKind::Installed {
+                id,
+                number,
+                version,
+            });
         }
         if self.cx.config.router.is_some() {
             // A restarted worker is a new service without state.
@@ -105,11 +125,17 @@ impl<'a> NodeMut<'a> {
         self.cx.record(EventKind::Started(id));
 
         // A script may admit a node while a process on its host is still starting up.
-        let addresses = if host.is_starting() { None } else { Some(host.addresses()) };
-        self.fabric.start_protectors(Party::Node(id), addresses, host.date(now));
+        let addresses = if host.is_starting() {
+            None
+        } else {
+            Some(host.addresses())
+        };
+        self.fabric
+            .start_protectors(Party::Node(id), addresses, host.date(now));
         self.nodes.resolve_peers(id);
         if let Some(node) = self.nodes[id].node() {
-            self.cx.judge(memory::restarted(node, &self.cx.config.node.limits));
+            self.cx
+                .judge(memory::restarted(node, &self.cx.config.node.limits));
         }
         self.drive();
     }
@@ -125,7 +151,8 @@ impl<'a> NodeMut<'a> {
         let host = &mut self.nodes[self.id];
         if host.node().is_some() && host.backlog().pause() {
             self.cx.observer.faults_mut().pauses += 1;
-            self.cx.record_with(EventKind::Paused(self.id), || host.progress());
+            self.cx
+                .record_with(EventKind::Paused(self.id), || host.progress());
         }
     }
 
@@ -163,7 +190,10 @@ impl<'a> NodeMut<'a> {
     /// Tells the node that the process of `member` with this boot id has ended.
     pub fn notify_exit(&mut self, member: MemberId, boot_id: u64) {
         if self.nodes[self.id].node().is_some() {
-            self.cx.record(EventKind::ToldOfEnd { to: self.id, about: member.node().0 });
+            self.cx.record(EventKind::ToldOfEnd {
+                to: self.id,
+                about: member.node().0,
+            });
             self.call(|node, now| node.handle_peer_gone(now, member, boot_id));
         }
     }
@@ -177,7 +207,12 @@ impl<'a> NodeMut<'a> {
     /// Starts a local read that waits for the position `after`, for at most `timeout`. Returns
     /// `None` if the node does not run or is paused. The result comes from
     /// [`Host::take_local_replies`](super::host::Host::take_local_replies).
-    pub fn read_locally(&mut self, query: LocalQuery, after: Position, timeout: Duration) -> Option<LocalReadId> {
+    pub fn read_locally(
+        &mut self,
+        query: LocalQuery,
+        after: Position,
+        timeout: Duration,
+    ) -> Option<LocalReadId> {
         let host = &mut self.nodes[self.id];
         if host.is_paused() {
             return None;
@@ -187,7 +222,15 @@ impl<'a> NodeMut<'a> {
         let now = host.timer().local(self.cx.now());
         let process = host.process_mut()?;
         let id = process.local_reads().next_id();
-        process.read_locally(now, LocalRead { id, query, after, deadline: now + timeout });
+        process.read_locally(
+            now,
+            LocalRead {
+                id,
+                query,
+                after,
+                deadline: now + timeout,
+            },
+        );
         self.drive();
         Some(id)
     }
@@ -211,7 +254,8 @@ impl<'a> NodeMut<'a> {
     /// See [`CommandError`].
     pub fn recover(&mut self) -> Result<(), CommandError> {
         self.cx.lineage.permit();
-        self.call(Node::recover).unwrap_or(Err(CommandError::NotLeader { leader: None }))
+        self.call(Node::recover)
+            .unwrap_or(Err(CommandError::NotLeader { leader: None }))
     }
 
     /// Prepares the node for being stopped, and returns whether a leader transfer has begun; see
@@ -229,7 +273,10 @@ impl<'a> NodeMut<'a> {
     /// Makes the node accept its leader's state when the replicas have diverged, as
     /// `hovercraft cluster accept-state` does.
     pub fn accept_state_of_leader(&mut self) {
-        if self.nodes[self.id].node().is_some_and(|node| node.disputed_at().is_some()) {
+        if self.nodes[self.id]
+            .node()
+            .is_some_and(|node| node.disputed_at().is_some())
+        {
             self.cx.checkers_of(self.id).defers(NodeId(self.id));
         }
         self.call(|node, _| node.accept_state_of_leader());
@@ -252,7 +299,8 @@ impl<'a> NodeMut<'a> {
     /// address, as from the operating system.
     pub fn move_host(&mut self) {
         self.nodes[self.id].move_on();
-        self.fabric.reroute(self.id, self.nodes[self.id].addresses());
+        self.fabric
+            .reroute(self.id, self.nodes[self.id].addresses());
         self.cx.observer.faults_mut().moves += 1;
         self.tell_address(self.id);
     }
@@ -260,14 +308,17 @@ impl<'a> NodeMut<'a> {
     /// Returns the host to its previous address.
     pub fn move_host_back(&mut self) {
         self.nodes[self.id].move_back();
-        self.fabric.reroute(self.id, self.nodes[self.id].addresses());
+        self.fabric
+            .reroute(self.id, self.nodes[self.id].addresses());
         self.tell_address(self.id);
     }
 
     /// Tells the node the present address of the node `of`, as a name server does.
     pub fn tell_address(&mut self, of: u16) {
         let addresses = self.nodes[of].addresses();
-        let Some(node) = self.nodes[self.id].node_mut() else { return };
+        let Some(node) = self.nodes[self.id].node_mut() else {
+            return;
+        };
         if of == self.id
             && let Some(seals) = self.fabric.seals_mut()
         {
@@ -299,7 +350,11 @@ impl<'a> NodeMut<'a> {
     /// Hands a datagram to the node if that takes no time. Otherwise the datagram waits in its
     /// socket.
     fn read_or_queue(&mut self, datagram: Datagram) {
-        let NetworkConfig { processing, socket_max, .. } = *self.fabric.transit().config();
+        let NetworkConfig {
+            processing,
+            socket_max,
+            ..
+        } = *self.fabric.transit().config();
         let now = self.cx.now();
         let host = &mut self.nodes[self.id];
         if host.node().is_none() || host.reads_at_once(processing) && host.backlog().is_idle() {
@@ -320,7 +375,13 @@ impl<'a> NodeMut<'a> {
         if let Some(generation) = host.backlog().begin_read() {
             let wait = host.processing(self.fabric.transit().config().processing);
             let begins = host.backlog().busy_until().max(self.cx.now());
-            self.cx.event_queue.schedule(begins + wait, ScheduledEvent::Read { node: self.id, generation });
+            self.cx.event_queue.schedule(
+                begins + wait,
+                ScheduledEvent::Read {
+                    node: self.id,
+                    generation,
+                },
+            );
         }
     }
 
@@ -333,7 +394,9 @@ impl<'a> NodeMut<'a> {
 
         let before = self.nodes[id].packets();
         for number in 0..self.cx.config.read_at_once {
-            let Some((datagram, arrived)) = self.nodes[id].backlog().pop() else { break };
+            let Some((datagram, arrived)) = self.nodes[id].backlog().pop() else {
+                break;
+            };
             if number > 0 {
                 let found = self.nodes[id].check_state(false, self.cx.checkers_of(id));
                 self.cx.judge(found);
@@ -369,7 +432,10 @@ impl<'a> NodeMut<'a> {
     /// Handles the closed connection between `member` and the process number `process` of this
     /// host.
     pub(crate) fn handle_exit(&mut self, process: u64, member: MemberId, boot_id: u64) {
-        let is_cut = self.fabric.transit().is_blocked(Party::Node(member.node().0), Party::Node(self.id));
+        let is_cut = self
+            .fabric
+            .transit()
+            .is_blocked(Party::Node(member.node().0), Party::Node(self.id));
         let host = &mut self.nodes[self.id];
         // Only the process that had a connection to the member learns that it was closed.
         if host.starts() == process && !is_cut && !host.backlog().defer_exit(member, boot_id) {

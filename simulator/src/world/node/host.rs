@@ -12,8 +12,8 @@ use hovercraft_core::node::{StatusReport, StopReason};
 use hovercraft_core::session::SessionLimits;
 use hovercraft_core::storage::{Identity, Stored};
 use hovercraft_core::{
-    Addresses, Destination, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Output, Position, Term,
-    UnixTime,
+    Addresses, Destination, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Output,
+    Position, Term, UnixTime,
 };
 use prost::Message as _;
 use r2p2::{Address, Instant};
@@ -176,7 +176,10 @@ impl Host {
             volume: Volume::new(world, id, 0, world.seed ^ u64::from(id)),
             is_put_back: false,
             leaped: Duration::ZERO,
-            settings: HostSettings { may_halt: world.may_halt, ..HostSettings::default() },
+            settings: HostSettings {
+                may_halt: world.may_halt,
+                ..HostSettings::default()
+            },
             crash_after: None,
             is_report_pending: false,
             moves: 0,
@@ -239,12 +242,16 @@ impl Host {
     /// Returns whether the node was first started as the only voter of its group. If it restarts
     /// with that membership, it elects itself without asking other nodes.
     pub fn began_alone(&self) -> bool {
-        self.identity.as_ref().is_some_and(|(me, first)| first.voters().eq([*me]))
+        self.identity
+            .as_ref()
+            .is_some_and(|(me, first)| first.voters().eq([*me]))
     }
 
     /// Returns whether the node that runs here, or ran here last, is an initial member.
     pub fn is_initial(&self) -> bool {
-        self.identity.as_ref().is_some_and(|(_, first)| first.epoch == 1)
+        self.identity
+            .as_ref()
+            .is_some_and(|(_, first)| first.epoch == 1)
     }
 
     /// Returns the epoch of the latest membership in the node's log. The membership may be
@@ -255,9 +262,17 @@ impl Host {
 
     /// Returns the present addresses of the node.
     pub fn addresses(&self) -> Addresses {
-        let Addresses { peers, requests, group_requests } = addresses(self.id);
+        let Addresses {
+            peers,
+            requests,
+            group_requests,
+        } = addresses(self.id);
         let now = |address| after_moves(address, self.moves);
-        Addresses { peers: now(peers), requests: now(requests), group_requests: group_requests.map(now) }
+        Addresses {
+            peers: now(peers),
+            requests: now(requests),
+            group_requests: group_requests.map(now),
+        }
     }
 
     /// Returns the number of datagrams that all processes here have sent and received so far.
@@ -269,7 +284,9 @@ impl Host {
     /// monotonic clock do not change it.
     pub fn time_of_day(&self, now: Instant) -> UnixTime {
         UnixTime::from_nanos(
-            true_time_of_day(now + self.leaped).as_nanos().saturating_add_signed(self.settings.time_of_day_error),
+            true_time_of_day(now + self.leaped)
+                .as_nanos()
+                .saturating_add_signed(self.settings.time_of_day_error),
         )
     }
 
@@ -309,7 +326,9 @@ impl Host {
     /// Takes the results of the [local reads](crate::world::NodeMut::read_locally) that the running
     /// process has ended.
     pub fn take_local_replies(&mut self) -> Vec<LocalReply> {
-        self.process.as_mut().map_or_else(Vec::new, |process| process.local_reads().take_replies())
+        self.process
+            .as_mut()
+            .map_or_else(Vec::new, |process| process.local_reads().take_replies())
     }
 
     // Parts and state that only the world uses.
@@ -364,7 +383,12 @@ impl Host {
     /// Returns the boot id (the random id of a node's storage) for the next node on this host. The
     /// value stays the same until a node runs here.
     pub(crate) fn next_boot_id(&self, world: &WorldConfig) -> u64 {
-        stream(world.seed, "next boot id", u64::from(self.id) << 32 | self.starts).random_range(1..=u64::MAX)
+        stream(
+            world.seed,
+            "next boot id",
+            u64::from(self.id) << 32 | self.starts,
+        )
+        .random_range(1..=u64::MAX)
     }
 
     /// Returns the [time of day](Self::time_of_day) in the unit of packet protectors.
@@ -398,7 +422,8 @@ impl Host {
     /// packet counts were `before`.
     pub(super) fn charge(&mut self, now: Instant, before: Packets) {
         let count = self.packets.sent + self.packets.received - before.sent - before.received;
-        self.backlog.occupy(now + self.settings.datagram_time * count as u32);
+        self.backlog
+            .occupy(now + self.settings.datagram_time * count as u32);
     }
 
     /// Gives the host its next address.
@@ -427,15 +452,25 @@ impl Host {
         world: &WorldConfig,
         programs: &[Program],
     ) {
-        let mut rng = stream(world.seed, "start", u64::from(self.id) << 32 | self.launches);
+        let mut rng = stream(
+            world.seed,
+            "start",
+            u64::from(self.id) << 32 | self.launches,
+        );
         let alone = || Membership::of_voters([(member(self.id), addresses(self.id))]);
         let config = StartConfig {
             group: world.node.group,
             node: NodeId(self.id),
             name: None,
             is_replicated: world.node.mode != Mode::Unreplicated,
-            first: if world.router.is_some() { alone() } else { first_membership(world.nodes) },
-            configured: (1..=world.nodes).map(|id| (NodeId(id), addresses(id))).collect(),
+            first: if world.router.is_some() {
+                alone()
+            } else {
+                first_membership(world.nodes)
+            },
+            configured: (1..=world.nodes)
+                .map(|id| (NodeId(id), addresses(id)))
+                .collect(),
             join: launch.join,
             learner: launch.learner,
             versions: Arc::clone(programs[self.settings.program].versions()),
@@ -464,7 +499,11 @@ impl Host {
     /// Prepares the host for a node whose admission to the group a test script has arranged:
     /// empties the storage, and stores `identity`.
     pub(crate) fn join(&mut self, identity: Identity, world: &WorldConfig) {
-        for write in [Write::SetAside(identity.member.incarnation()), Write::Store(identity), Write::RemoveMark] {
+        for write in [
+            Write::SetAside(identity.member.incarnation()),
+            Write::Store(identity),
+            Write::RemoveMark,
+        ] {
             self.write(write, world);
         }
     }
@@ -475,7 +514,10 @@ impl Host {
     /// If the node runs.
     pub(super) fn replace_disk(&mut self, world: &WorldConfig) {
         let id = self.id;
-        assert!(self.process.is_none(), "the disk of n{id} can be replaced only while the node does not run");
+        assert!(
+            self.process.is_none(),
+            "the disk of n{id} can be replaced only while the node does not run"
+        );
         self.volume.replace(world, self.starts);
         self.traces = Traces::default();
         self.is_gone = true;
@@ -486,7 +528,11 @@ impl Host {
     /// # Panics
     /// If the node runs, or has no disk.
     pub(super) fn put_back(&mut self, copy: DataCopy) {
-        assert!(self.process.is_none(), "the data of n{} can be replaced only while the node does not run", self.id);
+        assert!(
+            self.process.is_none(),
+            "the data of n{} can be replaced only while the node does not run",
+            self.id
+        );
         self.volume.put_back(copy);
         self.traces.write(Write::RemoveMark);
         self.is_put_back = true;
@@ -500,17 +546,33 @@ impl Host {
         world: &WorldConfig,
         programs: &[Program],
     ) -> Started {
-        let Startup { identity, stale_store, .. } = startup;
-        let has_other_program = std::mem::replace(&mut self.program, self.settings.program) != self.program;
+        let Startup {
+            identity,
+            stale_store,
+            ..
+        } = startup;
+        let has_other_program =
+            std::mem::replace(&mut self.program, self.settings.program) != self.program;
         let program = &programs[self.program];
         let number = u64::from(self.id) << 32 | self.starts;
         let mut rng = stream(world.seed, "node", number);
-        let (seed, drawn) = (rng.random(), rng.random());
+        let seed = rng.random();
+        let drawn = rng.random();
         let loaded = self.volume.load(&identity);
-        let Identity { member: me, boot_id, cluster, membership: first, .. } = identity;
+        let Identity {
+            member: me,
+            boot_id,
+            cluster,
+            membership: first,
+            ..
+        } = identity;
         let remembers = loaded.is_some() && !std::mem::take(&mut self.is_put_back);
         let stored = loaded.unwrap_or_default();
-        let started = Started { has_data: stored != Stored::default(), remembers, has_other_program };
+        let started = Started {
+            has_data: stored != Stored::default(),
+            remembers,
+            has_other_program,
+        };
 
         let mut settings = world.node.settings.clone();
         settings.sessions = self.settings.sessions.unwrap_or(settings.sessions);
@@ -518,7 +580,10 @@ impl Host {
         let service = program.make(self.id);
         let config = NodeConfig {
             allow_over_quota: service.quota_filter(),
-            settings: Settings { cluster, ..settings.clone() },
+            settings: Settings {
+                cluster,
+                ..settings.clone()
+            },
             me,
             boot_id,
             stale_store,
@@ -526,7 +591,11 @@ impl Host {
             addresses: Some(self.addresses()),
             seed,
             service: Arc::clone(program.versions()),
-            build: if self.settings.build == 0 { self.program as u64 + 1 } else { self.settings.build },
+            build: if self.settings.build == 0 {
+                self.program as u64 + 1
+            } else {
+                self.settings.build
+            },
             accept_changed_replies: self.settings.accept_changed_replies,
             feedback_epoch: drawn,
             cluster_seed: scramble(drawn),
@@ -536,7 +605,15 @@ impl Host {
         let clock = Clock::start(now, world.clocks, &mut stream(world.seed, "clock", number));
         let node = self
             .volume
-            .with_journal(|_, journal| Node::restart(clock.local(now), config, program.classifier(), stored, journal))
+            .with_journal(|_, journal| {
+                Node::restart(
+                    clock.local(now),
+                    config,
+                    program.classifier(),
+                    stored,
+                    journal,
+                )
+            })
             .expect("synced data is complete");
         let config = ApplierConfig {
             settings,
@@ -547,7 +624,13 @@ impl Host {
             ..ApplierConfig::new(NodeId(self.id))
         };
         let twin = new_twin(number, &config, world, program);
-        let restored = || Restored::new(program.make(0), config.clone(), stream(world.seed, "restored", number));
+        let restored = || {
+            Restored::new(
+                program.make(0),
+                config.clone(),
+                stream(world.seed, "restored", number),
+            )
+        };
         let copies = (twin, world.restores.then(restored));
         let mut applier = Applier::new(service, config);
         if let Some(store) = self.volume.snapshot_store().store() {
@@ -556,8 +639,19 @@ impl Host {
         // Without the earlier log, only the leader knows how far reads have come, and it may be
         // deposed.
         let has_earlier_log = remembers && world.node.mode != Mode::Unreplicated;
-        let local_reads = LocalReads::new(if has_earlier_log { self.read_locally } else { Position::default() });
-        let process = Process::new(node, applier, copies, checkers, local_reads, self.settings.may_halt);
+        let local_reads = LocalReads::new(if has_earlier_log {
+            self.read_locally
+        } else {
+            Position::default()
+        });
+        let process = Process::new(
+            node,
+            applier,
+            copies,
+            checkers,
+            local_reads,
+            self.settings.may_halt,
+        );
         let process = self.process.insert(process);
         if world.varied_drivers {
             process.draw_habits(&mut stream(world.seed, "driver", number));
@@ -579,7 +673,9 @@ impl Host {
         if self.process.is_some() && self.volume.stored().is_none() {
             self.traces = Traces::default();
         }
-        self.process.iter().for_each(|process| self.traces.follow(process.node()));
+        self.process
+            .iter()
+            .for_each(|process| self.traces.follow(process.node()));
         if let Some(process) = &mut self.process {
             self.read_locally = process.local_reads().newest();
         }
@@ -594,9 +690,16 @@ impl Host {
     // Input of the node.
 
     /// Hands a datagram that has `arrived` in its socket to the node, if it runs.
-    pub(super) fn receive(&mut self, now: Instant, arrived: Instant, datagram: &Datagram) -> checkers::Result {
+    pub(super) fn receive(
+        &mut self,
+        now: Instant,
+        arrived: Instant,
+        datagram: &Datagram,
+    ) -> checkers::Result {
         let is_own = datagram.from == self.addresses().peers;
-        let Some(process) = &mut self.process else { return Ok(()) };
+        let Some(process) = &mut self.process else {
+            return Ok(());
+        };
         // A real socket need not deliver the sender's own multicast, so it does not count as
         // received.
         self.packets.received += u64::from(!is_own);
@@ -607,8 +710,15 @@ impl Host {
     /// Completes a disk sync or a snapshot store job that the process number `started` has
     /// requested, and schedules the end of the next one. Returns whether the node was notified,
     /// which it is not if it is paused or that process has ended.
-    pub(super) fn end_storage_work(&mut self, notice: Notice, started: u64, event_queue: &mut EventQueue) -> bool {
-        let Some(process) = &mut self.process else { return false };
+    pub(super) fn end_storage_work(
+        &mut self,
+        notice: Notice,
+        started: u64,
+        event_queue: &mut EventQueue,
+    ) -> bool {
+        let Some(process) = &mut self.process else {
+            return false;
+        };
         if started != self.starts || self.backlog.defer(notice) {
             return false;
         }
@@ -619,7 +729,9 @@ impl Host {
                 next
             }),
             Notice::SnapshotStoreDone => self.volume.end_job().map(|(event, next)| {
-                event.into_iter().for_each(|event| process.node_mut().handle_snapshot_store(now, event));
+                event
+                    .into_iter()
+                    .for_each(|event| process.node_mut().handle_snapshot_store(now, event));
                 next
             }),
         };
@@ -632,9 +744,21 @@ impl Host {
 
     /// Schedules the end of a sync or a snapshot store job that takes the time `wait`, if one has
     /// begun.
-    pub(super) fn schedule_storage_work(&self, notice: Notice, wait: Option<Duration>, event_queue: &mut EventQueue) {
+    pub(super) fn schedule_storage_work(
+        &self,
+        notice: Notice,
+        wait: Option<Duration>,
+        event_queue: &mut EventQueue,
+    ) {
         if let Some(wait) = wait {
-            event_queue.schedule_after(wait, ScheduledEvent::Stored { id: self.id, process: self.starts, notice });
+            event_queue.schedule_after(
+                wait,
+                ScheduledEvent::Stored {
+                    id: self.id,
+                    process: self.starts,
+                    notice,
+                },
+            );
         }
     }
 
@@ -642,7 +766,10 @@ impl Host {
     /// service has executed. Does nothing if the node knows them, or if such an event is pending.
     pub(super) fn schedule_report(&mut self, event_queue: &mut EventQueue) {
         let delay = self.settings.service_delay;
-        if !delay.is_zero() && !self.is_report_pending && self.process.as_ref().is_some_and(Process::owes_report) {
+        if !delay.is_zero()
+            && !self.is_report_pending
+            && self.process.as_ref().is_some_and(Process::owes_report)
+        {
             self.is_report_pending = true;
             event_queue.schedule_after(delay, ScheduledEvent::Applied { id: self.id });
         }
@@ -652,7 +779,9 @@ impl Host {
     /// A paused node gets a later report.
     pub(super) fn report_applied(&mut self, now: Instant) -> bool {
         self.is_report_pending = false;
-        let Some(process) = self.process.as_mut().filter(|_| !self.backlog.is_paused()) else { return false };
+        let Some(process) = self.process.as_mut().filter(|_| !self.backlog.is_paused()) else {
+            return false;
+        };
         process.report_applied(self.timer.local(now));
         true
     }
@@ -660,14 +789,21 @@ impl Host {
     /// Tells the node how far its service has executed the log, if that report was deferred until
     /// the node's next input.
     pub(super) fn take_left_report(&mut self, now: Instant) {
-        self.process.iter_mut().for_each(|process| process.take_left_report(self.timer.local(now)));
+        self.process
+            .iter_mut()
+            .for_each(|process| process.take_left_report(self.timer.local(now)));
     }
 
     /// Tells the node how much space its disk has, if the simulated disk is a small one. `state` is
     /// the length of the longest snapshot or table file on any disk so far.
     pub(super) fn measure_disk(&mut self, now: Instant, state: &mut u64) {
-        let room = self.volume.measure(now, self.process.as_ref().map(Process::node), state);
-        self.node_mut().into_iter().zip(room).for_each(|(node, room)| node.handle_disk_space(room));
+        let room = self
+            .volume
+            .measure(now, self.process.as_ref().map(Process::node), state);
+        self.node_mut()
+            .into_iter()
+            .zip(room)
+            .for_each(|(node, room)| node.handle_disk_space(room));
     }
 
     // Output of the node.
@@ -690,13 +826,20 @@ impl Host {
         drained
     }
 
-    fn take_outputs(&mut self, now: Instant, checkers: &mut Checkers, drained: &mut Drained) -> End {
+    fn take_outputs(
+        &mut self,
+        now: Instant,
+        checkers: &mut Checkers,
+        drained: &mut Drained,
+    ) -> End {
         let rested = self.volume.rest_if_idle(now);
         let uptime = now.since(Instant::ZERO) + self.leaped;
         let time_of_day = self.time_of_day(now);
         let now = self.timer.local(now);
         let is_busy = self.is_busy();
-        let Some(process) = &mut self.process else { return End::Waits(Instant::FAR_FUTURE) };
+        let Some(process) = &mut self.process else {
+            return End::Waits(Instant::FAR_FUTURE);
+        };
         if self.volume.has_crashed() {
             return End::Crashed;
         }
@@ -715,7 +858,9 @@ impl Host {
             if !matches!(output, Output::Timeout(..))
                 && let Some(left) = &mut self.crash_after
             {
-                let Some(less) = left.checked_sub(1) else { return End::Crashed };
+                let Some(less) = left.checked_sub(1) else {
+                    return End::Crashed;
+                };
                 *left = less;
             }
             match output {
@@ -725,19 +870,25 @@ impl Host {
                         Work::Install(_) => self.volume.snapshot_store().take_delay(Step::Install),
                         _ => Duration::ZERO,
                     };
-                    if let Some(work) = process.enqueue(now, work, self.settings.service_time, delay) {
+                    if let Some(work) =
+                        process.enqueue(now, work, self.settings.service_time, delay)
+                    {
                         process.apply(now, work, self.volume.snapshot_store(), checkers, drained);
                     }
                 }
                 Output::SnapshotStore(work) => {
                     checkers.snapshot_stores(&work);
-                    drained.snapshot_store =
-                        drained.snapshot_store.or(self.volume.snapshot_store().push(Job::Work(work)))
+                    drained.snapshot_store = drained
+                        .snapshot_store
+                        .or(self.volume.snapshot_store().push(Job::Work(work)))
                 }
                 Output::Persist(batch) => drained.sync = drained.sync.or(self.volume.submit(batch)),
                 Output::Members(members) => {
                     self.epoch = members.epoch;
-                    let all = members.members.values().map(|member| member.addresses.peers);
+                    let all = members
+                        .members
+                        .values()
+                        .map(|member| member.addresses.peers);
                     self.others = all.filter(|at| octets(*at)[3] != self.id as u8).collect();
                 }
                 Output::Admin(request) => {
@@ -752,7 +903,9 @@ impl Host {
                 Output::Timeout(..) if process.service_due() <= now => {
                     process.serve(now, self.volume.snapshot_store(), checkers, drained);
                 }
-                Output::Timeout(..) if self.settings.service_delay.is_zero() && process.is_report_due() => {
+                Output::Timeout(..)
+                    if self.settings.service_delay.is_zero() && process.is_report_due() =>
+                {
                     process.end_batch(now, drained);
                     process.report_applied(now);
                 }
@@ -765,7 +918,10 @@ impl Host {
                 }
                 output @ (Output::Peers { .. } | Output::Client { .. }) => {
                     // The leader may begin a membership change before it has no more outputs.
-                    if let Output::Peers { to: to @ Destination::Aggregator { .. }, packet } = &output
+                    if let Output::Peers {
+                        to: to @ Destination::Aggregator { .. },
+                        packet,
+                    } = &output
                         && internal(packet) == "arm"
                         && let Some((envelope, arm)) = message(packet)
                     {
@@ -779,15 +935,22 @@ impl Host {
 
     /// Runs the checkers for the state of the node. `is_settled` means that the node has no more
     /// outputs.
-    pub(super) fn check_state(&mut self, is_settled: bool, checkers: &mut Checkers) -> checkers::Result {
-        let Some(process) = self.process.as_mut().filter(|_| checkers.are_on()) else { return Ok(()) };
+    pub(super) fn check_state(
+        &mut self,
+        is_settled: bool,
+        checkers: &mut Checkers,
+    ) -> checkers::Result {
+        let Some(process) = self.process.as_mut().filter(|_| checkers.are_on()) else {
+            return Ok(());
+        };
         process.check()?;
         self.volume.check_restored(process.node(), checkers)?;
         checkers.acted(process.node())?;
         if is_settled {
             checkers.settled(process.node())?;
         }
-        self.volume.check_persisted(process.node(), process.node().consensus().persisted())
+        self.volume
+            .check_persisted(process.node(), process.node().consensus().persisted())
     }
 
     /// Runs the checkers for the packets of the node and for the replies of its applier.
@@ -797,9 +960,13 @@ impl Host {
         replies: &[(Address, Bytes)],
         checkers: &mut Checkers,
     ) -> checkers::Result {
-        let Some(node) = self.node() else { return Ok(()) };
+        let Some(node) = self.node() else {
+            return Ok(());
+        };
         for output in sends {
-            let Output::Peers { to, packet } = output else { continue };
+            let Output::Peers { to, packet } = output else {
+                continue;
+            };
             let what = internal(packet);
             if !Checkers::inspects(what) || what == "arm" {
                 continue;
@@ -807,19 +974,26 @@ impl Host {
             let parsed = message(packet);
             // Other messages may be fragmented. A malformed acknowledgement would pass for packet
             // loss.
-            assert!(parsed.is_some() || what != "append_ack", "n{} sends a malformed acknowledgement", self.id);
+            assert!(
+                parsed.is_some() || what != "append_ack",
+                "n{} sends a malformed acknowledgement",
+                self.id
+            );
             if let Some((envelope, message)) = parsed {
                 checkers.sent(node, *to, &envelope, &message)?;
                 self.volume.check_promise(node, *to, &envelope, &message)?;
             }
         }
-        replies.iter().try_for_each(|(_, packet)| checkers.answered(NodeId(self.id), packet))
+        replies
+            .iter()
+            .try_for_each(|(_, packet)| checkers.answered(NodeId(self.id), packet))
     }
 
     /// Returns an event if the node's role or term has changed since the last call.
     pub(super) fn take_role_change(&mut self) -> Option<EventKind> {
         let node = self.process.as_ref()?.node();
-        let (role, term) = (node.consensus().role(), node.consensus().term());
+        let role = node.consensus().role();
+        let term = node.consensus().term();
         let has_changed = self.role.replace((role, term)) != Some((role, term));
         has_changed.then(|| EventKind::Role {
             id: self.id,
@@ -832,23 +1006,45 @@ impl Host {
 
     /// Describes the progress of the node in a few words, if it runs.
     pub(super) fn progress(&self) -> String {
-        let Some(node) = self.node() else { return String::new() };
+        let Some(node) = self.node() else {
+            return String::new();
+        };
         let consensus = node.consensus();
-        let (term, log) = (consensus.term(), consensus.log());
-        let (first, last, commit) = (log.first(), log.last(), consensus.commit());
-        format!("term {term}, log {first} to {last}, commit {commit}, applied {}", node.applied())
+        let term = consensus.term();
+        let log = consensus.log();
+        let first = log.first();
+        let last = log.last();
+        let commit = consensus.commit();
+        format!(
+            "term {term}, log {first} to {last}, commit {commit}, applied {}",
+            node.applied()
+        )
     }
 }
 
 /// Creates a twin for the process `number`: a second applier with a random number of workers, whose
 /// results must match the first. Returns `None` if that number is 0, `world.workers` is not set, or
 /// the service has no partitions.
-fn new_twin(number: u64, config: &ApplierConfig, world: &WorldConfig, program: &Program) -> Option<Twin> {
+fn new_twin(
+    number: u64,
+    config: &ApplierConfig,
+    world: &WorldConfig,
+    program: &Program,
+) -> Option<Twin> {
     let mut rng = stream(world.seed, "workers", number);
-    let workers = *[0, 0, 0, 0, 1, 2, 6, 62].choose(&mut rng).filter(|count| world.workers && **count > 0)?;
+    let workers = *[0, 0, 0, 0, 1, 2, 6, 62]
+        .choose(&mut rng)
+        .filter(|count| world.workers && **count > 0)?;
     let mut service = program.make(0);
     service.partitions()?;
-    Some(Twin::new(service, ApplierConfig { workers, ..config.clone() }, rng))
+    Some(Twin::new(
+        service,
+        ApplierConfig {
+            workers,
+            ..config.clone()
+        },
+        rng,
+    ))
 }
 
 #[cfg(test)]
@@ -857,8 +1053,17 @@ mod tests {
     use crate::registers::Registers;
 
     fn start(host: &mut Host, world: &WorldConfig) -> Started {
-        let startup = Startup { identity: world.first_identity(1), is_stored: true, stale_store: None };
-        host.start(Instant::ZERO, startup, world, &[Program::new(Registers::default)])
+        let startup = Startup {
+            identity: world.first_identity(1),
+            is_stored: true,
+            stale_store: None,
+        };
+        host.start(
+            Instant::ZERO,
+            startup,
+            world,
+            &[Program::new(Registers::default)],
+        )
     }
 
     #[test]

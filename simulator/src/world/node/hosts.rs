@@ -35,7 +35,9 @@ impl Nodes {
     /// Creates the hosts of a new world. Nothing runs on them yet.
     pub(crate) fn new(config: &WorldConfig) -> Self {
         Self {
-            hosts: (1..=config.hosts()).map(|id| Host::new(id, config)).collect(),
+            hosts: (1..=config.hosts())
+                .map(|id| Host::new(id, config))
+                .collect(),
             published: Vec::new(),
             exit_delays: stream(config.seed, "ends", 0),
             longest_state: 0,
@@ -53,7 +55,10 @@ impl Nodes {
 
     /// Returns the ids of all nodes that stopped by themselves.
     pub fn stopped(&self) -> Vec<u16> {
-        self.iter().filter(|host| host.stopped().is_some()).map(Host::id).collect()
+        self.iter()
+            .filter(|host| host.stopped().is_some())
+            .map(Host::id)
+            .collect()
     }
 
     /// Returns the id of the leader with the highest term among the nodes that run and are not
@@ -80,21 +85,35 @@ impl Nodes {
     /// Returns whether there is a leader and its latest membership is final: it is committed and
     /// not joint, and all nodes that are to vote do so.
     pub fn members_settled(&self) -> bool {
-        let Some(node) = self.leading_node() else { return false };
+        let Some(node) = self.leading_node() else {
+            return false;
+        };
         let membership = node.membership();
-        let waits = membership.members.values().any(|member| member.role == MemberRole::Learner { promote: true });
+        let waits = membership
+            .members
+            .values()
+            .any(|member| member.role == MemberRole::Learner { promote: true });
         !membership.is_joint() && !waits && node.committed_membership() == membership
     }
 
     /// Returns whether there is a leader, and all other members of its group have stored this
     /// node's boot id (the random id of its storage) on their disks.
     pub fn is_known_to_all(&self, id: u16) -> bool {
-        let Some(member) = self[id].member() else { return false };
-        let Some(members) = self.members() else { return false };
-        members.members.keys().filter(|other| **other != member).all(|other| {
-            let stored = self[other.node().0].volume().stored();
-            stored.is_some_and(|stored| stored.boot_ids.iter().any(|(known, _)| *known == member))
-        })
+        let Some(member) = self[id].member() else {
+            return false;
+        };
+        let Some(members) = self.members() else {
+            return false;
+        };
+        members
+            .members
+            .keys()
+            .filter(|other| **other != member)
+            .all(|other| {
+                let stored = self[other.node().0].volume().stored();
+                stored
+                    .is_some_and(|stored| stored.boot_ids.iter().any(|(known, _)| *known == member))
+            })
     }
 
     /// Registers the present addresses of all hosts with the name server.
@@ -104,7 +123,9 @@ impl Nodes {
 
     /// Tells a new node the published addresses of the others.
     pub(super) fn resolve_peers(&mut self, id: u16) {
-        let Some(node) = self.hosts[slot(id)].node_mut() else { return };
+        let Some(node) = self.hosts[slot(id)].node_mut() else {
+            return;
+        };
         for (of, addresses) in (1..).zip(&self.published).filter(|(of, _)| *of != id) {
             node.handle_address(NodeId(of), &[*addresses]);
         }
@@ -130,19 +151,33 @@ impl Nodes {
     pub(crate) fn end_process(&mut self, id: u16, reason: Option<StopReason>, cx: &mut Context) {
         if self.leader() == Some(id) {
             let now = cx.now();
-            let commits = self.iter().filter_map(Host::node).map(|node| node.consensus().commit());
-            cx.observer.failovers_mut().leader_ended(now, commits.max().unwrap_or_default());
+            let commits = self
+                .iter()
+                .filter_map(Host::node)
+                .map(|node| node.consensus().commit());
+            cx.observer
+                .failovers_mut()
+                .leader_ended(now, commits.max().unwrap_or_default());
         }
 
-        let Some(ended) = self[id].end_process(reason) else { return };
+        let Some(ended) = self[id].end_process(reason) else {
+            return;
+        };
         let member = ended.node().me();
         ended.add_counters(cx.tally.totals_mut());
-        cx.checkers_of(id).identities().set_stale_store(member, ended.node().stale_store().is_some());
+        cx.checkers_of(id)
+            .identities()
+            .set_stale_store(member, ended.node().stale_store().is_some());
 
         let boot_id = self[id].boot_id();
         for host in self.hosts.iter().filter(|host| host.id() != id) {
             if let Some(delay) = cx.config.ends.draw_delay(&mut self.exit_delays) {
-                let exit = ScheduledEvent::ProcessExit { to: host.id(), process: host.starts(), member, boot_id };
+                let exit = ScheduledEvent::ProcessExit {
+                    to: host.id(),
+                    process: host.starts(),
+                    member,
+                    boot_id,
+                };
                 cx.event_queue.schedule_after(delay, exit);
             }
         }

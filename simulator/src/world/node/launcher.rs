@@ -34,17 +34,37 @@ pub(super) struct Launcher<'a> {
 }
 
 impl<'a> Launcher<'a> {
-    pub(super) fn new(id: u16, nodes: &'a mut Nodes, fabric: &'a mut Fabric, cx: &'a mut Context) -> Self {
-        Self { id, nodes, fabric, cx }
+    pub(super) fn new(
+        id: u16,
+        nodes: &'a mut Nodes,
+        fabric: &'a mut Fabric,
+        cx: &'a mut Context,
+    ) -> Self {
+        Self {
+            id,
+            nodes,
+            fabric,
+            cx,
+        }
     }
 
     /// Creates a process on a host where no node runs.
     pub(super) fn launch(&mut self, launch: Launch) -> Option<Startup> {
         let now = self.cx.now();
-        let launch = Launch { join: launch.join || self.id > self.cx.config.nodes, ..launch };
+        let launch = Launch {
+            join: launch.join || self.id > self.cx.config.nodes,
+            ..launch
+        };
         let host = &mut self.nodes[self.id];
-        host.launch(now, launch, self.fabric.routes(), &self.cx.config, &self.cx.programs);
-        self.fabric.start_protectors(Party::Node(self.id), None, host.date(now));
+        host.launch(
+            now,
+            launch,
+            self.fabric.routes(),
+            &self.cx.config,
+            &self.cx.programs,
+        );
+        self.fabric
+            .start_protectors(Party::Node(self.id), None, host.date(now));
         if !launch.is_prompt {
             self.cx.record(EventKind::Start(self.id, "is launched"));
         }
@@ -54,10 +74,15 @@ impl<'a> Launcher<'a> {
 
     /// Hands a datagram to the process, if there is one. `socket` is `None` for the client socket
     /// with which the process queries the members.
-    pub(super) fn receive(&mut self, socket: Option<Socket>, datagram: Datagram) -> Option<Startup> {
+    pub(super) fn receive(
+        &mut self,
+        socket: Option<Socket>,
+        datagram: Datagram,
+    ) -> Option<Startup> {
         let now = self.cx.now();
         let host = &mut self.nodes[self.id];
-        self.fabric.record_delivery(&datagram, host.is_starting(), self.cx);
+        self.fabric
+            .record_delivery(&datagram, host.is_starting(), self.cx);
 
         let date = host.date(now);
         let starter = host.starter_mut()?;
@@ -82,13 +107,17 @@ impl<'a> Launcher<'a> {
                         Some(Socket::Peers) => addresses.peers,
                         None => Address::new(addresses.requests.ip(), START_PORT),
                     };
-                    self.fabric.transmit((me, from), to, Via::Unicast, packet, self.cx);
-                    self.fabric.flush(me, Thread::Network, self.nodes[id].date(now), self.cx);
+                    self.fabric
+                        .transmit((me, from), to, Via::Unicast, packet, self.cx);
+                    self.fabric
+                        .flush(me, Thread::Network, self.nodes[id].date(now), self.cx);
                 }
                 Action::Write(write) => self.write(write),
                 Action::Wait(None) => return None,
                 Action::Wait(Some(at)) => {
-                    self.cx.event_queue.schedule(at, ScheduledEvent::Start { id });
+                    self.cx
+                        .event_queue
+                        .schedule(at, ScheduledEvent::Start { id });
                     return None;
                 }
                 Action::End(decision) => return self.end(decision),
@@ -120,7 +149,8 @@ impl<'a> Launcher<'a> {
     /// one. `first` is the identity of its first member.
     fn replace_cluster(&mut self, old: ClusterId, first: &Identity) {
         self.cx.tally.count("clusters_founded");
-        self.cx.record(EventKind::Start(first.member.node().0, "begins a cluster"));
+        self.cx
+            .record(EventKind::Start(first.member.node().0, "begins a cluster"));
 
         // The old cluster may have added a process before its end, and that has learnt it only now.
         for id in 1..=self.cx.config.hosts() {
@@ -141,7 +171,9 @@ impl<'a> Launcher<'a> {
         let what = match decision {
             // A world has one cluster at a time. A real node would wait until its operator empties
             // it.
-            Ok(startup) if !startup.is_stored && self.cx.lineage.has_ended(startup.identity.cluster) => {
+            Ok(startup)
+                if !startup.is_stored && self.cx.lineage.has_ended(startup.identity.cluster) =>
+            {
                 host.replace_disk(&self.cx.config);
                 "has joined a cluster that has ended"
             }
@@ -162,6 +194,9 @@ impl<'a> Launcher<'a> {
         };
 
         self.cx.record(EventKind::Start(self.id, what));
-        self.launch(Launch { delay_max: RESTART_WITHIN, ..starter.launch() })
+        self.launch(Launch {
+            delay_max: RESTART_WITHIN,
+            ..starter.launch()
+        })
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{
-    Applier, ApplyPanic, ApplyReport, Committed, DirectRead, Effect, ExecutedReads, LocalReply, RestoreError, SLICE,
-    StateDigest, Work,
+    Applier, ApplyPanic, ApplyReport, Committed, DirectRead, Effect, ExecutedReads, LocalReply,
+    RestoreError, SLICE, StateDigest, Work,
 };
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::{LocalRead, StopReason};
@@ -182,17 +182,35 @@ impl Process {
     }
 
     /// Hands a datagram to the node.
-    pub(super) fn receive(&mut self, now: Instant, arrived: Instant, datagram: &Datagram) -> checkers::Result {
-        let Datagram { address, via, from, what, ref packet, .. } = *datagram;
+    pub(super) fn receive(
+        &mut self,
+        now: Instant,
+        arrived: Instant,
+        datagram: &Datagram,
+    ) -> checkers::Result {
+        let Datagram {
+            address,
+            via,
+            from,
+            what,
+            ref packet,
+            ..
+        } = *datagram;
         if address.port() != PEER_PORT {
-            self.node.handle_client_packet(now, arrived, via, from, packet);
+            self.node
+                .handle_client_packet(now, arrived, via, from, packet);
             return Ok(());
         }
         let before = Knowledge::at(what, self.node.consensus());
         let deliver = |node: &mut Node| node.handle_peer_packet(now, from, packet);
-        let checkers = self.checkers.as_mut().filter(|_| ProcessCheckers::inspects(what));
+        let checkers = self
+            .checkers
+            .as_mut()
+            .filter(|_| ProcessCheckers::inspects(what));
         match checkers.and_then(|checkers| Some((checkers, message(packet)?))) {
-            Some((checkers, message)) => checkers.receive(now, &mut self.node, &message, deliver)?,
+            Some((checkers, message)) => {
+                checkers.receive(now, &mut self.node, &message, deliver)?
+            }
             None => deliver(&mut self.node),
         }
         self.observe(now)?;
@@ -206,7 +224,9 @@ impl Process {
 
     /// Tells the node that its batches of disk writes up to `number` are durable.
     pub(super) fn handle_persisted(&mut self, now: Instant, number: u64) {
-        self.checkers.iter_mut().for_each(|checkers| checkers.persisted(now, number));
+        self.checkers
+            .iter_mut()
+            .for_each(|checkers| checkers.persisted(now, number));
         self.node.handle_persisted(now, number);
     }
 
@@ -222,17 +242,26 @@ impl Process {
 
     /// Notes that the next step of the node carries out a command of an operator.
     pub(crate) fn note_command(&mut self) {
-        self.checkers.iter_mut().for_each(ProcessCheckers::commanded);
+        self.checkers
+            .iter_mut()
+            .for_each(ProcessCheckers::commanded);
     }
 
     /// Checks the steps that the node has just taken.
     pub(super) fn observe(&mut self, now: Instant) -> checkers::Result {
-        self.checkers.as_mut().map_or(Ok(()), |checkers| checkers.observe(now, &self.node))
+        self.checkers
+            .as_mut()
+            .map_or(Ok(()), |checkers| checkers.observe(now, &self.node))
     }
 
     /// Takes the next output of the node, and checks it. `stored` is the durable data on the node's
     /// disk, if it has one.
-    pub(super) fn poll_output(&mut self, now: Instant, stored: Option<&Stored>, drained: &mut Drained) -> Output {
+    pub(super) fn poll_output(
+        &mut self,
+        now: Instant,
+        stored: Option<&Stored>,
+        drained: &mut Drained,
+    ) -> Output {
         let output = match self.node.poll_output(now) {
             Output::Timeout(due, _) if self.passes_again && due > now && self.node.is_steady() => {
                 self.pass_again(now, due, drained)
@@ -240,7 +269,12 @@ impl Process {
             output => output,
         };
         if let Some(checkers) = &mut self.checkers {
-            drained.judge(checkers.output(now, &self.node, (self.applier.applied(), stored), &output));
+            drained.judge(checkers.output(
+                now,
+                &self.node,
+                (self.applier.applied(), stored),
+                &output,
+            ));
         }
         drained.judge(self.local_reads.output(&self.node, &output));
         output
@@ -270,9 +304,18 @@ impl Process {
         self.has_evicted = false;
         if !may_wait {
             let rule = "a turn leaves only the work that may wait for a tick (architecture.md)";
-            let sent = if let Output::Peers { packet, .. } = &output { message(packet) } else { None };
-            let what = format!("would sleep until {due:?}, but a full pass gives {output:?} {sent:?}");
-            drained.judge(Err(Violation::RuleBroken { rule, node: self.node.me().node(), what }));
+            let sent = if let Output::Peers { packet, .. } = &output {
+                message(packet)
+            } else {
+                None
+            };
+            let what =
+                format!("would sleep until {due:?}, but a full pass gives {output:?} {sent:?}");
+            drained.judge(Err(Violation::RuleBroken {
+                rule,
+                node: self.node.me().node(),
+                what,
+            }));
         }
         output
     }
@@ -289,7 +332,8 @@ impl Process {
         if self.thread.is_idle() {
             self.batch_began = now;
         }
-        self.thread.push(now, work, self.node.me().node(), (service_time, delay))
+        self.thread
+            .push(now, work, self.node.me().node(), (service_time, delay))
     }
 
     /// Returns when the service finishes the oldest work that waits for it.
@@ -305,11 +349,20 @@ impl Process {
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) {
-        let served = |applier: &Applier| applier.counters().writes_applied + applier.counters().reads_executed;
+        let served = |applier: &Applier| {
+            applier.counters().writes_applied + applier.counters().reads_executed
+        };
         while let Some((Waiting { work, pace }, due)) = self.thread.pop(now) {
             let before = served(&self.applier);
-            if let Some(work) = self.execute(now, (work, pace.pauses()), snapshot_store, checkers, drained) {
-                self.thread.resume(Waiting { work, pace }, self.node.me().node());
+            if let Some(work) = self.execute(
+                now,
+                (work, pace.pauses()),
+                snapshot_store,
+                checkers,
+                drained,
+            ) {
+                self.thread
+                    .resume(Waiting { work, pace }, self.node.me().node());
             }
             if served(&self.applier) > before {
                 self.thread.served_until(due);
@@ -321,7 +374,9 @@ impl Process {
     /// executed entries are unreported. The node must not learn of an applied entry before its
     /// replies have left.
     pub(super) fn end_batch(&mut self, now: Instant, drained: &mut Drained) {
-        if self.is_unflushed && (self.thread.is_idle() || self.owes_report() || now >= self.batch_began + self.slice) {
+        if self.is_unflushed
+            && (self.thread.is_idle() || self.owes_report() || now >= self.batch_began + self.slice)
+        {
             self.flush(now, drained);
         }
     }
@@ -332,15 +387,26 @@ impl Process {
         let earlier = drained.replies.len();
         (self.batch_began, self.is_unflushed) = (now, false);
         self.applier.flush(&mut |to, packet| {
-            if bundles::has_replies(&packet) { &mut drained.replies } else { &mut drained.feedback }.push((to, packet));
+            if bundles::has_replies(&packet) {
+                &mut drained.replies
+            } else {
+                &mut drained.feedback
+            }
+            .push((to, packet));
         });
         let owed_replies = &drained.replies[earlier..];
-        let owed =
-            self.owed_replies.as_mut().map_or(Ok(()), |owed| owed.sent(owed_replies).and_then(|()| owed.flushed()));
-        let restored = self.restored.as_mut().map_or(Ok(()), |copy| copy.flush(owed_replies, &self.applier));
+        let owed = self.owed_replies.as_mut().map_or(Ok(()), |owed| {
+            owed.sent(owed_replies).and_then(|()| owed.flushed())
+        });
+        let restored = self
+            .restored
+            .as_mut()
+            .map_or(Ok(()), |copy| copy.flush(owed_replies, &self.applier));
         let twin = self.twin.as_mut().map_or(Ok(()), |twin| {
             twin.expect(owed_replies);
-            self.for_twin.drain(..).try_for_each(|(work, digest)| twin.follow(work, digest))
+            self.for_twin
+                .drain(..)
+                .try_for_each(|(work, digest)| twin.follow(work, digest))
         });
         drained.judge(restored.and(twin).and(owed));
     }
@@ -380,20 +446,33 @@ impl Process {
             Work::Install(info) => drained.judge(self.install(now, info, snapshot_store, checkers)),
             Work::Reset => drained.judge(self.reset(checkers)),
             Work::Snapshot(_) if self.applier.halted().is_some() => {
-                self.node.handle_snapshot_store(now, SnapshotStoreEvent::NotSaved(None));
+                self.node
+                    .handle_snapshot_store(now, SnapshotStoreEvent::NotSaved(None));
             }
             Work::Query(_) | Work::LocalRead { .. } if self.applier.halted().is_some() => {
-                self.applier.handle(work, &mut |_, _| ()).expect("a halted applier executes nothing");
+                self.applier
+                    .handle(work, &mut |_, _| ())
+                    .expect("a halted applier executes nothing");
                 self.finish_local_reads(now, drained);
             }
             _ if self.applier.halted().is_some() => self.overtake_panic(work, checkers),
             Work::Snapshot(ref wanted) => {
                 if checkers.are_on() {
-                    drained.judge(checkers.snapshots().taken(&self.node, wanted, &self.applier));
+                    drained.judge(
+                        checkers
+                            .snapshots()
+                            .taken(&self.node, wanted, &self.applier),
+                    );
                 }
-                drained.judge(self.restored.as_mut().map_or(Ok(()), |copy| copy.restore(&self.applier)));
+                drained.judge(
+                    self.restored
+                        .as_mut()
+                        .map_or(Ok(()), |copy| copy.restore(&self.applier)),
+                );
                 let frozen = Box::new(self.applier.freeze());
-                let is_checkpoint = snapshot_store.store().is_some_and(|store| frozen.belongs_in(store));
+                let is_checkpoint = snapshot_store
+                    .store()
+                    .is_some_and(|store| frozen.belongs_in(store));
                 let job = if is_checkpoint { Job::Save } else { Job::Take };
                 let wait = snapshot_store.push(job(wanted.clone(), frozen));
                 drained.snapshot_store = drained.snapshot_store.or(wait);
@@ -429,7 +508,11 @@ impl Process {
     fn finish_local_reads(&mut self, now: Instant, drained: &mut Drained) {
         let replies: Vec<LocalReply> = self.applier.take_local_replies().collect();
         for reply in replies {
-            if let Some(twin) = self.twin.as_mut().filter(|_| self.applier.halted().is_none()) {
+            if let Some(twin) = self
+                .twin
+                .as_mut()
+                .filter(|_| self.applier.halted().is_none())
+            {
                 twin.expect_local(&reply);
             }
             self.node.handle_local_read_finished(now, reply.id);
@@ -449,23 +532,35 @@ impl Process {
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) -> Result<bool, ApplyPanic> {
-        let Self { node, applier, for_twin, twin, restored, owed_replies, .. } = self;
+        let Self {
+            node,
+            applier,
+            for_twin,
+            twin,
+            restored,
+            owed_replies,
+            ..
+        } = self;
         let mut misses_deadline = false;
         if let Work::Query(read) = work {
             drained.judge(checkers.read_directly(node, applier.applied(), &read.request));
             misses_deadline = read.leader_time >= Some(applier.apply_report().due);
         }
-        let (sent, earlier) = (RefCell::new(Vec::new()), for_twin.len());
+        let sent = RefCell::new(Vec::new());
+        let earlier = for_twin.len();
         let send = &mut |to, packet| sent.borrow_mut().push((to, packet));
         let probe = checkers.probe();
         // Returns false if a table has failed. The node then stops, and sends nothing more.
         let mut check = |applier: &mut Applier, work: Work, effect| {
-            let (packets, calls) = (sent.take(), (probe.take_calls)(applier));
+            let packets = sent.take();
+            let calls = (probe.take_calls)(applier);
             if applier.store().is_some_and(|store| store.check().is_err()) {
                 return false;
             }
             let digest = applier.take_digest();
-            digest.into_iter().for_each(|digest| node.handle_digest(now, digest));
+            digest
+                .into_iter()
+                .for_each(|digest| node.handle_digest(now, digest));
             if let (Work::Apply(operation), true) = (&work, checkers.are_on()) {
                 drained.judge(checkers.applied(node, operation, effect, applier));
                 checkers.record_state(node, operation, applier);
@@ -475,7 +570,8 @@ impl Process {
             }
             let is_pull = matches!(work, Work::Pull { .. });
             if checkers.are_on() && !is_pull {
-                let owed_replies = owed_replies.get_or_insert_with(|| Replies::new(node.me().node()));
+                let owed_replies =
+                    owed_replies.get_or_insert_with(|| Replies::new(node.me().node()));
                 drained.judge(owed_replies.handled(&work, effect, calls.as_deref(), applier));
                 drained.judge(owed_replies.sent(&packets));
             }
@@ -483,9 +579,16 @@ impl Process {
                 // The copies have not met the fault.
                 (*twin, *restored) = (None, None);
             }
-            drained.judge(restored.as_mut().map_or(Ok(()), |copy| copy.follow(&work, effect, &packets, applier)));
+            drained.judge(
+                restored
+                    .as_mut()
+                    .map_or(Ok(()), |copy| copy.follow(&work, effect, &packets, applier)),
+            );
             // Workers need not postpone a read for the timer of a partition that it does not use.
-            if let Some(twin) = twin.as_mut().filter(|_| !(misses_deadline && effect == Effect::ReadPostponed)) {
+            if let Some(twin) = twin
+                .as_mut()
+                .filter(|_| !(misses_deadline && effect == Effect::ReadPostponed))
+            {
                 twin.expect(if is_pull { &[] } else { &packets });
                 for_twin.push((work, digest));
             }
@@ -498,7 +601,10 @@ impl Process {
             };
             applier.apply(committed, send, &mut goes_on)
         } else {
-            applier.handle(work.clone(), send).map(|effect| _ = check(applier, work.clone(), effect)).map(|()| true)
+            applier
+                .handle(work.clone(), send)
+                .map(|effect| _ = check(applier, work.clone(), effect))
+                .map(|()| true)
         };
         if handled == Ok(true) && for_twin.len() > earlier + 1 {
             for_twin.splice(earlier.., [(work.clone(), None)]);
@@ -512,10 +618,15 @@ impl Process {
     /// has panicked, and later ones. Its workers may answer later requests, which must get the same
     /// replies when the entry is skipped.
     fn overtake_panic(&mut self, work: Work, checkers: &mut Checkers) {
-        let (Some(twin), Work::Apply(committed), Some(halt)) = (&mut self.twin, &work, self.applier.halt()) else {
+        let (Some(twin), Work::Apply(committed), Some(halt)) =
+            (&mut self.twin, &work, self.applier.halt())
+        else {
             return;
         };
-        for operation in committed.split().filter(|of| (of.index, of.part.position) >= (halt.index, halt.position)) {
+        for operation in committed
+            .split()
+            .filter(|of| (of.index, of.part.position) >= (halt.index, halt.position))
+        {
             checkers.scheduled(&operation);
             twin.follow_halted(Work::Apply(operation));
         }
@@ -525,18 +636,29 @@ impl Process {
     /// operations that follow a panic of the service.
     fn settle_twin(&mut self, checkers: &mut Checkers) -> checkers::Result {
         self.finish_workers()?;
-        let early = self.twin.as_mut().map(Twin::take_early_packets).unwrap_or_default();
-        early.iter().try_for_each(|packet| checkers.answered(self.node.me().node(), packet))
+        let early = self
+            .twin
+            .as_mut()
+            .map(Twin::take_early_packets)
+            .unwrap_or_default();
+        early
+            .iter()
+            .try_for_each(|packet| checkers.answered(self.node.me().node(), packet))
     }
 
     /// Returns the applier to its initial state, because an operator has skipped an entry.
     fn reset(&mut self, checkers: &mut Checkers) -> checkers::Result {
         self.settle_twin(checkers)?;
-        self.applier.handle(Work::Reset, &mut |_, _| ()).expect("a reset executes no entry");
+        self.applier
+            .handle(Work::Reset, &mut |_, _| ())
+            .expect("a reset executes no entry");
         self.node.handle_halted(self.applier.halt());
         self.restored.iter_mut().for_each(Restored::lose_track);
         checkers.reset(self.node.me().node());
-        self.twin.as_mut().map_or(Ok(()), |twin| twin.follow(Work::Reset, None).and(twin.catch_up(&self.applier)))
+        self.twin.as_mut().map_or(Ok(()), |twin| {
+            twin.follow(Work::Reset, None)
+                .and(twin.catch_up(&self.applier))
+        })
     }
 
     /// Replaces the state of the applier by a snapshot from the snapshot store.
@@ -552,14 +674,18 @@ impl Process {
         let of_storage = |error| match error {
             RestoreError::Tables(error) => error,
             error => {
-                assert!(error.is_damage(), "a frozen state cannot be restored: {error}");
+                assert!(
+                    error.is_damage(),
+                    "a frozen state cannot be restored: {error}"
+                );
                 StorageError::Damaged(error.to_string())
             }
         };
         let restored = match snapshot_store.is_in_store(&info) {
             true => self.applier.resume(&info).map_err(of_storage),
             false => snapshot_store.open(&info).and_then(|opened| {
-                let mut opened = opened.expect("a snapshot store keeps a snapshot until it is installed");
+                let mut opened =
+                    opened.expect("a snapshot store keeps a snapshot until it is installed");
                 self.applier.restore(&mut opened.state).map_err(of_storage)
             }),
         };
@@ -567,18 +693,30 @@ impl Process {
             self.lose_state(error);
             return finished;
         }
-        assert_eq!(self.applier.applied(), info.index, "the applier continues from the index that the node names");
-        self.twin.iter_mut().for_each(|twin| twin.install(&self.applier));
+        assert_eq!(
+            self.applier.applied(),
+            info.index,
+            "the applier continues from the index that the node names"
+        );
+        self.twin
+            .iter_mut()
+            .for_each(|twin| twin.install(&self.applier));
         let installed = checkers.installed(&self.node, info.index, &self.applier);
         self.node.handle_halted(None);
-        self.node.handle_snapshot_store(now, SnapshotStoreEvent::Installed(info));
+        self.node
+            .handle_snapshot_store(now, SnapshotStoreEvent::Installed(info));
         finished.and(installed)
     }
 
     /// Stops the node, because a disk failure has damaged the service's state. Replies that wait
     /// are not sent.
     fn lose_state(&mut self, error: StorageError) {
-        (self.has_lost_state, self.is_unflushed, self.twin, self.restored) = (true, false, None, None);
+        (
+            self.has_lost_state,
+            self.is_unflushed,
+            self.twin,
+            self.restored,
+        ) = (true, false, None, None);
         self.node.handle_storage_error(error);
     }
 
@@ -594,8 +732,14 @@ impl Process {
         self.owes_report()
             && (!self.reports_late
                 || self.node.awaits_applied()
-                || self.applier.executed_reads().is_some_and(ExecutedReads::is_urgent)
-                || self.applier.apply_report().is_urgent_after(&self.apply_report))
+                || self
+                    .applier
+                    .executed_reads()
+                    .is_some_and(ExecutedReads::is_urgent)
+                || self
+                    .applier
+                    .apply_report()
+                    .is_urgent_after(&self.apply_report))
     }
 
     /// Defers the report of newly executed entries, if there are any, until the node's next input.
@@ -627,7 +771,9 @@ impl Process {
     /// Lets the twin (the shadow applier with worker threads) finish its work, and compares its
     /// state with that of the applier.
     pub(crate) fn finish_workers(&mut self) -> checkers::Result {
-        self.twin.as_mut().map_or(Ok(()), |twin| twin.catch_up(&self.applier))
+        self.twin
+            .as_mut()
+            .map_or(Ok(()), |twin| twin.catch_up(&self.applier))
     }
 
     /// Lets the node check its own invariants, if that is due.

@@ -53,15 +53,30 @@ impl ServiceThread {
         if service_time.is_zero() && delay.is_zero() && self.waiting.is_empty() {
             return Some(work);
         }
-        let takes = if is_request(&work, me) { service_time + delay } else { delay };
-        self.waiting.push_back(Waiting { work, pace: Pace { arrived: now, service_time, takes } });
+        let takes = if is_request(&work, me) {
+            service_time + delay
+        } else {
+            delay
+        };
+        self.waiting.push_back(Waiting {
+            work,
+            pace: Pace {
+                arrived: now,
+                service_time,
+                takes,
+            },
+        });
         None
     }
 
     /// Puts the unexecuted operations of a bundle (a request with several operations) back at the
     /// front of the queue.
     pub(super) fn resume(&mut self, mut rest: Waiting, me: NodeId) {
-        rest.pace.takes = if is_request(&rest.work, me) { rest.pace.service_time } else { Duration::ZERO };
+        rest.pace.takes = if is_request(&rest.work, me) {
+            rest.pace.service_time
+        } else {
+            Duration::ZERO
+        };
         self.waiting.push_front(rest);
     }
 
@@ -72,7 +87,9 @@ impl ServiceThread {
 
     /// Returns when the oldest work is finished, or `FAR_FUTURE` if there is none.
     pub(super) fn due(&self) -> Instant {
-        self.waiting.front().map_or(Instant::FAR_FUTURE, |first| self.free.max(first.pace.arrived) + first.pace.takes)
+        self.waiting.front().map_or(Instant::FAR_FUTURE, |first| {
+            self.free.max(first.pace.arrived) + first.pace.takes
+        })
     }
 
     /// Takes the oldest work if its execution time has elapsed by `now`, together with the time at
@@ -92,7 +109,10 @@ impl ServiceThread {
 /// Returns whether the service of the node `me` executes the work, or its first operation.
 fn is_request(work: &Work, me: NodeId) -> bool {
     match work {
-        Work::Apply(committed) => committed.operations().advance().is_some_and(|first| first.count_for(me) > 0),
+        Work::Apply(committed) => committed
+            .operations()
+            .advance()
+            .is_some_and(|first| first.count_for(me) > 0),
         other => matches!(other, Work::Query(_)),
     }
 }

@@ -16,7 +16,9 @@ use bytes::Bytes;
 use hovercraft_admin::BoxFuture;
 use hovercraft_admin::operator::Transport;
 use hovercraft_admin::start::{self, Found, Refusal, Socket, Start, StartConfig, Startup, Write};
-use hovercraft_core::client::{Completion, Contacts, Endpoint, EndpointOutput, Receivers, Recipient};
+use hovercraft_core::client::{
+    Completion, Contacts, Endpoint, EndpointOutput, Receivers, Recipient,
+};
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Addresses, NodeId};
 use r2p2::client::ClientConfig;
@@ -140,21 +142,38 @@ impl Starter {
         mut rng: SmallRng,
     ) -> Self {
         let retransmit_initial = Duration::from_millis(5);
-        let client = ClientConfig { retransmit_initial, retransmit_min: retransmit_initial, ..ClientConfig::default() };
+        let client = ClientConfig {
+            retransmit_initial,
+            retransmit_min: retransmit_initial,
+            ..ClientConfig::default()
+        };
         let all = (1..).map(NodeId).zip(hosts.iter().map(|at| at.requests));
-        let nodes = all
-            .filter(|(id, _)| *id != config.node && (!launch.knows_first_only || config.configured.contains_key(id)));
+        let nodes = all.filter(|(id, _)| {
+            *id != config.node && (!launch.knows_first_only || config.configured.contains_key(id))
+        });
         let known = nodes.clone().map(|(id, _)| id).collect();
         // With the highest epoch, the endpoint does not search for the members itself.
         let group = Receivers::Unicast(Vec::new());
-        let contacts =
-            Contacts { group_id: config.group, epoch: u64::MAX, nodes: nodes.collect(), group, group_stays: false };
+        let contacts = Contacts {
+            group_id: config.group,
+            epoch: u64::MAX,
+            nodes: nodes.collect(),
+            group,
+            group_stays: false,
+        };
         let link = Link(Rc::new(RefCell::new(Shared {
             launch,
             now,
             until: now + launch.delay_max.mul_f64(rng.random()),
             addresses: hosts[usize::from(config.node.0 - 1)],
-            endpoint: Endpoint::new(ClientConfig { sessions: false, ..client }, contacts, rng.random()),
+            endpoint: Endpoint::new(
+                ClientConfig {
+                    sessions: false,
+                    ..client
+                },
+                contacts,
+                rng.random(),
+            ),
             rng,
             completions: Vec::new(),
             received: VecDeque::new(),
@@ -165,7 +184,15 @@ impl Starter {
             let startup = Start::new(&config, &mut host).run(found).await?;
             host.survive().map(|()| startup).map_err(Refusal::Host)
         });
-        Self { launch, known, link, start, has_begun: false, timeout: Instant::FAR_FUTURE, wakes_at: Instant::ZERO }
+        Self {
+            launch,
+            known,
+            link,
+            start,
+            has_begun: false,
+            timeout: Instant::FAR_FUTURE,
+            wakes_at: Instant::ZERO,
+        }
     }
 
     /// Returns the options of the process.
@@ -180,13 +207,23 @@ impl Starter {
 
     /// Tells the process the present `requests` addresses of the hosts, as a name server does.
     pub(crate) fn set_seeds(&mut self, hosts: &[Address]) {
-        let seeds = self.known.iter().map(|node| hosts[usize::from(node.0 - 1)]).collect();
+        let seeds = self
+            .known
+            .iter()
+            .map(|node| hosts[usize::from(node.0 - 1)])
+            .collect();
         self.link.0.borrow_mut().endpoint.set_seeds(seeds);
     }
 
     /// Hands the starting process a datagram for a socket of the node. With `None`, it is for the
     /// client with which the process queries the members.
-    pub(super) fn receive(&mut self, now: Instant, socket: Option<Socket>, from: Address, packet: Bytes) {
+    pub(super) fn receive(
+        &mut self,
+        now: Instant,
+        socket: Option<Socket>,
+        from: Address,
+        packet: Bytes,
+    ) {
         let mut shared = self.link.0.borrow_mut();
         match socket {
             None => shared.endpoint.handle_datagram(now, from, &packet),
@@ -208,10 +245,15 @@ impl Starter {
             }
             self.timeout = loop {
                 match shared.endpoint.poll_output(now) {
-                    EndpointOutput::Transmit { to: Recipient::Address(to), packet } => {
+                    EndpointOutput::Transmit {
+                        to: Recipient::Address(to),
+                        packet,
+                    } => {
                         return Action::Send(None, to, packet);
                     }
-                    EndpointOutput::Transmit { .. } => unreachable!("an operator sends nothing to the group"),
+                    EndpointOutput::Transmit { .. } => {
+                        unreachable!("an operator sends nothing to the group")
+                    }
                     EndpointOutput::Done(completion) => {
                         shared.completions.push(completion);
                         shared.until = now;
@@ -230,7 +272,11 @@ impl Starter {
             }
             drop(shared);
             self.has_begun = true;
-            if let Poll::Ready(decision) = self.start.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            if let Poll::Ready(decision) = self
+                .start
+                .as_mut()
+                .poll(&mut Context::from_waker(Waker::noop()))
+            {
                 return Action::End(decision);
             }
         }
@@ -246,7 +292,11 @@ impl Link {
         poll_fn(move |_| {
             let mut shared = self.0.borrow_mut();
             shared.until = until;
-            if shared.now >= until || is_done(&shared) { Poll::Ready(()) } else { Poll::Pending }
+            if shared.now >= until || is_done(&shared) {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
         })
     }
 
@@ -255,14 +305,22 @@ impl Link {
         poll_fn(|_| {
             let mut shared = self.0.borrow_mut();
             shared.until = shared.now;
-            if shared.actions.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+            if shared.actions.is_empty() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
         })
     }
 
     /// Draws whether the process dies now.
     fn survive(&self) -> Result<(), BoxError> {
         let shared = &mut *self.0.borrow_mut();
-        if shared.rng.random_bool(shared.launch.crashes) { Err(Crashed.into()) } else { Ok(()) }
+        if shared.rng.random_bool(shared.launch.crashes) {
+            Err(Crashed.into())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -279,7 +337,10 @@ impl Transport for Link {
 
     fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
         Box::pin(async move {
-            self.wait(timeout, |shared| !shared.completions.is_empty() || !shared.received.is_empty()).await;
+            self.wait(timeout, |shared| {
+                !shared.completions.is_empty() || !shared.received.is_empty()
+            })
+            .await;
             Ok(mem::take(&mut self.0.borrow_mut().completions))
         })
     }
@@ -295,7 +356,10 @@ impl start::Host for Link {
     }
 
     fn send(&mut self, socket: Socket, to: Address, packet: Bytes) {
-        self.0.borrow_mut().actions.push_back(Action::Send(Some(socket), to, packet));
+        self.0
+            .borrow_mut()
+            .actions
+            .push_back(Action::Send(Some(socket), to, packet));
     }
 
     fn is_stopping(&self) -> bool {
@@ -306,7 +370,12 @@ impl start::Host for Link {
         Box::pin(async move {
             let duration = {
                 let rng = &mut self.0.borrow_mut().rng;
-                if rng.random_bool(SLOW.1) { SLOW.0 } else { SOON }.mul_f64(rng.random())
+                if rng.random_bool(SLOW.1) {
+                    SLOW.0
+                } else {
+                    SOON
+                }
+                .mul_f64(rng.random())
             };
             self.wait(duration, |shared| shared.launch.is_prompt).await;
             self.survive()?;

@@ -20,7 +20,10 @@ impl Traces {
     /// Returns the identity and the marker that the next start finds. If a fault has broken the
     /// store, `broken` is what the start finds instead of the identity.
     pub(super) fn found(&self, broken: Option<Data>) -> Found {
-        Found { data: broken.unwrap_or_else(|| self.store.clone().map_or(Data::None, Data::Store)), mark: self.mark }
+        Found {
+            data: broken.unwrap_or_else(|| self.store.clone().map_or(Data::None, Data::Store)),
+            mark: self.mark,
+        }
     }
 
     /// Returns the identity in the store.
@@ -41,6 +44,8 @@ impl Traces {
     /// Sets or removes the marker of a stale store (one that has returned to an earlier state), as
     /// the process of `node` would have before it ended.
     pub(super) fn follow(&mut self, node: &Node) {
-        self.mark = node.stale_store().map(|proof| (node.me().incarnation(), Some(proof)));
+        self.mark = node
+            .stale_store()
+            .map(|proof| (node.me().incarnation(), Some(proof)));
     }
 }

@@ -44,7 +44,8 @@ mod tests {
 
     #[test]
     fn a_failover_lasts_from_the_first_exit_to_the_reply_of_a_new_entry() {
-        let (mut failovers, at) = (Failovers::default(), Instant::from_nanos);
+        let mut failovers = Failovers::default();
+        let at = Instant::from_nanos;
         failovers.leader_ended(at(10), 5);
         failovers.leader_ended(at(20), 6);
         for (now, index) in [(30, None), (40, Some(5)), (50, Some(6)), (60, Some(7))] {

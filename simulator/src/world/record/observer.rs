@@ -76,7 +76,9 @@ impl Observer {
             faults: Faults::default(),
             failovers: Failovers::default(),
             recent: VecDeque::new(),
-            recording: config.recording.map(|wanted| Box::new(Recording::new(wanted, config.hosts(), config.clients))),
+            recording: config
+                .recording
+                .map(|wanted| Box::new(Recording::new(wanted, config.hosts(), config.clients))),
         }
     }
 
@@ -141,7 +143,12 @@ impl Observer {
     }
 
     /// Records an event together with details for the recording.
-    pub(crate) fn record_with(&mut self, now: Instant, what: EventKind, detail: impl FnOnce() -> String) {
+    pub(crate) fn record_with(
+        &mut self,
+        now: Instant,
+        what: EventKind,
+        detail: impl FnOnce() -> String,
+    ) {
         // Later events cannot have caused the violation.
         if self.violation.is_some() {
             return;
@@ -151,7 +158,10 @@ impl Observer {
             recording.happened(event, detail);
         }
         if let EventKind::Blocked { .. } = what
-            && let Some(Event { at, what: EventKind::Blocked { more, .. } }) = self.recent.back_mut()
+            && let Some(Event {
+                at,
+                what: EventKind::Blocked { more, .. },
+            }) = self.recent.back_mut()
             && *at == now
         {
             *more += 1;
@@ -172,7 +182,10 @@ mod tests {
     const NOW: Instant = Instant::ZERO;
 
     fn observer(collect: bool) -> Observer {
-        Observer::new(&WorldConfig { collect, ..WorldConfig::new(0, 1) })
+        Observer::new(&WorldConfig {
+            collect,
+            ..WorldConfig::new(0, 1)
+        })
     }
 
     #[test]
@@ -183,8 +196,17 @@ mod tests {
             observer.judge(NOW, Err(Violation::TimeDecreases { index }));
         }
         observer.record(NOW, EventKind::Healed);
-        assert_eq!(observer.violation(), Some(&Violation::TimeDecreases { index: 1 }));
-        assert!(matches!(observer.recent().collect::<Vec<_>>()[..], [Event { what: EventKind::Violated, .. }]));
+        assert_eq!(
+            observer.violation(),
+            Some(&Violation::TimeDecreases { index: 1 })
+        );
+        assert!(matches!(
+            observer.recent().collect::<Vec<_>>()[..],
+            [Event {
+                what: EventKind::Violated,
+                ..
+            }]
+        ));
     }
 
     #[test]
@@ -198,9 +220,22 @@ mod tests {
         let mut observer = observer(true);
         (0..RECENT_MAX).for_each(|_| observer.record(NOW, EventKind::Healed));
         (1..=3).for_each(|id| {
-            observer.record(NOW, EventKind::Blocked { from: Party::Node(id), to: Party::Gateway, more: 0 })
+            observer.record(
+                NOW,
+                EventKind::Blocked {
+                    from: Party::Node(id),
+                    to: Party::Gateway,
+                    more: 0,
+                },
+            )
         });
         assert_eq!(observer.recent().count(), RECENT_MAX);
-        assert!(matches!(observer.recent().last(), Some(Event { what: EventKind::Blocked { more: 2, .. }, .. })));
+        assert!(matches!(
+            observer.recent().last(),
+            Some(Event {
+                what: EventKind::Blocked { more: 2, .. },
+                ..
+            })
+        ));
     }
 }

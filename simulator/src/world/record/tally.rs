@@ -25,8 +25,13 @@ const OPERATOR_COUNTERS: [&str; 7] = [
 ];
 
 /// Names of the counters of the archiver and of replays.
-const ARCHIVE_COUNTERS: [&str; 5] =
-    ["archive_bases", "archive_gaps", "archiver_crashes", "archive_replays", "archive_hashes_matched"];
+const ARCHIVE_COUNTERS: [&str; 5] = [
+    "archive_bases",
+    "archive_gaps",
+    "archiver_crashes",
+    "archive_replays",
+    "archive_hashes_matched",
+];
 
 /// Names of the counters for events during the startup of nodes.
 const START_COUNTERS: [&str; 6] = [
@@ -67,9 +72,17 @@ pub struct Tally {
 impl Tally {
     /// Creates a tally in which the world's own counters are 0, so that every report names them.
     pub(crate) fn new() -> Self {
-        let names =
-            [&OPERATOR_COUNTERS[..], &ARCHIVE_COUNTERS, &START_COUNTERS, &RARE_COUNTERS, &PROGRAM_COUNTERS].concat();
-        Self { totals: names.into_iter().map(|name| (name, 0)).collect() }
+        let names = [
+            &OPERATOR_COUNTERS[..],
+            &ARCHIVE_COUNTERS,
+            &START_COUNTERS,
+            &RARE_COUNTERS,
+            &PROGRAM_COUNTERS,
+        ]
+        .concat();
+        Self {
+            totals: names.into_iter().map(|name| (name, 0)).collect(),
+        }
     }
 
     /// Adds one to one of the world's own counters.
@@ -98,7 +111,10 @@ pub(crate) fn add_client(totals: &mut CounterTotals, counters: &ClientCounters) 
         ("client_timeouts", counters.timeouts),
         ("client_responses_late", counters.responses_late),
         ("client_bundles_sent", counters.bundles_sent),
-        ("client_retransmissions_deferred", counters.retransmissions_deferred),
+        (
+            "client_retransmissions_deferred",
+            counters.retransmissions_deferred,
+        ),
         ("client_bundled", counters.bundled),
         ("client_sessions_opened", counters.sessions_opened),
         ("client_sessions_expired", counters.sessions_expired),
@@ -106,7 +122,10 @@ pub(crate) fn add_client(totals: &mut CounterTotals, counters: &ClientCounters) 
         ("client_completed_expired", counters.completed_expired),
         ("client_completed_too_large", counters.completed_too_large),
         ("client_completed_reply_gone", counters.completed_reply_gone),
-        ("client_completed_not_executed", counters.completed_not_executed),
+        (
+            "client_completed_not_executed",
+            counters.completed_not_executed,
+        ),
     ] {
         *totals.entry(name).or_default() += count;
     }
@@ -118,9 +137,15 @@ pub(crate) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
     for (name, count) in [
         ("aggregator_acks_counted", counters.acks_counted),
         ("aggregator_acks_other_arm", counters.acks_ignored_other_arm),
-        ("aggregator_acks_other_epoch", counters.acks_ignored_other_epoch),
+        (
+            "aggregator_acks_other_epoch",
+            counters.acks_ignored_other_epoch,
+        ),
         ("aggregator_acks_early", counters.acks_early),
-        ("aggregator_acks_beyond_log", counters.acks_ignored_without_append),
+        (
+            "aggregator_acks_beyond_log",
+            counters.acks_ignored_without_append,
+        ),
         ("aggregator_arms_stale", counters.arms_refused_stale),
         ("aggregator_commits", counters.commits_announced),
         ("aggregator_changes", counters.changes_forwarded),
@@ -136,28 +161,51 @@ pub(crate) fn add_protector(totals: &mut CounterTotals, counters: &ProtectorCoun
         ("protector_opened", counters.packets_opened),
         ("protector_refused_copies", counters.packets_refused_copies),
         ("protector_refused_forged", counters.packets_refused_forged),
-        ("protector_refused_other_receiver", counters.packets_refused_other_receiver),
-        ("protector_refused_unknown_key", counters.packets_refused_unknown_key),
-        ("protector_challenges_answered", counters.challenges_answered),
+        (
+            "protector_refused_other_receiver",
+            counters.packets_refused_other_receiver,
+        ),
+        (
+            "protector_refused_unknown_key",
+            counters.packets_refused_unknown_key,
+        ),
+        (
+            "protector_challenges_answered",
+            counters.challenges_answered,
+        ),
     ] {
         *totals.entry(name).or_default() += count;
     }
 }
 
 /// Adds the counters of a node, and the most useful ones of its applier and session table.
-pub(crate) fn add_node(totals: &mut CounterTotals, node: &Node, applier: &Applier, twin: Option<&Twin>) {
+pub(crate) fn add_node(
+    totals: &mut CounterTotals,
+    node: &Node,
+    applier: &Applier,
+    twin: Option<&Twin>,
+) {
     let sessions = applier.sessions().counters();
     let applier = applier.counters();
     let more = [
         ("writes_applied", applier.writes_applied),
         ("local_reads_executed", applier.local_reads_executed),
         ("writes_over_quota", applier.writes_over_quota),
-        ("requests_on_workers", twin.map_or(0, |twin| twin.applier().counters().requests_on_workers)),
+        (
+            "requests_on_workers",
+            twin.map_or(0, |twin| twin.applier().counters().requests_on_workers),
+        ),
         ("queries", applier.reads_executed),
         ("duplicates_at_apply", applier.duplicate_writes),
         ("expired_at_apply", applier.entries_ignored_session_expired),
-        ("below_window_at_apply", applier.entries_ignored_below_window),
-        ("above_window_at_apply", applier.entries_ignored_above_window),
+        (
+            "below_window_at_apply",
+            applier.entries_ignored_below_window,
+        ),
+        (
+            "above_window_at_apply",
+            applier.entries_ignored_above_window,
+        ),
         ("sessions_opened", applier.sessions_opened),
         ("sessions_expired", sessions.expired),
         ("sessions_evicted", sessions.evicted),

@@ -33,7 +33,12 @@ impl<'a> AggregatorMut<'a> {
         fabric: &'a mut Fabric,
         cx: &'a mut Context,
     ) -> Self {
-        Self { number, host, fabric, cx }
+        Self {
+            number,
+            host,
+            fabric,
+            cx,
+        }
     }
 
     /// Starts the aggregator if it does not run. The new process has no state.
@@ -43,12 +48,18 @@ impl<'a> AggregatorMut<'a> {
         }
 
         let config = &self.cx.config;
-        let mut rng = stream(config.seed, "aggregator", u64::from(self.number) << 32 | self.host.starts());
+        let mut rng = stream(
+            config.seed,
+            "aggregator",
+            u64::from(self.number) << 32 | self.host.starts(),
+        );
         let core = Aggregator::new(config.aggregator(rng.random()));
-        self.host.start(core, Clock::start(self.cx.now(), config.clocks, &mut rng));
+        self.host
+            .start(core, Clock::start(self.cx.now(), config.clocks, &mut rng));
 
         self.cx.checkers[0].aggregator_started(self.number);
-        self.fabric.start_protectors(Party::Aggregator(self.number), None, self.cx.date());
+        self.fabric
+            .start_protectors(Party::Aggregator(self.number), None, self.cx.date());
         self.cx.record(EventKind::Aggregator(self.number, "starts"));
     }
 
@@ -56,21 +67,26 @@ impl<'a> AggregatorMut<'a> {
     pub fn kill(&mut self) {
         let Some(core) = self.host.kill() else { return };
         tally::add_aggregator(self.cx.tally.totals_mut(), core.totals());
-        self.cx.record(EventKind::Aggregator(self.number, "is killed"));
+        self.cx
+            .record(EventKind::Aggregator(self.number, "is killed"));
     }
 
     /// Pauses the aggregator. A limited number of datagrams waits for it.
     pub fn pause(&mut self) {
         if self.host.pause() {
             self.cx.observer.faults_mut().pauses += 1;
-            self.cx.record(EventKind::Aggregator(self.number, "is paused"));
+            self.cx
+                .record(EventKind::Aggregator(self.number, "is paused"));
         }
     }
 
     /// Resumes a paused aggregator, which then processes the waiting datagrams.
     pub fn resume(&mut self) {
-        let Some(waiting) = self.host.resume() else { return };
-        self.cx.record(EventKind::Aggregator(self.number, "resumes"));
+        let Some(waiting) = self.host.resume() else {
+            return;
+        };
+        self.cx
+            .record(EventKind::Aggregator(self.number, "resumes"));
         waiting.into_iter().for_each(|datagram| self.read(datagram));
         self.wake();
     }
@@ -86,19 +102,28 @@ impl<'a> AggregatorMut<'a> {
     /// Handles the aggregator's timeout.
     pub(crate) fn wake(&mut self) {
         let local = self.host.timer().local(self.cx.now());
-        let Some(core) = self.host.active() else { return };
+        let Some(core) = self.host.active() else {
+            return;
+        };
         core.handle_timeout(local);
         self.drive();
     }
 
     /// Hands a datagram to the core. Its outputs are executed later, by [`drive`](Self::drive).
     fn read(&mut self, datagram: Datagram) {
-        let Some(Datagram { from, packet, .. }) = self.fabric.open(datagram, self.cx.date(), self.cx) else { return };
+        let Some(Datagram { from, packet, .. }) =
+            self.fabric.open(datagram, self.cx.date(), self.cx)
+        else {
+            return;
+        };
         let local = self.host.timer().local(self.cx.now());
-        let Some(core) = self.host.active() else { return };
+        let Some(core) = self.host.active() else {
+            return;
+        };
 
         if let Some(imposter) = self.fabric.imposter_mut() {
-            self.cx.judge(imposter.deceive_aggregator(local, self.number, core, from, &packet));
+            self.cx
+                .judge(imposter.deceive_aggregator(local, self.number, core, from, &packet));
         }
         // Addresses outside the world are no members, so their messages acknowledge nothing.
         if self.cx.party(from) != Party::Raw {
@@ -112,7 +137,9 @@ impl<'a> AggregatorMut<'a> {
         let me = Party::Aggregator(self.number);
         let from = (me, aggregator_address());
         let local = self.host.timer().local(self.cx.now());
-        let Some(core) = self.host.active() else { return };
+        let Some(core) = self.host.active() else {
+            return;
+        };
 
         let timeout = loop {
             match core.poll_output(local) {
@@ -123,18 +150,22 @@ impl<'a> AggregatorMut<'a> {
                         self.fabric.multicast(from, PEER_GROUP, packet, self.cx);
                     } else {
                         for &to in to.addresses() {
-                            self.fabric.transmit(from, to, Via::Unicast, packet.clone(), self.cx);
+                            self.fabric
+                                .transmit(from, to, Via::Unicast, packet.clone(), self.cx);
                         }
                     }
                 }
-                Output::SendAs { .. } => unreachable!("an aggregator sends only from its own address"),
+                Output::SendAs { .. } => {
+                    unreachable!("an aggregator sends only from its own address")
+                }
                 Output::Timeout(at) => break at,
             }
         };
 
         // The state of an aggregator is small enough for a check at each step.
         self.cx.judge(self_check::judge(me, || core.check()));
-        self.fabric.flush(me, Thread::Network, self.cx.date(), self.cx);
+        self.fabric
+            .flush(me, Thread::Network, self.cx.date(), self.cx);
         self.cx.set_alarm(me, self.host.timer_mut(), timeout);
     }
 }

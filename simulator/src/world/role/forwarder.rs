@@ -40,7 +40,10 @@ impl Forwarder {
     pub(super) fn new(world: &WorldConfig, nodes: &[Address], rng: &mut SmallRng) -> Option<Self> {
         if let Some(config) = world.router.clone() {
             let permitted = Some((1..=world.hosts()).map(request_address).collect());
-            let config = RouterConfig { permitted, ..config };
+            let config = RouterConfig {
+                permitted,
+                ..config
+            };
             let records = Routing::new(&config);
             return Some(Self::Router(
                 Box::new(Router::new(config, rng.random())),
@@ -49,12 +52,20 @@ impl Forwarder {
             ));
         }
         let config = GatewayConfig {
-            receivers: if world.unicast { nodes.iter().copied().collect() } else { [GROUP].into() },
+            receivers: if world.unicast {
+                nodes.iter().copied().collect()
+            } else {
+                [GROUP].into()
+            },
             nodes: nodes.iter().copied().collect(),
             ..world.gateway.clone()?
         };
         let records = Admission::new(&config);
-        Some(Self::Gateway(Box::new(Gateway::new(config, rng.random())), records, SelfCheck::new(Party::Gateway)))
+        Some(Self::Gateway(
+            Box::new(Gateway::new(config, rng.random())),
+            records,
+            SelfCheck::new(Party::Gateway),
+        ))
     }
 
     pub(crate) fn gateway(&self) -> Option<&Gateway> {
@@ -71,13 +82,27 @@ impl Forwarder {
         }
     }
 
-    pub(super) fn handle_packet(&mut self, now: Instant, from: Address, is_from_node: bool, packet: Bytes) -> Handled {
-        let (in_flight, limit) = self.gateway().map_or((0, 0), |core| (core.in_flight(), core.limit()));
+    pub(super) fn handle_packet(
+        &mut self,
+        now: Instant,
+        from: Address,
+        is_from_node: bool,
+        packet: Bytes,
+    ) -> Handled {
+        let (in_flight, limit) = self
+            .gateway()
+            .map_or((0, 0), |core| (core.in_flight(), core.limit()));
         match self {
             Self::Gateway(core, ..) => core.handle_packet(now, from, &packet),
             Self::Router(core, ..) => core.handle_packet(now, from, &packet),
         }
-        Handled { from, is_from_node, packet, in_flight, limit }
+        Handled {
+            from,
+            is_from_node,
+            packet,
+            in_flight,
+            limit,
+        }
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
@@ -97,21 +122,49 @@ impl Forwarder {
     /// Checks the packets `said` that the core has sent in reaction to the packet `handled`, or to
     /// a timeout if that is `None`. A gateway may use the higher of its limits before and after the
     /// packet.
-    pub(super) fn check(&mut self, now: Instant, handled: Option<Handled>, said: &[(To, Bytes)]) -> checkers::Result {
+    pub(super) fn check(
+        &mut self,
+        now: Instant,
+        handled: Option<Handled>,
+        said: &[(To, Bytes)],
+    ) -> checkers::Result {
         match (self, handled) {
             (
                 Self::Gateway(core, records, self_check),
-                Some(Handled { from, is_from_node, packet, in_flight, limit }),
+                Some(Handled {
+                    from,
+                    is_from_node,
+                    packet,
+                    in_flight,
+                    limit,
+                }),
             ) => {
                 let said: Vec<Bytes> = said.iter().map(|(_, packet)| packet.clone()).collect();
-                Admission::needed_to_refuse(in_flight, Admission::limit_for(&packet, limit), &said)?;
-                records.check(now, core.limit().max(limit), from, is_from_node, &packet, &said)?;
+                Admission::needed_to_refuse(
+                    in_flight,
+                    Admission::limit_for(&packet, limit),
+                    &said,
+                )?;
+                records.check(
+                    now,
+                    core.limit().max(limit),
+                    from,
+                    is_from_node,
+                    &packet,
+                    &said,
+                )?;
                 records.check_credits(now, from, &packet, core, in_flight)?;
                 self_check.run(|| core.check())
             }
             (Self::Gateway(..), None) => Ok(()),
             (Self::Router(core, records, self_check), handled) => {
-                if let Some(Handled { from, is_from_node: true, packet, .. }) = handled {
+                if let Some(Handled {
+                    from,
+                    is_from_node: true,
+                    packet,
+                    ..
+                }) = handled
+                {
                     records.receive_feedback(now, from, &packet);
                 }
                 records.check(now, core, said)?;

@@ -34,7 +34,12 @@ impl<'a> GatewayMut<'a> {
         fabric: &'a mut Fabric,
         cx: &'a mut Context,
     ) -> Self {
-        Self { host, nodes, fabric, cx }
+        Self {
+            host,
+            nodes,
+            fabric,
+            cx,
+        }
     }
 
     /// Starts the configured gateway or router if it does not run. The new process has no state.
@@ -45,13 +50,20 @@ impl<'a> GatewayMut<'a> {
 
         let config = &self.cx.config;
         // The first nodes are known from the beginning, and other ones when they have run.
-        let known = self.nodes.iter().filter(|host| host.id() <= config.nodes || host.member().is_some());
+        let known = self
+            .nodes
+            .iter()
+            .filter(|host| host.id() <= config.nodes || host.member().is_some());
         let nodes: Vec<Address> = known.map(|host| host.addresses().requests).collect();
         let mut rng = stream(config.seed, "gateway", self.host.starts());
-        let Some(core) = Forwarder::new(config, &nodes, &mut rng) else { return };
-        self.host.start(core, Clock::start(self.cx.now(), config.clocks, &mut rng));
+        let Some(core) = Forwarder::new(config, &nodes, &mut rng) else {
+            return;
+        };
+        self.host
+            .start(core, Clock::start(self.cx.now(), config.clocks, &mut rng));
 
-        self.fabric.start_protectors(Party::Gateway, None, self.cx.date());
+        self.fabric
+            .start_protectors(Party::Gateway, None, self.cx.date());
         self.cx.record(EventKind::Gateway("starts"));
     }
 
@@ -72,7 +84,9 @@ impl<'a> GatewayMut<'a> {
 
     /// Resumes the gateway or router, which then processes the waiting datagrams.
     pub fn resume(&mut self) {
-        let Some(waiting) = self.host.resume() else { return };
+        let Some(waiting) = self.host.resume() else {
+            return;
+        };
         self.cx.record(EventKind::Gateway("resumes"));
         waiting.into_iter().for_each(|datagram| self.read(datagram));
         self.wake();
@@ -88,17 +102,25 @@ impl<'a> GatewayMut<'a> {
     /// Handles the timeout of the gateway or router.
     pub(crate) fn wake(&mut self) {
         let local = self.host.timer().local(self.cx.now());
-        let Some(core) = self.host.active() else { return };
+        let Some(core) = self.host.active() else {
+            return;
+        };
         core.handle_timeout(local);
         self.drive(None);
     }
 
     /// Hands a datagram to the core, and executes its outputs.
     fn read(&mut self, datagram: Datagram) {
-        let Some(Datagram { from, packet, .. }) = self.fabric.open(datagram, self.cx.date(), self.cx) else { return };
+        let Some(Datagram { from, packet, .. }) =
+            self.fabric.open(datagram, self.cx.date(), self.cx)
+        else {
+            return;
+        };
         let local = self.host.timer().local(self.cx.now());
         let is_from_node = matches!(self.cx.party(from), Party::Node(_));
-        let Some(core) = self.host.active() else { return };
+        let Some(core) = self.host.active() else {
+            return;
+        };
         let handled = core.handle_packet(local, from, is_from_node, packet);
         self.drive(Some(handled));
     }
@@ -108,25 +130,33 @@ impl<'a> GatewayMut<'a> {
     fn drive(&mut self, handled: Option<Handled>) {
         let me = Party::Gateway;
         let local = self.host.timer().local(self.cx.now());
-        let Some(core) = self.host.active() else { return };
-        self.cx.exchanges.routed(core.router().map_or(0, Router::waiting));
+        let Some(core) = self.host.active() else {
+            return;
+        };
+        self.cx
+            .exchanges
+            .routed(core.router().map_or(0, Router::waiting));
 
         let mut said = Vec::new();
         let timeout = loop {
             match core.poll_output(local) {
                 Output::Send { to, packet } => {
-                    to.addresses().iter().for_each(|to| forward(*to, packet.clone(), self.fabric, self.cx));
+                    to.addresses()
+                        .iter()
+                        .for_each(|to| forward(*to, packet.clone(), self.fabric, self.cx));
                     said.push((to, packet));
                 }
                 Output::SendAs { from, to, packet } => {
-                    self.fabric.transmit((me, from), to, Via::Unicast, packet, self.cx);
+                    self.fabric
+                        .transmit((me, from), to, Via::Unicast, packet, self.cx);
                 }
                 Output::Timeout(at) => break at,
             }
         };
 
         self.cx.judge(core.check(local, handled, &said));
-        self.fabric.flush(me, Thread::Network, self.cx.date(), self.cx);
+        self.fabric
+            .flush(me, Thread::Network, self.cx.date(), self.cx);
         self.cx.set_alarm(me, self.host.timer_mut(), timeout);
     }
 }
@@ -141,5 +171,15 @@ fn forward(to: Address, packet: Bytes, fabric: &mut Fabric, cx: &mut Context) {
 
     // A gateway sends to all nodes, a router to one.
     let to_all = matches!(cx.party(to), Party::Node(_)) && cx.config.router.is_none();
-    fabric.transmit(from, to, if to_all && cx.config.unicast { Via::Group } else { Via::Unicast }, packet, cx);
+    fabric.transmit(
+        from,
+        to,
+        if to_all && cx.config.unicast {
+            Via::Group
+        } else {
+            Via::Unicast
+        },
+        packet,
+        cx,
+    );
 }

@@ -23,7 +23,12 @@ pub(crate) struct RoleHost<C> {
 impl<C> RoleHost<C> {
     /// Creates a host on which nothing runs.
     pub(crate) fn new() -> Self {
-        Self { core: None, waiting: None, timer: Timer::default(), starts: 0 }
+        Self {
+            core: None,
+            waiting: None,
+            timer: Timer::default(),
+            starts: 0,
+        }
     }
 
     /// Returns the core, if a process runs.
@@ -79,7 +84,9 @@ impl<C> RoleHost<C> {
 
     /// Returns the datagram if the process handles it now. Otherwise the datagram waits or is lost.
     pub(super) fn receive(&mut self, datagram: Datagram) -> Option<Datagram> {
-        let Some(waiting) = &mut self.waiting else { return self.core.is_some().then_some(datagram) };
+        let Some(waiting) = &mut self.waiting else {
+            return self.core.is_some().then_some(datagram);
+        };
         if waiting.len() < WAITING_MAX {
             waiting.push_back(datagram);
         }
@@ -106,7 +113,10 @@ mod tests {
         host.start((), Clock::default());
         assert!(receive(&mut host) && host.pause() && !host.pause());
         assert!((0..=WAITING_MAX).all(|_| !receive(&mut host)));
-        assert_eq!(host.resume().map(|waiting| waiting.len()), Some(WAITING_MAX));
+        assert_eq!(
+            host.resume().map(|waiting| waiting.len()),
+            Some(WAITING_MAX)
+        );
         assert!(host.pause() && !receive(&mut host) && host.kill().is_some());
         host.start((), Clock::default());
         assert!(host.resume().is_none() && receive(&mut host));

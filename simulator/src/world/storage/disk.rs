@@ -25,7 +25,10 @@ pub struct DiskConfig {
 
 impl Default for DiskConfig {
     fn default() -> Self {
-        Self { latency: Duration::from_micros(100), jitter: Duration::from_micros(100) }
+        Self {
+            latency: Duration::from_micros(100),
+            jitter: Duration::from_micros(100),
+        }
     }
 }
 
@@ -61,7 +64,13 @@ impl DiskThread {
     /// Takes over a loaded store.
     pub(super) fn new(store: DiskStorage) -> Self {
         let journal = store.journal();
-        Self { store, journal, group: Vec::new(), queue: Vec::new(), rest: Rest::Never }
+        Self {
+            store,
+            journal,
+            group: Vec::new(),
+            queue: Vec::new(),
+            rest: Rest::Never,
+        }
     }
 
     pub(super) fn journal(&mut self) -> &mut DiskJournal {

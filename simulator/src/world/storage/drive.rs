@@ -15,7 +15,9 @@ use hovercraft_core::file_system::{Access, Kind};
 use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
-use hovercraft_core::storage::{Data, DiskSpace, Identity, Journal as _, Persist, Storage, StorageError, Stored};
+use hovercraft_core::storage::{
+    Data, DiskSpace, Identity, Journal as _, Persist, Storage, StorageError, Stored,
+};
 use hovercraft_core::table::Store;
 use hovercraft_core::{GroupId, LogIndex, Membership, Node, NodeId};
 use hovercraft_simulated_disk::{Fault, Loss, SimulatedDisk, Trap};
@@ -76,7 +78,13 @@ pub struct StorageConfig {
 
 impl Default for StorageConfig {
     fn default() -> Self {
-        Self { segment_bytes: 32 << 10, syncs: true, overwrites_in_place: false, start_crashes: true, is_small: false }
+        Self {
+            segment_bytes: 32 << 10,
+            syncs: true,
+            overwrites_in_place: false,
+            start_crashes: true,
+            is_small: false,
+        }
     }
 }
 
@@ -240,11 +248,22 @@ impl Drive {
         let (disk, is_broken) = (0..=ATTEMPTS).find_map(|attempt| {
             let seed = self.losses.random();
             let disk = self.copy_of_disk(seed);
-            disk.lose_power(if attempt < ATTEMPTS { Loss::Random } else { Loss::Everything });
+            disk.lose_power(if attempt < ATTEMPTS {
+                Loss::Random
+            } else {
+                Loss::Everything
+            });
             let number = self.inspect(&disk).ok().map(|(stored, _)| stored.number);
-            number.is_none_or(|number| number < known).then_some((disk, number.is_none()))
+            number
+                .is_none_or(|number| number < known)
+                .then_some((disk, number.is_none()))
         })?;
-        Some(DataCopy { disk, acknowledged, is_damaged: true, is_broken })
+        Some(DataCopy {
+            disk,
+            acknowledged,
+            is_damaged: true,
+            is_broken,
+        })
     }
 
     /// Returns a copy of the files in which flipped bits have destroyed the store's term and vote.
@@ -252,9 +271,15 @@ impl Drive {
     pub(super) fn copy_with_lost_vote(&mut self, journal: &DiskJournal) -> Option<DataCopy> {
         let places = journal.locate_vote(self.stored().hard_state);
         (0..ATTEMPTS).find_map(|_| {
-            let copy = DataCopy { is_damaged: true, is_broken: true, ..self.copy() };
+            let copy = DataCopy {
+                is_damaged: true,
+                is_broken: true,
+                ..self.copy()
+            };
             flip_vote(&copy.disk, &places, &mut self.losses);
-            places.iter().for_each(|(path, _)| copy.disk.keep_flips(path));
+            places
+                .iter()
+                .for_each(|(path, _)| copy.disk.keep_flips(path));
             self.inspect(&copy.disk).is_err().then_some(copy)
         })
     }
@@ -266,7 +291,12 @@ impl Drive {
         self.was_damaged |= copy.is_damaged || !self.lost().is_empty();
         self.is_broken = copy.is_broken;
         if copy.is_damaged && !self.config.syncs {
-            self.torn.extend(self.disk.files().list(&Path::new(DATA).join(SNAPSHOTS)).unwrap_or_default());
+            self.torn.extend(
+                self.disk
+                    .files()
+                    .list(&Path::new(DATA).join(SNAPSHOTS))
+                    .unwrap_or_default(),
+            );
         }
         self.set_fault(self.fault);
     }
@@ -333,7 +363,10 @@ impl Drive {
         if self.config.is_small {
             self.disk.set_size(SMALL_DISK.size, usable);
         }
-        DiskSpace { available: usable.saturating_sub(used), ..SMALL_DISK }
+        DiskSpace {
+            available: usable.saturating_sub(used),
+            ..SMALL_DISK
+        }
     }
 
     /// Recomputes the size and free space of a small disk if that is due, and returns them. `state`
@@ -350,14 +383,24 @@ impl Drive {
         if !self.config.is_small || !self.small.is_due(now) {
             return Ok(None);
         }
-        let has_state =
-            |name: &str| [SNAPSHOT_SUFFIX, tables::SUFFIX, "ing.part"].iter().any(|end| name.ends_with(end));
-        *state = self.disk.sizes(has_state).into_iter().fold(*state, u64::max);
+        let has_state = |name: &str| {
+            [SNAPSHOT_SUFFIX, tables::SUFFIX, "ing.part"]
+                .iter()
+                .any(|end| name.ends_with(end))
+        };
+        *state = self
+            .disk
+            .sizes(has_state)
+            .into_iter()
+            .fold(*state, u64::max);
         self.small.set_state(*state);
         let used = self.used();
         let space = self.resize(node, used);
         if space.available < space.floor() && !self.is_squeezed() {
-            return Err(format!("its files have {used} bytes, and leave {}", space.available));
+            return Err(format!(
+                "its files have {used} bytes, and leave {}",
+                space.available
+            ));
         }
         Ok(Some(space))
     }
@@ -375,27 +418,45 @@ impl Drive {
 
     /// Lets the process die after fewer than `changes_max` further changes.
     pub(super) fn crash_within(&mut self, changes_max: u32) {
-        self.disk.set_trap(Some((Trap::Crash, self.rng.random_range(0..changes_max))));
+        self.disk
+            .set_trap(Some((Trap::Crash, self.rng.random_range(0..changes_max))));
     }
 
     /// Ends the process. With durability `sync`, the machine also loses power in half of the cases.
     pub(super) fn end_process(&mut self) {
-        if self.rng.random() { self.lose_power() } else { self.disk.end_process() }
+        if self.rng.random() {
+            self.lose_power()
+        } else {
+            self.disk.end_process()
+        }
     }
 
     /// Ends the process. With durability `sync`, also loses changes that are not synced.
     pub(super) fn lose_power(&mut self) {
         self.change_files(|drive| match drive.config.syncs {
-            true => drive.disk.lose_power(if drive.rng.random_ratio(1, 4) { Loss::Everything } else { Loss::Random }),
+            true => drive.disk.lose_power(if drive.rng.random_ratio(1, 4) {
+                Loss::Everything
+            } else {
+                Loss::Random
+            }),
             false => drive.disk.end_process(),
         });
     }
 
     /// Flips a bit within the range `offsets` of a file. `choice` selects the bit; 0 is in the
     /// middle. Returns whether a bit was flipped.
-    pub(super) fn flip(&mut self, path: PathBuf, offsets: std::ops::Range<u64>, choice: u64) -> bool {
+    pub(super) fn flip(
+        &mut self,
+        path: PathBuf,
+        offsets: std::ops::Range<u64>,
+        choice: u64,
+    ) -> bool {
         let len = offsets.end - offsets.start;
-        let is_flipped = self.disk.flip(&path, offsets.start + (choice % len + len / 2) % len, 1 << (choice >> 61));
+        let is_flipped = self.disk.flip(
+            &path,
+            offsets.start + (choice % len + len / 2) % len,
+            1 << (choice >> 61),
+        );
         self.damaged.extend(is_flipped.then_some(path));
         self.was_damaged |= is_flipped;
         is_flipped
@@ -404,7 +465,11 @@ impl Drive {
     /// Flips a bit in the file of the snapshot that the node is receiving, if there is one.
     pub(super) fn flip_received(&mut self) {
         let choice = self.rng.random();
-        self.flip(Path::new(DATA).join(SNAPSHOTS).join("receiving.part"), FIRST_CHUNK, choice);
+        self.flip(
+            Path::new(DATA).join(SNAPSHOTS).join("receiving.part"),
+            FIRST_CHUNK,
+            choice,
+        );
     }
 
     /// Lets the next lookup in the file of the tables fail.
@@ -417,10 +482,14 @@ impl Drive {
     /// damaged.
     fn undo_damage(&self) {
         self.disk.undo_flips(None);
-        let (files, directory) = (self.disk.files(), Path::new(DATA).join(SNAPSHOTS));
+        let files = self.disk.files();
+        let directory = Path::new(DATA).join(SNAPSHOTS);
         if files.kind(&directory.join(tables::DAMAGED)).is_some() {
             self.disk.set_fault(None);
-            _ = files.rename(&directory.join(tables::DAMAGED), &directory.join(format!("{:010}{}", 0, tables::SUFFIX)));
+            _ = files.rename(
+                &directory.join(tables::DAMAGED),
+                &directory.join(format!("{:010}{}", 0, tables::SUFFIX)),
+            );
             _ = files.sync_directory(&directory);
         }
     }
@@ -438,23 +507,37 @@ impl Drive {
     /// Flips a bit in the batch of an entry, mostly a late one, or anywhere in a segment or a
     /// snapshot.
     fn rot(&mut self) {
-        let (files, log) = (self.disk.files(), &self.stored().log);
-        let (base, last) = (log.base().0, log.last());
-        let index = last - self.rng.random_range(0..=last - base).min(self.rng.random_range(0..12));
+        let files = self.disk.files();
+        let log = &self.stored().log;
+        let base = log.base().0;
+        let last = log.last();
+        let index = last
+            - self
+                .rng
+                .random_range(0..=last - base)
+                .min(self.rng.random_range(0..12));
         let place = if self.rng.random() {
-            self.inspect(&self.disk).ok().and_then(|(_, journal)| journal.locate(index))
+            self.inspect(&self.disk)
+                .ok()
+                .and_then(|(_, journal)| journal.locate(index))
         } else {
             let directory = Path::new(DATA).join(if self.rng.random() { SNAPSHOTS } else { "" });
             let names = files.list(&directory).unwrap_or_default().into_iter();
             let name = names
                 .filter(|name| {
-                    let is_state = name.ends_with(SNAPSHOT_SUFFIX) || name.ends_with(tables::SUFFIX);
+                    let is_state =
+                        name.ends_with(SNAPSHOT_SUFFIX) || name.ends_with(tables::SUFFIX);
                     is_state || name.starts_with("segment") || *name == "bookmark"
                 })
                 .choose(&mut self.rng);
             name.map(|name| directory.join(name)).and_then(|path| {
-                let len = files.open(&path, Access::Read).and_then(|file| file.size()).ok().filter(|len| *len > 0)?;
-                if path.to_string_lossy().ends_with(SNAPSHOT_SUFFIX) && self.rng.random_ratio(1, 3) {
+                let len = files
+                    .open(&path, Access::Read)
+                    .and_then(|file| file.size())
+                    .ok()
+                    .filter(|len| *len > 0)?;
+                if path.to_string_lossy().ends_with(SNAPSHOT_SUFFIX) && self.rng.random_ratio(1, 3)
+                {
                     return Some((path, len.saturating_sub(TRAILER_LEN)..len));
                 }
                 // Most of a segment may be unused.
@@ -469,23 +552,31 @@ impl Drive {
 
     /// Flips bits in the journal batches that hold the term and the vote.
     fn rot_vote(&mut self) {
-        let Ok((stored, journal)) = self.inspect(&self.disk) else { return };
+        let Ok((stored, journal)) = self.inspect(&self.disk) else {
+            return;
+        };
         let places = journal.locate_vote(stored.hard_state);
         flip_vote(&self.disk, &places, &mut self.losses);
-        self.damaged.extend(places.into_iter().map(|(path, _)| path));
+        self.damaged
+            .extend(places.into_iter().map(|(path, _)| path));
         self.was_damaged = true;
     }
 
     /// Removes files of the store.
     pub(super) fn break_store(&mut self, damage: StoreDamage) {
-        let (files, data) = (self.disk.files(), Path::new(DATA));
+        let files = self.disk.files();
+        let data = Path::new(DATA);
         let directories = match damage {
             StoreDamage::Journal => &[""][..],
             StoreDamage::Registers => &[MANIFEST],
             StoreDamage::Files => &["", MANIFEST, SNAPSHOTS],
         };
         for directory in directories.iter().map(|name| data.join(name)) {
-            let paths = files.list(&directory).unwrap_or_default().into_iter().map(|name| directory.join(name));
+            let paths = files
+                .list(&directory)
+                .unwrap_or_default()
+                .into_iter()
+                .map(|name| directory.join(name));
             for path in paths.filter(|path| files.kind(path) != Some(Kind::Directory)) {
                 files.remove(&path).expect("the disk has no fault");
             }
@@ -495,7 +586,9 @@ impl Drive {
 
     /// Returns the data that a start finds, if the store has lost its term and vote.
     pub(super) fn broken_data(&self) -> Option<Data> {
-        let config = self.is_broken.then(|| StoreConfig::new(self.disk.copy(0).files(), self.safety(), 0))?;
+        let config = self
+            .is_broken
+            .then(|| StoreConfig::new(self.disk.copy(0).files(), self.safety(), 0))?;
         Some(DiskStorage::find(Path::new(DATA), self.owner.0, self.owner.1, &config).0)
     }
 
@@ -506,30 +599,51 @@ impl Drive {
     fn undo_fatal_damage(&mut self) {
         let load = |disk: SimulatedDisk| {
             let config = StoreConfig::new(disk.files(), self.safety(), 0);
-            DiskStorage::open(Path::new(DATA), self.owner.0, self.owner.1, &config).ok()??.load().ok()
+            DiskStorage::open(Path::new(DATA), self.owner.0, self.owner.1, &config)
+                .ok()??
+                .load()
+                .ok()
         };
-        let number = |disk| load(disk).filter(|stored| !stored.peers.is_empty()).map(|stored| stored.number);
-        if self.was_damaged && number(self.disk.copy(0)).is_none_or(|found| Some(found) != number(self.copy_of_disk(0)))
+        let number = |disk| {
+            load(disk)
+                .filter(|stored| !stored.peers.is_empty())
+                .map(|stored| stored.number)
+        };
+        if self.was_damaged
+            && number(self.disk.copy(0))
+                .is_none_or(|found| Some(found) != number(self.copy_of_disk(0)))
         {
             self.undo_damage();
         }
     }
 
     fn safety(&self) -> Safety {
-        if self.config.syncs { Safety::Synced } else { Safety::Written }
+        if self.config.syncs {
+            Safety::Synced
+        } else {
+            Safety::Written
+        }
     }
 
     // Starts.
 
     /// Creates the files of a member of the new group `first` from a backup. If the command
     /// `may_crash`, it dies after a random number of changes. The power may fail afterwards.
-    pub(super) fn restore(&mut self, backup: Opened, first: &Membership, may_crash: bool) -> Restoration {
-        let (path, (group, node), SnapshotInfo { index, term, .. }) = (Path::new(DATA), self.owner, backup.info);
+    pub(super) fn restore(
+        &mut self,
+        backup: Opened,
+        first: &Membership,
+        may_crash: bool,
+    ) -> Restoration {
+        let path = Path::new(DATA);
+        let (group, node) = self.owner;
+        let SnapshotInfo { index, term, .. } = backup.info;
         let config = StoreConfig::new(self.disk.files(), self.safety(), self.rng.random());
         if may_crash {
             self.crash_within(RESTORE_CHANGES_MAX);
         }
-        let tables = |directory: &Path| table_files(&self.disk.files(), directory, &ReadFault::default());
+        let tables =
+            |directory: &Path| table_files(&self.disk.files(), directory, &ReadFault::default());
         let config = config.with_segment_bytes(self.config.segment_bytes);
         let result = restore(path, self.owner, first, backup, (&config, &tables));
         let has_crashed = self.disk.has_crashed();
@@ -539,13 +653,23 @@ impl Drive {
         } else {
             self.end_process()
         }
-        match (result, DiskStorage::inspect(&self.disk.files(), path, group, node)) {
+        match (
+            result,
+            DiskStorage::inspect(&self.disk.files(), path, group, node),
+        ) {
             (Err(RestoreError::HasData), _) => Restoration::Refused,
             (Err(error), _) if !has_crashed => Restoration::Broken(format!("it fails: {error:?}")),
             (_, Ok(Some((identity, Stored { hard_state, .. }, _)))) => {
-                let (hard_state, compacted) = (Some(hard_state), Some((index, term)));
+                let hard_state = Some(hard_state);
+                let compacted = Some((index, term));
                 self.acknowledged = Acknowledged::default();
-                let batch = Persist { number: 1, hard_state, compacted, first: index + 1, ..Persist::default() };
+                let batch = Persist {
+                    number: 1,
+                    hard_state,
+                    compacted,
+                    first: index + 1,
+                    ..Persist::default()
+                };
                 self.acknowledged.written(vec![batch]);
                 self.acknowledged.synced();
                 Restoration::Complete(identity)
@@ -575,7 +699,8 @@ impl Drive {
         self.undo_fatal_damage();
         if self.is_squeezed() {
             let space = self.resize(None, self.used());
-            self.small.give_back((space.floor() / 2).saturating_sub(space.available));
+            self.small
+                .give_back((space.floor() / 2).saturating_sub(space.available));
             self.resize(None, self.used());
         }
         self.small.measure_now();
@@ -630,9 +755,12 @@ impl Drive {
 
     /// Opens the files in the order of a real node.
     fn open(&mut self, identity: &Identity) -> Result<Mounted, StorageError> {
-        let (files, path, (group, node)) = (self.disk.files(), Path::new(DATA), self.owner);
+        let files = self.disk.files();
+        let path = Path::new(DATA);
+        let (group, node) = self.owner;
         let safety = self.safety();
-        let config = StoreConfig::new(files, safety, self.rng.random()).with_segment_bytes(self.config.segment_bytes);
+        let config = StoreConfig::new(files, safety, self.rng.random())
+            .with_segment_bytes(self.config.segment_bytes);
         let mut store = match DiskStorage::open(path, group, node, &config)? {
             Some(store) => store,
             None => DiskStorage::create(path, identity.clone(), &config)?,
@@ -640,7 +768,12 @@ impl Drive {
         let stored = store.load()?;
         let snapshot_store = FileSnapshotStore::open(store.files(), &path.join(SNAPSHOTS), safety)?;
         let tables = table_files(store.files(), &path.join(SNAPSHOTS), &self.read_fault);
-        Ok(Mounted { stored, tables: Store::open(tables, store.identity().boot_id)?, store, snapshot_store })
+        Ok(Mounted {
+            stored,
+            tables: Store::open(tables, store.identity().boot_id)?,
+            store,
+            snapshot_store,
+        })
     }
 
     // Audits. They need a process whose batches are all reported as safe.
@@ -658,7 +791,11 @@ impl Drive {
     ///
     /// # Errors
     /// A description of what would be lost.
-    pub(super) fn audit(&mut self, snapshots: &[SnapshotInfo], checkpoint: Option<SnapshotInfo>) -> Result<(), String> {
+    pub(super) fn audit(
+        &mut self,
+        snapshots: &[SnapshotInfo],
+        checkpoint: Option<SnapshotInfo>,
+    ) -> Result<(), String> {
         let copy = self.audited_copy();
         self.cut_power_of(&copy);
         let choice: u64 = self.audits.random();
@@ -667,16 +804,34 @@ impl Drive {
             self.exempt_damage(&mut stored, self.stored());
             self.acknowledged.check(&stored, &mut journal)?;
             let (base, _) = stored.log.base();
-            if base > 0 && !self.was_damaged && snapshots.iter().chain(&checkpoint).all(|info| info.index < base) {
-                return Err(format!("neither the journal, nor a snapshot, nor a checkpoint has entry {base}"));
+            if base > 0
+                && !self.was_damaged
+                && snapshots
+                    .iter()
+                    .chain(&checkpoint)
+                    .all(|info| info.index < base)
+            {
+                return Err(format!(
+                    "neither the journal, nor a snapshot, nor a checkpoint has entry {base}"
+                ));
             }
-            checkpoint.iter().try_for_each(|info| self.find_checkpoint(&copy, info))?;
-            let mut whole = snapshots.iter().filter(|info| !self.torn.contains(&file_name(info)));
+            checkpoint
+                .iter()
+                .try_for_each(|info| self.find_checkpoint(&copy, info))?;
+            let mut whole = snapshots
+                .iter()
+                .filter(|info| !self.torn.contains(&file_name(info)));
             whole.try_for_each(|info| scrub(&copy, info))
         };
         check().map_err(|what| format!("if it crashes now, {what}"))?;
-        let Some(info) = snapshots.last() else { return Ok(()) };
-        let Ok(len) = copy.files().open(&snapshot_path(info), Access::Read).and_then(|file| file.size()) else {
+        let Some(info) = snapshots.last() else {
+            return Ok(());
+        };
+        let Ok(len) = copy
+            .files()
+            .open(&snapshot_path(info), Access::Read)
+            .and_then(|file| file.size())
+        else {
             return Ok(());
         };
         let at = if self.audits.random_ratio(1, 4) {
@@ -685,18 +840,32 @@ impl Drive {
             choice % info.len
         };
         if copy.flip(&snapshot_path(info), at, 1 << (choice >> 61)) && scrub(&copy, info).is_ok() {
-            return Err(format!("a scrub misses a flipped bit at byte {at} of the snapshot of entry {}", info.index));
+            return Err(format!(
+                "a scrub misses a flipped bit at byte {at} of the snapshot of entry {}",
+                info.index
+            ));
         }
         Ok(())
     }
 
     /// Does `work`, which writes a group of batches. Also checks what a crash at one of its changes
     /// would leave, and returns a description of what would be lost.
-    pub(super) fn audit_during<T>(&mut self, work: impl FnOnce(&mut Acknowledged) -> T) -> (T, Result<(), String>) {
+    pub(super) fn audit_during<T>(
+        &mut self,
+        work: impl FnOnce(&mut Acknowledged) -> T,
+    ) -> (T, Result<(), String>) {
         // Most groups are one write and one sync.
-        let changes = if self.audits.random() { 1 } else { self.audits.random_range(0..GROUP_CHANGES_MAX) };
-        let (result, copy) = self.disk.copy_during(changes, self.audits.random(), || work(&mut self.acknowledged));
-        let Some(copy) = copy else { return (result, Ok(())) };
+        let changes = if self.audits.random() {
+            1
+        } else {
+            self.audits.random_range(0..GROUP_CHANGES_MAX)
+        };
+        let (result, copy) = self.disk.copy_during(changes, self.audits.random(), || {
+            work(&mut self.acknowledged)
+        });
+        let Some(copy) = copy else {
+            return (result, Ok(()));
+        };
         self.postpone_audit();
         copy.undo_flips(None);
         self.cut_power_of(&copy);
@@ -707,7 +876,12 @@ impl Drive {
             self.exempt_damage(&mut stored, expected.stored());
             expected.loaded(&stored, &mut journal, false)
         });
-        (result, checked.map_err(|what| format!("if it crashes after {changes} changes of this sync, {what}")))
+        (
+            result,
+            checked.map_err(|what| {
+                format!("if it crashes after {changes} changes of this sync, {what}")
+            }),
+        )
     }
 
     /// Checks that a flipped bit near a record, or an unreadable page near the last one, would
@@ -718,13 +892,31 @@ impl Drive {
     /// # Errors
     /// A description of what would be lost or changed.
     pub(super) fn audit_damage(&mut self, journal: &DiskJournal) -> Result<(), String> {
-        let Stored { number, hard_state, log, .. } = self.stored().clone();
-        let (base, last) = (log.base().0, log.last());
-        let index: LogIndex = if self.audits.random() { last } else { self.audits.random_range(base..=last) };
-        let Some((path, offsets)) = journal.locate(index) else { return Ok(()) };
+        let Stored {
+            number,
+            hard_state,
+            log,
+            ..
+        } = self.stored().clone();
+        let base = log.base().0;
+        let last = log.last();
+        let index: LogIndex = if self.audits.random() {
+            last
+        } else {
+            self.audits.random_range(base..=last)
+        };
+        let Some((path, offsets)) = journal.locate(index) else {
+            return Ok(());
+        };
         // Batches without entries lie behind it.
-        let end = offsets.end + if self.audits.random() { offsets.end - offsets.start } else { 0 };
-        let (copy, is_marked) = (self.audited_copy(), !self.config.syncs || self.audits.random());
+        let end = offsets.end
+            + if self.audits.random() {
+                offsets.end - offsets.start
+            } else {
+                0
+            };
+        let copy = self.audited_copy();
+        let is_marked = !self.config.syncs || self.audits.random();
         if !is_marked {
             copy.lose_power(Loss::Everything);
         }
@@ -741,14 +933,23 @@ impl Drive {
                 Err(format!("it drops the safe batch {}", stored.number + 1))
             }
             Ok((stored, _)) if stored.number < number => Ok(()),
-            Ok((stored, _)) if (stored.hard_state, &stored.log) != (hard_state, &log) => Err(format!(
-                "it loads {:?} and {:?} in place of {hard_state:?} and {log:?}",
-                stored.hard_state, stored.log
-            )),
-            Ok((_, mut journal)) => match journal.read(index, 0).ok().and_then(|mut records| records.pop()) {
+            Ok((stored, _)) if (stored.hard_state, &stored.log) != (hard_state, &log) => {
+                Err(format!(
+                    "it loads {:?} and {:?} in place of {hard_state:?} and {log:?}",
+                    stored.hard_state, stored.log
+                ))
+            }
+            Ok((_, mut journal)) => match journal
+                .read(index, 0)
+                .ok()
+                .and_then(|mut records| records.pop())
+            {
                 // The node recognises a replaced record by its term.
                 Some(record) if Some(record.term) != log.term_at(index) => Ok(()),
-                _ => self.acknowledged.check_read(&mut journal, index, 0).map(drop),
+                _ => self
+                    .acknowledged
+                    .check_read(&mut journal, index, 0)
+                    .map(drop),
             },
             Err(_) => Ok(()),
         };
@@ -762,15 +963,23 @@ impl Drive {
     /// # Errors
     /// A description of what would be lost or changed.
     pub(super) fn audit_vote(&mut self, journal: &DiskJournal) -> Result<(), String> {
-        let (copy, places) = (self.copy_of_disk(0), journal.locate_vote(self.stored().hard_state));
+        let copy = self.copy_of_disk(0);
+        let places = journal.locate_vote(self.stored().hard_state);
         let is_marked = flip_vote(&copy, &places, &mut self.losses);
-        let Stored { number, hard_state, log, .. } = self.stored();
+        let Stored {
+            number,
+            hard_state,
+            log,
+            ..
+        } = self.stored();
         match self.inspect(&copy) {
             Ok((found, _)) if found.number < *number && !is_marked => Ok(()),
-            Ok((found, _)) if (&found.number, &found.hard_state, &found.log) != (number, hard_state, log) => {
+            Ok((found, _))
+                if (&found.number, &found.hard_state, &found.log) != (number, hard_state, log) =>
+            {
                 Err(format!(
-                    "if bits flip in the batches with its vote, it loads batch {} with {:?} and {:?} in place of batch {number} \
-                 with {hard_state:?} and {log:?}",
+                    "if bits flip in the batches with its vote, it loads batch {} with {:?} and \
+                     {:?} in place of batch {number} with {hard_state:?} and {log:?}",
                     found.number, found.hard_state, found.log
                 ))
             }
@@ -787,20 +996,33 @@ impl Drive {
         if self.was_damaged || self.stored().hard_state.term == 0 {
             return Ok(());
         }
-        let (copy, mut expected) = (self.audited_copy(), self.acknowledged.clone());
+        let copy = self.audited_copy();
+        let mut expected = self.acknowledged.clone();
         let fails_sync = self.config.syncs && self.audits.random();
         for is_first in [true, false] {
             let config = StoreConfig::new(copy.files(), self.safety(), self.audits.random());
             let config = config.with_segment_bytes(self.config.segment_bytes);
             let opened = DiskStorage::open(Path::new(DATA), self.owner.0, self.owner.1, &config);
-            let mut store = opened.map_err(|error| error.detail())?.ok_or("the store is missing")?;
+            let mut store = opened
+                .map_err(|error| error.detail())?
+                .ok_or("the store is missing")?;
             let stored = store.load().map_err(|error| error.detail())?;
             expected.loaded(&stored, &mut store.journal(), false)?;
-            let count = if is_first { 4 } else { self.audits.random_range(0..2) };
-            let batches: Vec<_> = (1..=count).map(|ahead| batch_after(&stored, ahead, &mut self.audits)).collect();
+            let count = if is_first {
+                4
+            } else {
+                self.audits.random_range(0..2)
+            };
+            let batches: Vec<_> = (1..=count)
+                .map(|ahead| batch_after(&stored, ahead, &mut self.audits))
+                .collect();
             if is_first {
                 let crash = (Trap::Crash, self.audits.random_range(0..3));
-                copy.set_trap(Some(if fails_sync { (Trap::FailedSync, 0) } else { crash }));
+                copy.set_trap(Some(if fails_sync {
+                    (Trap::FailedSync, 0)
+                } else {
+                    crash
+                }));
             }
             let is_safe = commit(&mut store, &batches).is_ok();
             expected.written(batches);
@@ -833,33 +1055,57 @@ impl Drive {
 
     /// Postpones the next audit by a random number of syncs that grows with the size of the files.
     fn postpone_audit(&mut self) {
-        self.audit_in += self.audits.random_range(0..=2 * self.disk.used_bytes() / AUDITED_PER_SYNC);
+        self.audit_in += self
+            .audits
+            .random_range(0..=2 * self.disk.used_bytes() / AUDITED_PER_SYNC);
     }
 
     fn cut_power_of(&mut self, copy: &SimulatedDisk) {
         if self.config.syncs {
-            copy.lose_power(if self.audits.random_ratio(1, 3) { Loss::Everything } else { Loss::Random });
+            copy.lose_power(if self.audits.random_ratio(1, 3) {
+                Loss::Everything
+            } else {
+                Loss::Random
+            });
         }
     }
 
     /// Checks that a start on this copy of the disk would continue from a checkpoint.
     fn find_checkpoint(&self, copy: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
-        let (files, directory) = (copy.files(), Path::new(DATA).join(SNAPSHOTS));
-        let found = DiskStorage::inspect(&files, Path::new(DATA), self.owner.0, self.owner.1).ok().flatten();
-        let open = |owner| Store::open(table_files(&files, &directory, &ReadFault::default()), owner).ok();
+        let files = copy.files();
+        let directory = Path::new(DATA).join(SNAPSHOTS);
+        let found = DiskStorage::inspect(&files, Path::new(DATA), self.owner.0, self.owner.1)
+            .ok()
+            .flatten();
+        let open = |owner| {
+            Store::open(
+                table_files(&files, &directory, &ReadFault::default()),
+                owner,
+            )
+            .ok()
+        };
         let found = found.and_then(|(identity, ..)| open(identity.boot_id)?.checkpoint());
-        let is_set_aside = self.disk.files().kind(&directory.join(tables::DAMAGED)).is_some();
+        let is_set_aside = self
+            .disk
+            .files()
+            .kind(&directory.join(tables::DAMAGED))
+            .is_some();
         // The copy has no flipped bits, so it may show a newer checkpoint that the node could not
         // read.
         let is_newer = |found: &SnapshotInfo| self.was_damaged && found.index > info.index;
         let is_same = |found: &SnapshotInfo| (found.index, found.term) == (info.index, info.term);
-        let is_there = found.is_some_and(|(found, _)| is_same(&found) || is_newer(&found)) || is_set_aside;
-        is_there.then_some(()).ok_or(format!("the checkpoint of entry {} is missing", info.index))
+        let is_there =
+            found.is_some_and(|(found, _)| is_same(&found) || is_newer(&found)) || is_set_aside;
+        is_there
+            .then_some(())
+            .ok_or(format!("the checkpoint of entry {} is missing", info.index))
     }
 
     fn inspect(&self, copy: &SimulatedDisk) -> Result<(Stored, DiskJournal), StorageError> {
-        let found = DiskStorage::inspect(&copy.files(), Path::new(DATA), self.owner.0, self.owner.1)?;
-        let (_, stored, journal) = found.ok_or_else(|| StorageError::Damaged("the store is missing".to_owned()))?;
+        let found =
+            DiskStorage::inspect(&copy.files(), Path::new(DATA), self.owner.0, self.owner.1)?;
+        let (_, stored, journal) =
+            found.ok_or_else(|| StorageError::Damaged("the store is missing".to_owned()))?;
         Ok((stored, journal))
     }
 }
@@ -869,19 +1115,41 @@ impl Drive {
 fn batch_after(stored: &Stored, ahead: u64, rng: &mut SmallRng) -> Persist {
     let body = Bytes::from(vec![0xff; rng.random_range(0..4096)]);
     let entry = Entry::tick(NodeId(1), body.len(), Instant::ZERO);
-    let records = vec![(&LogRecord { term: stored.hard_state.term, entry, body, at: Instant::ZERO }).into()];
-    Persist { number: stored.number + ahead, first: stored.log.last() + ahead, records, ..Persist::default() }
+    let records = vec![
+        (&LogRecord {
+            term: stored.hard_state.term,
+            entry,
+            body,
+            at: Instant::ZERO,
+        })
+            .into(),
+    ];
+    Persist {
+        number: stored.number + ahead,
+        first: stored.log.last() + ahead,
+        records,
+        ..Persist::default()
+    }
 }
 
 /// Flips a bit in the first of the `places` from [`DiskJournal::locate_vote`]. A later summary in
 /// the journal makes up for that batch, so usually the other places get a flipped bit too. Returns
 /// whether the safety marker, the last of the places, is intact.
-fn flip_vote(disk: &SimulatedDisk, places: &[(PathBuf, std::ops::Range<u64>)], rng: &mut SmallRng) -> bool {
-    let (share, mut is_spared) = ([0.0, 0.5, 1.0, 1.0][rng.random_range(0..4)], true);
+fn flip_vote(
+    disk: &SimulatedDisk,
+    places: &[(PathBuf, std::ops::Range<u64>)],
+    rng: &mut SmallRng,
+) -> bool {
+    let share = [0.0, 0.5, 1.0, 1.0][rng.random_range(0..4)];
+    let mut is_spared = true;
     for (at, (path, offsets)) in places.iter().enumerate() {
         is_spared = at > 0 && !rng.random_bool(share);
         if !is_spared {
-            disk.flip(path, rng.random_range(offsets.clone()), 1 << rng.random_range(0..8));
+            disk.flip(
+                path,
+                rng.random_range(offsets.clone()),
+                1 << rng.random_range(0..8),
+            );
         }
     }
     is_spared
@@ -889,12 +1157,14 @@ fn flip_vote(disk: &SimulatedDisk, places: &[(PathBuf, std::ops::Range<u64>)], r
 
 /// Reads the whole file of a snapshot, and describes what is wrong with it.
 fn scrub(disk: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
-    let mut snapshot_store =
-        FileSnapshotStore::inspect(&disk.files(), &snapshot_path(info)).map_err(|error| error.detail())?;
+    let mut snapshot_store = FileSnapshotStore::inspect(&disk.files(), &snapshot_path(info))
+        .map_err(|error| error.detail())?;
     if snapshot_store.list().is_empty() {
         return Err(format!("the snapshot of entry {} is missing", info.index));
     }
-    snapshot_store.scrub(info.id, 0, u64::MAX).map_err(|error| error.detail())
+    snapshot_store
+        .scrub(info.id, 0, u64::MAX)
+        .map_err(|error| error.detail())
 }
 
 /// Path of the file of a snapshot on a drive.
@@ -908,12 +1178,20 @@ mod tests {
 
     #[test]
     fn a_file_that_returns_takes_its_room_from_the_other_program() {
-        let (path, mut returned) = (Path::new("/file"), 0);
+        let path = Path::new("/file");
+        let mut returned = 0;
         for seed in 0..16 {
-            let config = StorageConfig { is_small: true, ..StorageConfig::default() };
+            let config = StorageConfig {
+                is_small: true,
+                ..StorageConfig::default()
+            };
             let mut drive = Drive::new(config, (GroupId(1), NodeId(1)), seed);
             let files = drive.disk.files();
-            files.open(path, Access::Replace).unwrap().write_all_at(&vec![1; 1 << 20], 0).unwrap();
+            files
+                .open(path, Access::Replace)
+                .unwrap()
+                .write_all_at(&vec![1; 1 << 20], 0)
+                .unwrap();
             drive.disk.write_back();
             let copy = drive.copy();
             files.remove(path).unwrap();
@@ -932,13 +1210,25 @@ mod tests {
 
     #[test]
     fn the_file_system_reports_its_room_before_the_next_measurement() {
-        let config = StorageConfig { is_small: true, ..StorageConfig::default() };
+        let config = StorageConfig {
+            is_small: true,
+            ..StorageConfig::default()
+        };
         let mut drive = Drive::new(config, (GroupId(1), NodeId(1)), 0);
         let reported = |drive: &Drive| drive.disk.files().space(Path::new(DATA));
-        let room = drive.measure(Instant::ZERO, None, &mut 1000).unwrap().unwrap();
+        let room = drive
+            .measure(Instant::ZERO, None, &mut 1000)
+            .unwrap()
+            .unwrap();
         drive.put_back(drive.copy());
         assert_eq!(reported(&drive), Some(room));
         drive.squeeze(Squeeze::Leaves(16), Instant::FAR_FUTURE);
-        assert_eq!(reported(&drive), Some(DiskSpace { available: room.floor(), ..room }));
+        assert_eq!(
+            reported(&drive),
+            Some(DiskSpace {
+                available: room.floor(),
+                ..room
+            })
+        );
     }
 }

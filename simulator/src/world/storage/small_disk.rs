@@ -8,7 +8,10 @@ use hovercraft_core::storage::DiskSpace;
 use r2p2::Instant;
 
 /// The disk that the file system reports. It is scaled down from the real minimum, like the runs.
-pub(crate) const SMALL_DISK: DiskSpace = DiskSpace { available: 0, size: 4 << 20 };
+pub(crate) const SMALL_DISK: DiskSpace = DiskSpace {
+    available: 0,
+    size: 4 << 20,
+};
 /// Time between two measurements of a node's free disk space.
 const MEASURED_EVERY: Duration = Duration::from_millis(4);
 
@@ -48,7 +51,12 @@ impl SmallDisk {
             Squeeze::Leaves(sixteenths) => SMALL_DISK.floor() * sixteenths / 16,
             Squeeze::Tight => SMALL_DISK.floor(),
         };
-        self.other = Some(OtherProcess { squeeze, until, left, usable: used + left });
+        self.other = Some(OtherProcess {
+            squeeze,
+            until,
+            left,
+            usable: used + left,
+        });
     }
 
     pub(super) fn is_squeezed(&self) -> bool {
@@ -90,7 +98,9 @@ impl SmallDisk {
         // The sizing formula of docs/guide/tables.md: three copies of the state, the WAL and the
         // reserve.
         let whole = 3 * self.state + SMALL_DISK.size / 2;
-        let Some(other) = &mut self.other else { return whole };
+        let Some(other) = &mut self.other else {
+            return whole;
+        };
         if other.squeeze == Squeeze::Tight {
             other.left += node.map_or(0, Node::missing_for_snapshot).saturating_sub(1);
             other.usable = used + other.left;

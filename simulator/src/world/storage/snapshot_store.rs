@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use hovercraft_core::applier::Frozen;
 use hovercraft_core::snapshot::{
-    self, MemorySnapshotStore, Opened, SnapshotInfo, SnapshotStoreEvent, SnapshotStoreWork, SnapshotWanted, keep,
+    self, MemorySnapshotStore, Opened, SnapshotInfo, SnapshotStoreEvent, SnapshotStoreWork,
+    SnapshotWanted, keep,
 };
 use hovercraft_core::storage::{Journal, StorageError};
 use hovercraft_core::table::Store;
@@ -105,21 +106,45 @@ impl SnapshotStore {
     /// [`SnapshotStore::end`].
     pub(crate) fn push(&mut self, job: Job) -> Option<Duration> {
         self.work.push_back(job);
-        if self.work.len() == 1 { self.begin() } else { None }
+        if self.work.len() == 1 {
+            self.begin()
+        } else {
+            None
+        }
     }
 
     /// Carries out the current job, if there is one, and returns the event for the node.
-    pub(crate) fn end(&mut self, journal: &mut dyn Journal) -> Result<Option<SnapshotStoreEvent>, StorageError> {
+    pub(crate) fn end(
+        &mut self,
+        journal: &mut dyn Journal,
+    ) -> Result<Option<SnapshotStoreEvent>, StorageError> {
         match self.work.pop_front() {
             Some(Job::Take(wanted, frozen)) => {
-                assert_eq!(frozen.applied(), wanted.index, "a snapshot is taken at its index");
+                assert_eq!(
+                    frozen.applied(),
+                    wanted.index,
+                    "a snapshot is taken at its index"
+                );
                 keep(&mut *self.kept, &wanted, frozen).map(Some)
             }
             Some(Job::Save(wanted, frozen)) => {
-                assert_eq!(frozen.applied(), wanted.index, "a checkpoint is taken at its index");
-                frozen.save(self.store.as_ref().expect("only a durable node has checkpoints"), &wanted).map(Some)
+                assert_eq!(
+                    frozen.applied(),
+                    wanted.index,
+                    "a checkpoint is taken at its index"
+                );
+                frozen
+                    .save(
+                        self.store
+                            .as_ref()
+                            .expect("only a durable node has checkpoints"),
+                        &wanted,
+                    )
+                    .map(Some)
             }
-            Some(Job::Work(work)) => carry_out(&mut *self.kept, (journal, self.store.as_deref()), work),
+            Some(Job::Work(work)) => {
+                carry_out(&mut *self.kept, (journal, self.store.as_deref()), work)
+            }
             None => Ok(None),
         }
     }
@@ -130,7 +155,9 @@ impl SnapshotStore {
         journal: &mut dyn Journal,
     ) -> Result<Option<SnapshotStoreEvent>, StorageError> {
         let event = match self.work.front() {
-            Some(Job::Take(..)) => Some(SnapshotStoreEvent::NotSaved(Some(StorageError::Full("simulated".into())))),
+            Some(Job::Take(..)) => Some(SnapshotStoreEvent::NotSaved(Some(StorageError::Full(
+                "simulated".into(),
+            )))),
             Some(Job::Work(SnapshotStoreWork::Receive(_) | SnapshotStoreWork::Seal)) => {
                 let receiving = self.kept.receiving();
                 self.kept.abandon()?;
@@ -145,11 +172,18 @@ impl SnapshotStore {
     /// Begins the next job, if there is one, and returns its duration.
     pub(super) fn begin(&mut self) -> Option<Duration> {
         let whole = self.config.draw_duration(&mut self.rng);
-        if self.work.len() > 1 && matches!(self.work[0], Job::Save(..)) && self.rng.random_ratio(7, 8) {
+        if self.work.len() > 1
+            && matches!(self.work[0], Job::Save(..))
+            && self.rng.random_ratio(7, 8)
+        {
             self.work.rotate_left(1);
             return self.begin();
         }
-        let delay = self.work.front()?.step().map_or(Duration::ZERO, |step| self.take_delay(step));
+        let delay = self
+            .work
+            .front()?
+            .step()
+            .map_or(Duration::ZERO, |step| self.take_delay(step));
         let usual = match self.work.front()? {
             Job::Work(SnapshotStoreWork::ScrubTables) => whole / 16,
             Job::Save(..) => (whole * 2).min(HANGS_FOR_MAX),
@@ -175,7 +209,10 @@ impl SnapshotStore {
 
     /// Returns the additional time for a step that begins now.
     pub(crate) fn take_delay(&mut self, step: Step) -> Duration {
-        self.delays.remove(&step).inspect(|_| self.delayed += 1).unwrap_or_default()
+        self.delays
+            .remove(&step)
+            .inspect(|_| self.delayed += 1)
+            .unwrap_or_default()
     }
 
     /// Removes the delays of all steps that have not begun.
@@ -189,7 +226,11 @@ impl SnapshotStore {
     }
 
     /// Drops all jobs, and continues with the snapshots in `kept` and the tables in `store`.
-    pub(super) fn restart(&mut self, kept: Box<dyn snapshot::SnapshotStore>, store: Option<Arc<Store>>) {
+    pub(super) fn restart(
+        &mut self,
+        kept: Box<dyn snapshot::SnapshotStore>,
+        store: Option<Arc<Store>>,
+    ) {
         self.work.clear();
         (self.kept, self.store) = (kept, store);
     }
@@ -206,13 +247,21 @@ impl SnapshotStore {
 
     /// Returns the snapshots that have a file of their own, ordered by index.
     pub(super) fn files(&self) -> Vec<SnapshotInfo> {
-        self.kept.list().into_iter().filter(|info| !self.is_in_store(info)).collect()
+        self.kept
+            .list()
+            .into_iter()
+            .filter(|info| !self.is_in_store(info))
+            .collect()
     }
 
     /// Returns the newest snapshot or checkpoint whose key-value pairs are in the node's table
     /// database, and not in a file of their own.
     pub(super) fn newest_in_store(&self) -> Option<SnapshotInfo> {
-        let views = self.kept.list().into_iter().filter(|info| self.is_in_store(info));
+        let views = self
+            .kept
+            .list()
+            .into_iter()
+            .filter(|info| self.is_in_store(info));
         views.chain(self.checkpoint()).max_by_key(|info| info.index)
     }
 
@@ -235,7 +284,9 @@ impl SnapshotStore {
     /// Returns the index of the received snapshot that the snapshot store is checking, if there is
     /// one.
     pub(super) fn sealed_index(&self) -> Option<LogIndex> {
-        self.is_sealing().then(|| self.kept.receiving())?.map(|info| info.index)
+        self.is_sealing()
+            .then(|| self.kept.receiving())?
+            .map(|info| info.index)
     }
 
     /// Whether the snapshot store is taking a snapshot or a checkpoint.
@@ -256,6 +307,11 @@ impl SnapshotStore {
     /// Returns the term of the last entry in the snapshot or checkpoint at this index, if the
     /// snapshot store has one.
     pub(crate) fn term_at(&self, index: LogIndex) -> Option<Term> {
-        self.kept.list().into_iter().chain(self.checkpoint()).find(|info| info.index == index).map(|info| info.term)
+        self.kept
+            .list()
+            .into_iter()
+            .chain(self.checkpoint())
+            .find(|info| info.index == index)
+            .map(|info| info.term)
     }
 }

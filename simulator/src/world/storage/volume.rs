@@ -112,7 +112,10 @@ impl Volume {
     /// Creates an empty volume for the host `id`, on which `starts` processes have run.
     pub(crate) fn new(world: &WorldConfig, id: u16, starts: u64, snapshot_store_seed: u64) -> Self {
         let mut rng = stream(world.seed, "disk", u64::from(id) << 32 | starts);
-        let drive = world.node.durable.then(|| Drive::new(world.storage, (world.node.group, NodeId(id)), rng.random()));
+        let drive = world
+            .node
+            .durable
+            .then(|| Drive::new(world.storage, (world.node.group, NodeId(id)), rng.random()));
         Self {
             node: NodeId(id),
             drive,
@@ -153,7 +156,10 @@ impl Volume {
     /// # Panics
     /// If there is no disk.
     pub fn copy(&self) -> DataCopy {
-        self.drive.as_ref().expect("only durable nodes have data").copy()
+        self.drive
+            .as_ref()
+            .expect("only durable nodes have data")
+            .copy()
     }
 
     /// Lets the system write all files to the disk, as it does after a while without syncs.
@@ -171,7 +177,9 @@ impl Volume {
     /// Returns a copy of the data of a running node in which flipped bits have destroyed the term
     /// and the vote.
     pub(crate) fn copy_with_lost_vote(&mut self) -> Option<DataCopy> {
-        self.drive.as_mut()?.copy_with_lost_vote(self.thread.as_mut()?.journal())
+        self.drive
+            .as_mut()?
+            .copy_with_lost_vote(self.thread.as_mut()?.journal())
     }
 
     /// Lets the process die soon after it stores its next term or vote. Bits then flip in the
@@ -196,28 +204,43 @@ impl Volume {
     ///
     /// If the node has a checkpoint instead, the next lookup in its file fails.
     pub fn damage_snapshot(&mut self, choice: u64) -> bool {
-        if let (Some(drive), Some(_), []) =
-            (&mut self.drive, self.snapshot_store.checkpoint(), &self.snapshot_store.files()[..])
-        {
+        if let (Some(drive), Some(_), []) = (
+            &mut self.drive,
+            self.snapshot_store.checkpoint(),
+            &self.snapshot_store.files()[..],
+        ) {
             drive.fail_next_lookup();
             return true;
         }
-        let (Some(drive), Some(info)) = (&mut self.drive, self.snapshot_store.files().pop()) else { return false };
+        let (Some(drive), Some(info)) = (&mut self.drive, self.snapshot_store.files().pop()) else {
+            return false;
+        };
         let path = snapshot_path(&info);
-        let len = drive.disk().files().open(&path, Access::Read).and_then(|file| file.size());
+        let len = drive
+            .disk()
+            .files()
+            .open(&path, Access::Read)
+            .and_then(|file| file.size());
         len.is_ok_and(|len| drive.flip(path, 0..len, choice))
     }
 
     /// Flips a bit in the batch of the journal that has the entry `index`.
     /// Returns whether a durable node runs and can read that entry.
     pub fn damage_record(&mut self, index: LogIndex) -> bool {
-        let (Some(drive), Some(thread)) = (&mut self.drive, &mut self.thread) else { return false };
-        thread.journal().locate(index).is_some_and(|(path, offsets)| drive.flip(path, offsets, self.rng.random()))
+        let (Some(drive), Some(thread)) = (&mut self.drive, &mut self.thread) else {
+            return false;
+        };
+        thread
+            .journal()
+            .locate(index)
+            .is_some_and(|(path, offsets)| drive.flip(path, offsets, self.rng.random()))
     }
 
     /// Lets a few bits flip before the next start, anywhere in the journal or the snapshots.
     pub(crate) fn rot_while_stopped(&mut self) {
-        self.drive.iter_mut().for_each(|drive| drive.set_next_start(NextStart::Damaged));
+        self.drive
+            .iter_mut()
+            .for_each(|drive| drive.set_next_start(NextStart::Damaged));
     }
 
     /// Flips a bit in the snapshot that the next process installs, after its start has checked the
@@ -232,8 +255,14 @@ impl Volume {
     }
 
     pub(crate) fn break_store(&mut self, damage: StoreDamage) {
-        assert!(self.thread.is_none(), "a store is broken only while its node does not run");
-        self.drive.as_mut().expect("only durable nodes have data").break_store(damage);
+        assert!(
+            self.thread.is_none(),
+            "a store is broken only while its node does not run"
+        );
+        self.drive
+            .as_mut()
+            .expect("only durable nodes have data")
+            .break_store(damage);
     }
 
     /// Returns the data that a start finds, if a fault has broken the store.
@@ -243,7 +272,9 @@ impl Volume {
 
     /// Undoes all injected damage, so that the next start finds the complete data.
     pub(crate) fn return_lost_data(&mut self) {
-        self.drive.iter_mut().for_each(|drive| drive.set_next_start(NextStart::Whole));
+        self.drive
+            .iter_mut()
+            .for_each(|drive| drive.set_next_start(NextStart::Whole));
         self.rot_after_start = None;
     }
 
@@ -254,8 +285,15 @@ impl Volume {
 
     /// Returns the term of the stored entry at `index`, if its record is certain to be intact.
     pub(crate) fn intact_term_at(&self, index: LogIndex) -> Option<Term> {
-        let drive = self.drive.as_ref().filter(|drive| !drive.is_damaged() && !drive.lost().contains(&index))?;
-        drive.stored().log.term_at(index).filter(|_| index > drive.stored().log.base().0)
+        let drive = self
+            .drive
+            .as_ref()
+            .filter(|drive| !drive.is_damaged() && !drive.lost().contains(&index))?;
+        drive
+            .stored()
+            .log
+            .term_at(index)
+            .filter(|_| index > drive.stored().log.base().0)
     }
 
     /// Returns whether the disk still has data that was damaged while the current process ran.
@@ -266,7 +304,9 @@ impl Volume {
     /// Sets a crash or disk fault that will hit the current process, if it is that of a durable
     /// node.
     pub fn set_trap(&mut self, trap: DiskTrap) {
-        let Some(drive) = self.drive.as_ref().filter(|_| self.thread.is_some()) else { return };
+        let Some(drive) = self.drive.as_ref().filter(|_| self.thread.is_some()) else {
+            return;
+        };
         self.trap = Some(trap);
         drive.disk().set_trap(match trap {
             DiskTrap::Crash(changes) => Some((Trap::Crash, changes)),
@@ -307,7 +347,9 @@ impl Volume {
     /// Lets another program take space on a [small](crate::world::StorageConfig::is_small) disk
     /// until the time `until`.
     pub fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
-        self.drive.iter_mut().for_each(|drive| drive.squeeze(squeeze, until));
+        self.drive
+            .iter_mut()
+            .for_each(|drive| drive.squeeze(squeeze, until));
     }
 
     /// Whether another process takes space on the disk.
@@ -321,12 +363,25 @@ impl Volume {
     }
 
     /// Measures a small disk if that is due; see [`Drive::measure`].
-    pub(crate) fn measure(&mut self, now: Instant, node: Option<&Node>, state: &mut u64) -> Option<DiskSpace> {
-        self.drive.as_mut()?.measure(now, node, state).unwrap_or_else(|what| {
-            let rule = "a node stays above the floor of an unshared disk of the documented size (docs/internals/protocol/snapshots.md#disk-space)";
-            self.found = self.found.clone().and(Err(Violation::RuleBroken { rule, node: self.node, what }));
-            None
-        })
+    pub(crate) fn measure(
+        &mut self,
+        now: Instant,
+        node: Option<&Node>,
+        state: &mut u64,
+    ) -> Option<DiskSpace> {
+        self.drive
+            .as_mut()?
+            .measure(now, node, state)
+            .unwrap_or_else(|what| {
+                let rule = "a node stays above the floor of an unshared disk of the documented \
+                            size (docs/internals/protocol/snapshots.md#disk-space)";
+                self.found = self.found.clone().and(Err(Violation::RuleBroken {
+                    rule,
+                    node: self.node,
+                    what,
+                }));
+                None
+            })
     }
 
     /// Sets the additional time that the snapshot store needs to check a received snapshot.
@@ -342,14 +397,18 @@ impl Volume {
 
     /// Sets or repairs a fault of the disk. Returns whether that changes anything.
     pub(crate) fn set_fault(&mut self, fault: Option<DiskFault>) -> bool {
-        self.drive.as_mut().is_some_and(|drive| drive.set_fault(fault) != fault)
+        self.drive
+            .as_mut()
+            .is_some_and(|drive| drive.set_fault(fault) != fault)
     }
 
     /// Cancels all injected crashes and disk faults (traps) that have not occurred yet.
     pub(crate) fn spare(&mut self) {
         (self.trap, self.crashes_at_install, self.rots_at_vote) = (None, false, false);
         self.rots_at_seal = false;
-        self.drive.iter().for_each(|drive| drive.disk().set_trap(None));
+        self.drive
+            .iter()
+            .for_each(|drive| drive.disk().set_trap(None));
     }
 
     /// Replaces the volume by an empty one, after `starts` processes have run on the host.
@@ -366,17 +425,33 @@ impl Volume {
 
     /// Replaces the data by a copy.
     pub(crate) fn put_back(&mut self, copy: DataCopy) {
-        self.drive.as_mut().expect("only durable nodes have data").put_back(copy);
+        self.drive
+            .as_mut()
+            .expect("only durable nodes have data")
+            .put_back(copy);
     }
 
     /// Runs `cluster restore` on the disk; see [`Drive::restore`].
-    pub(crate) fn restore(&mut self, backup: Opened, first: &Membership, may_crash: bool) -> Restoration {
-        self.drive.as_mut().expect("only durable nodes have data").restore(backup, first, may_crash)
+    pub(crate) fn restore(
+        &mut self,
+        backup: Opened,
+        first: &Membership,
+        may_crash: bool,
+    ) -> Restoration {
+        self.drive
+            .as_mut()
+            .expect("only durable nodes have data")
+            .restore(backup, first, may_crash)
     }
 
     pub(crate) fn add_counters(&self, totals: &mut CounterTotals) {
-        let Counters { crashes_between_file_changes, starts_crashed, starts_behind_snapshot, audits, .. } =
-            self.counters;
+        let Counters {
+            crashes_between_file_changes,
+            starts_crashed,
+            starts_behind_snapshot,
+            audits,
+            ..
+        } = self.counters;
         for (name, count) in [
             ("crashes_between_file_changes", crashes_between_file_changes),
             ("starts_crashed", starts_crashed),
@@ -384,7 +459,10 @@ impl Volume {
             ("disk_audits", audits),
             ("votes_audited", self.counters.votes_audited),
             ("votes_damaged", self.counters.votes_damaged),
-            ("slow_steps", self.counters.slow_steps + self.snapshot_store.delayed()),
+            (
+                "slow_steps",
+                self.counters.slow_steps + self.snapshot_store.delayed(),
+            ),
         ] {
             *totals.entry(name).or_default() += count;
         }
@@ -403,23 +481,46 @@ impl Volume {
         }
         let drive = self.drive.as_mut()?;
         let cannot_start = |error: StorageError| -> ! {
-            panic!("{:?} cannot start from its files: {}", identity.member, error.detail())
+            panic!(
+                "{:?} cannot start from its files: {}",
+                identity.member,
+                error.detail()
+            )
         };
-        let (Mounted { mut store, mut snapshot_store, tables, mut stored }, crashes) =
-            drive.mount(identity).unwrap_or_else(|error| cannot_start(error));
+        let (
+            Mounted {
+                mut store,
+                mut snapshot_store,
+                tables,
+                mut stored,
+            },
+            crashes,
+        ) = drive
+            .mount(identity)
+            .unwrap_or_else(|error| cannot_start(error));
         let is_damaged = drive.was_damaged();
-        let checked = drive.acknowledged().loaded(&stored, &mut store.journal(), is_damaged);
-        load_newest(&mut snapshot_store, &tables, &mut stored).unwrap_or_else(|error| cannot_start(error));
+        let checked = drive
+            .acknowledged()
+            .loaded(&stored, &mut store.journal(), is_damaged);
+        load_newest(&mut snapshot_store, &tables, &mut stored)
+            .unwrap_or_else(|error| cannot_start(error));
         drive
             .free_at_start(&mut store, &mut snapshot_store, &tables, &mut stored)
             .unwrap_or_else(|error| cannot_start(error));
         let thread = DiskThread::new(store);
         if let Some((newest, _)) = &stored.snapshot {
-            self.counters.starts_behind_snapshot += u64::from(stored.log.term_at(newest.index) != Some(newest.term));
+            self.counters.starts_behind_snapshot +=
+                u64::from(stored.log.term_at(newest.index) != Some(newest.term));
         }
-        self.snapshot_store.restart(Box::new(DurableSnapshotStore::new(snapshot_store, &tables)), Some(tables));
-        (self.thread, self.was_trapped, self.loaded) =
-            (Some(thread), false, Some((stored.log.clone(), stored.hard_state.term)));
+        self.snapshot_store.restart(
+            Box::new(DurableSnapshotStore::new(snapshot_store, &tables)),
+            Some(tables),
+        );
+        (self.thread, self.was_trapped, self.loaded) = (
+            Some(thread),
+            false,
+            Some((stored.log.clone(), stored.hard_state.term)),
+        );
         self.started_from = stored.snapshot_index();
         self.counters.starts_crashed += crashes;
         self.judge(checked);
@@ -432,7 +533,11 @@ impl Volume {
 
     /// Whether an injected crash (a trap) has killed the current process.
     pub(crate) fn has_crashed(&self) -> bool {
-        self.trap.is_some() && self.drive.as_ref().is_some_and(|drive| drive.disk().has_crashed())
+        self.trap.is_some()
+            && self
+                .drive
+                .as_ref()
+                .is_some_and(|drive| drive.disk().has_crashed())
     }
 
     /// Handles the end of the process, and perhaps that of its machine. The sync and the snapshot
@@ -461,7 +566,8 @@ impl Volume {
             drop(killed);
             (self.trap, self.was_trapped) = (None, was_trapped);
         }
-        self.snapshot_store.restart(Box::new(MemorySnapshotStore::new()), None);
+        self.snapshot_store
+            .restart(Box::new(MemorySnapshotStore::new()), None);
     }
 
     // The work of a process.
@@ -471,7 +577,10 @@ impl Volume {
     }
 
     /// Calls `read` with the journal, which is empty if there is no disk.
-    pub(crate) fn with_journal<R>(&mut self, read: impl FnOnce(&mut SnapshotStore, &mut dyn Journal) -> R) -> R {
+    pub(crate) fn with_journal<R>(
+        &mut self,
+        read: impl FnOnce(&mut SnapshotStore, &mut dyn Journal) -> R,
+    ) -> R {
         match &mut self.thread {
             Some(thread) => read(&mut self.snapshot_store, thread.journal()),
             None => read(&mut self.snapshot_store, &mut MemoryJournal::default()),
@@ -481,19 +590,30 @@ impl Volume {
     /// Queues a batch of writes for the disk. If a sync begins, returns its duration; the caller
     /// then calls [`Volume::end_sync`].
     pub(crate) fn submit(&mut self, batch: Persist) -> Option<Duration> {
-        self.thread.as_mut().expect("durable nodes have disks").push(batch);
+        self.thread
+            .as_mut()
+            .expect("durable nodes have disks")
+            .push(batch);
         self.begin_sync()
     }
 
     fn begin_sync(&mut self) -> Option<Duration> {
-        self.thread.as_mut()?.begin_sync().then(|| self.speed.draw_duration(&mut self.rng))
+        self.thread
+            .as_mut()?
+            .begin_sync()
+            .then(|| self.speed.draw_duration(&mut self.rng))
     }
 
     /// Ends the current sync. Returns the number of the last durable batch of writes, and the
     /// duration of the next sync if one begins.
     pub(crate) fn end_sync(&mut self) -> Result<(u64, Option<Duration>), StorageError> {
-        let (drive, thread) = self.drive.as_mut().zip(self.thread.as_mut()).expect("a sync is in progress");
-        let (is_due, is_audited_during) = (drive.is_audit_due(), self.rng.random());
+        let (drive, thread) = self
+            .drive
+            .as_mut()
+            .zip(self.thread.as_mut())
+            .expect("a sync is in progress");
+        let is_due = drive.is_audit_due();
+        let is_audited_during = self.rng.random();
         let (written, checked) = match is_due && is_audited_during && self.is_audited {
             true => drive.audit_during(|acknowledged| thread.end_sync(acknowledged)),
             false => (thread.end_sync(drive.acknowledged()), Ok(())),
@@ -501,14 +621,21 @@ impl Volume {
         written?;
         let before = drive.stored().hard_state;
         drive.acknowledged().synced();
-        if drive.stored().hard_state != before && (self.rots_at_vote || self.votes.random_ratio(1, 3)) {
-            self.vote_due_in = self.vote_due_in.or(Some(self.votes.random_range(0..VOTE_SYNCS_MAX)));
+        if drive.stored().hard_state != before
+            && (self.rots_at_vote || self.votes.random_ratio(1, 3))
+        {
+            self.vote_due_in = self
+                .vote_due_in
+                .or(Some(self.votes.random_range(0..VOTE_SYNCS_MAX)));
         }
         if self.rng.random() {
             drive.disk().run_background();
         }
         // The next sync would write the same pages again, and so hide what a failed one has lost.
-        let has_failed = self.trap.take_if(|trap| *trap == DiskTrap::FailedSync && !drive.disk().has_trap()).is_some();
+        let has_failed = self
+            .trap
+            .take_if(|trap| *trap == DiskTrap::FailedSync && !drive.disk().has_trap())
+            .is_some();
         let safe = drive.stored().number;
         self.judge(checked);
         if is_due && !is_audited_during || has_failed {
@@ -524,8 +651,14 @@ impl Volume {
     /// Damages the newest term and vote in a copy of the disk, to check the effect. After
     /// [`Self::rot_at_vote`], also damages them on the disk itself.
     fn damage_vote(&mut self) {
-        let (Some(drive), Some(thread)) = (&mut self.drive, &mut self.thread) else { return };
-        let checked = if self.is_audited { drive.audit_vote(thread.journal()) } else { Ok(()) };
+        let (Some(drive), Some(thread)) = (&mut self.drive, &mut self.thread) else {
+            return;
+        };
+        let checked = if self.is_audited {
+            drive.audit_vote(thread.journal())
+        } else {
+            Ok(())
+        };
         self.counters.votes_audited += u64::from(self.is_audited);
         if std::mem::take(&mut self.rots_at_vote) {
             drive.set_next_start(NextStart::DamagedVote);
@@ -537,7 +670,9 @@ impl Volume {
 
     /// Lets the node's store do its idle-time work, if the disk has been idle for long enough.
     pub(crate) fn rest_if_idle(&mut self, now: Instant) -> Result<(), StorageError> {
-        let (Some(drive), Some(thread)) = (&mut self.drive, &mut self.thread) else { return Ok(()) };
+        let (Some(drive), Some(thread)) = (&mut self.drive, &mut self.thread) else {
+            return Ok(());
+        };
         if thread.rest_if_idle(now)? {
             drive.disk().run_background();
             if self.is_audited && self.rng.random_ratio(1, 16) {
@@ -550,9 +685,12 @@ impl Volume {
 
     /// Ends the current job of the snapshot store. Returns the event for the node, and the duration
     /// of the next job.
-    pub(crate) fn end_job(&mut self) -> Result<(Option<SnapshotStoreEvent>, Option<Duration>), StorageError> {
+    pub(crate) fn end_job(
+        &mut self,
+    ) -> Result<(Option<SnapshotStoreEvent>, Option<Duration>), StorageError> {
         let snapshot_store = &mut self.snapshot_store;
-        let (is_taking, is_sealing) = (snapshot_store.is_taking(), snapshot_store.is_sealing());
+        let is_taking = snapshot_store.is_taking();
+        let is_sealing = snapshot_store.is_sealing();
         let event = match (&mut self.drive, &mut self.thread) {
             (Some(drive), Some(thread)) => {
                 if is_sealing && std::mem::take(&mut self.rots_at_seal) {
@@ -566,9 +704,15 @@ impl Volume {
                     drive.disk().set_trap(Some((Trap::Crash, changes)));
                 }
                 let mut end = || snapshot_store.end(thread.journal());
-                if self.is_snapshot_store_full { drive.while_full(end) } else { end() }
+                if self.is_snapshot_store_full {
+                    drive.while_full(end)
+                } else {
+                    end()
+                }
             }
-            _ if self.is_snapshot_store_full => snapshot_store.end_without_room(&mut MemoryJournal::default()),
+            _ if self.is_snapshot_store_full => {
+                snapshot_store.end_without_room(&mut MemoryJournal::default())
+            }
             _ => snapshot_store.end(&mut MemoryJournal::default()),
         }?;
         if (is_taking || is_sealing) && self.thread.is_some() && self.rng.random_ratio(1, 16) {
@@ -581,13 +725,23 @@ impl Volume {
 
     fn audit(&mut self) {
         if let Some(drive) = self.drive.as_mut().filter(|_| self.is_audited) {
-            let mut checked = drive.audit(&self.snapshot_store.files(), self.snapshot_store.newest_in_store());
-            if let Some(thread) = self.thread.as_mut().filter(|_| self.counters.audits % 3 == 2) {
+            let mut checked = drive.audit(
+                &self.snapshot_store.files(),
+                self.snapshot_store.newest_in_store(),
+            );
+            if let Some(thread) = self
+                .thread
+                .as_mut()
+                .filter(|_| self.counters.audits % 3 == 2)
+            {
                 checked = checked.and_then(|()| drive.audit_damage(thread.journal()));
             }
             if self.counters.audits % 16 == 7 {
-                let mut restarted =
-                    || drive.audit_restart().map_err(|what| format!("if it fails and starts again, {what}"));
+                let mut restarted = || {
+                    drive
+                        .audit_restart()
+                        .map_err(|what| format!("if it fails and starts again, {what}"))
+                };
                 checked = checked.and_then(|()| restarted());
             }
             self.counters.audits += 1;
@@ -597,14 +751,19 @@ impl Volume {
 
     fn judge(&mut self, checked: Result<(), String>) {
         if self.found.is_ok() {
-            self.found = checked.map_err(|what| Violation::NotDurable { node: self.node, what });
+            self.found = checked.map_err(|what| Violation::NotDurable {
+                node: self.node,
+                what,
+            });
         }
     }
 
     /// Checks that the entry `index` of the node's log survives any crash, if there is a disk. Also
     /// returns any violation that a start or an earlier check of the files has found.
     pub(crate) fn check_persisted(&self, node: &Node, index: LogIndex) -> checkers::Result {
-        let Some(stored) = self.stored() else { return Ok(()) };
+        let Some(stored) = self.stored() else {
+            return Ok(());
+        };
         self.found.clone()?;
         // Such a node counts nothing. Its interim log may end at a snapshot that it has replaced
         // since.
@@ -612,31 +771,59 @@ impl Volume {
             return Ok(());
         }
         let oldest = node.consensus().log().oldest().max(self.started_from + 1);
-        if let Some(lost) =
-            self.drive.iter().flat_map(|drive| drive.lost().range(oldest..)).find(|lost| **lost <= index)
+        if let Some(lost) = self
+            .drive
+            .iter()
+            .flat_map(|drive| drive.lost().range(oldest..))
+            .find(|lost| **lost <= index)
         {
-            return Err(Violation::NotDurable { node: self.node, what: format!("it counts the lost entry {lost}") });
+            return Err(Violation::NotDurable {
+                node: self.node,
+                what: format!("it counts the lost entry {lost}"),
+            });
         }
         // Entries in a snapshot may be missing from the log on disk. An acknowledgement of earlier
         // ones may have waited for the same sync as that snapshot.
         if index < stored.log.base().0 {
             return Ok(());
         }
-        let safe = self.snapshot_store.term_at(index).or_else(|| stored.log.term_at(index));
-        persisted::counted(node.me().node(), index, node.consensus().log().term_at(index), safe)
+        let safe = self
+            .snapshot_store
+            .term_at(index)
+            .or_else(|| stored.log.term_at(index));
+        persisted::counted(
+            node.me().node(),
+            index,
+            node.consensus().log().term_at(index),
+            safe,
+        )
     }
 
     /// Checks, once for each process, that the restored log has not dropped a committed entry for
     /// whose quorum this node's copy may have counted.
     pub(crate) fn check_restored(&mut self, node: &Node, checkers: &Checkers) -> checkers::Result {
-        let Some((loaded, stored_term)) = self.loaded.take_if(|_| node.damaged_at().is_none()) else { return Ok(()) };
-        self.started_from = node.snapshots().map(|info| info.index).fold(self.started_from, u64::max);
+        let Some((loaded, stored_term)) = self.loaded.take_if(|_| node.damaged_at().is_none())
+        else {
+            return Ok(());
+        };
+        self.started_from = node
+            .snapshots()
+            .map(|info| info.index)
+            .fold(self.started_from, u64::max);
         let next = node.consensus().log().last() + 1;
         // The leader of a term that the node has never reached has committed the entry without it.
-        let may_be_counted = checkers.committed_in(next).is_some_and(|term| term <= stored_term);
-        match loaded.term_at(next).filter(|_| node.counters().recoveries == 0 && may_be_counted) {
+        let may_be_counted = checkers
+            .committed_in(next)
+            .is_some_and(|term| term <= stored_term);
+        match loaded
+            .term_at(next)
+            .filter(|_| node.counters().recoveries == 0 && may_be_counted)
+        {
             Some(term) if checkers.committed_term(next) == Some(term) => {
-                Err(Violation::NotDurable { node: self.node, what: format!("it drops the committed entry {next}") })
+                Err(Violation::NotDurable {
+                    node: self.node,
+                    what: format!("it drops the committed entry {next}"),
+                })
             }
             _ => Ok(()),
         }
@@ -651,7 +838,9 @@ impl Volume {
         envelope: &Envelope,
         message: &Message,
     ) -> checkers::Result {
-        let Some(safe) = self.stored().map(|stored| stored.hard_state) else { return Ok(()) };
+        let Some(safe) = self.stored().map(|stored| stored.hard_state) else {
+            return Ok(());
+        };
         let to = match to {
             Destination::Peer { node, .. } => Some(node),
             Destination::Group | Destination::Aggregator { .. } => None,
@@ -675,6 +864,8 @@ impl Volume {
 
 impl fmt::Debug for Volume {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Volume").field("stored", &self.stored()).finish_non_exhaustive()
+        f.debug_struct("Volume")
+            .field("stored", &self.stored())
+            .finish_non_exhaustive()
     }
 }

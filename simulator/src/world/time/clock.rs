@@ -51,7 +51,12 @@ pub(crate) struct Clock {
 impl Default for Clock {
     /// Returns a clock that shows the world's time.
     fn default() -> Self {
-        Self { world: Instant::ZERO, local: 0, floor: Instant::ZERO, rate: EVEN }
+        Self {
+            world: Instant::ZERO,
+            local: 0,
+            floor: Instant::ZERO,
+            rate: EVEN,
+        }
     }
 }
 
@@ -59,10 +64,23 @@ impl Clock {
     /// Creates a clock that starts now.
     pub(crate) fn start<R: Rng>(now: Instant, config: ClockConfig, rng: &mut R) -> Self {
         let drift = i64::from(config.drift_ppm_max);
-        let drift = if drift == 0 { 0 } else { rng.random_range(-drift..=drift) };
+        let drift = if drift == 0 {
+            0
+        } else {
+            rng.random_range(-drift..=drift)
+        };
         let start = config.start_max.as_nanos() as u64;
-        let local = if start == 0 { 0 } else { rng.random_range(config.start_min.as_nanos() as u64..=start) };
-        let mut clock = Self { world: now, local: local.into(), floor: Instant::from_nanos(local), rate: EVEN };
+        let local = if start == 0 {
+            0
+        } else {
+            rng.random_range(config.start_min.as_nanos() as u64..=start)
+        };
+        let mut clock = Self {
+            world: now,
+            local: local.into(),
+            floor: Instant::from_nanos(local),
+            rate: EVEN,
+        };
         clock.set_drift(now, drift);
         clock
     }
@@ -83,11 +101,15 @@ impl Clock {
         if local == Instant::FAR_FUTURE {
             return local;
         }
-        let nanos = (i128::from(local.as_nanos()) - self.local).max(0).unsigned_abs();
+        let nanos = (i128::from(local.as_nanos()) - self.local)
+            .max(0)
+            .unsigned_abs();
         let scaled = nanos * u128::from(EVEN);
         // Divisions of 128 bits are slow, and needed only after hours.
-        let passed = u64::try_from(scaled)
-            .map_or_else(|_| scaled.div_ceil(self.rate.into()), |scaled| scaled.div_ceil(self.rate).into());
+        let passed = u64::try_from(scaled).map_or_else(
+            |_| scaled.div_ceil(self.rate.into()),
+            |scaled| scaled.div_ceil(self.rate).into(),
+        );
         self.world + Duration::from_nanos(u64::try_from(passed).unwrap_or(u64::MAX))
     }
 
@@ -115,12 +137,21 @@ impl Clock {
     }
 
     fn rebase(&mut self, now: Instant) {
-        *self = Self { world: now, local: self.unbound(now), floor: self.local(now), rate: self.rate };
+        *self = Self {
+            world: now,
+            local: self.unbound(now),
+            floor: self.local(now),
+            rate: self.rate,
+        };
     }
 
     fn unbound(&self, world: Instant) -> i128 {
-        let scaled = u128::from(world.as_nanos().saturating_sub(self.world.as_nanos())) * u128::from(self.rate);
-        let passed = u64::try_from(scaled).map_or_else(|_| scaled / u128::from(EVEN), |scaled| (scaled / EVEN).into());
+        let scaled = u128::from(world.as_nanos().saturating_sub(self.world.as_nanos()))
+            * u128::from(self.rate);
+        let passed = u64::try_from(scaled).map_or_else(
+            |_| scaled / u128::from(EVEN),
+            |scaled| (scaled / EVEN).into(),
+        );
         self.local + passed as i128
     }
 }
@@ -139,7 +170,11 @@ mod tests {
     }
 
     fn even() -> Clock {
-        Clock::start(at(100), ClockConfig::default(), &mut SmallRng::seed_from_u64(1))
+        Clock::start(
+            at(100),
+            ClockConfig::default(),
+            &mut SmallRng::seed_from_u64(1),
+        )
     }
 
     /// Checks the local time at each given moment, and that it never decreases.
@@ -177,17 +212,31 @@ mod tests {
         clock.jump(at(110), 5 * SECOND);
         assert_shows(&clock, &[(at(110), at(15)), (at(111), at(16))]);
         assert_eq!(clock.world(at(16)), at(111));
-        assert!(clock.world(at(12)) <= at(110), "skipped deadlines are due now");
+        assert!(
+            clock.world(at(12)) <= at(110),
+            "skipped deadlines are due now"
+        );
     }
 
     #[test]
     fn a_clock_that_is_set_back_stands_still() {
         let mut clock = even();
         clock.set_back(at(110), 5 * SECOND);
-        assert_shows(&clock, &[(at(110), at(10)), (at(112), at(10)), (at(115), at(10)), (at(116), at(11))]);
+        assert_shows(
+            &clock,
+            &[
+                (at(110), at(10)),
+                (at(112), at(10)),
+                (at(115), at(10)),
+                (at(116), at(11)),
+            ],
+        );
         assert_eq!(clock.world(at(11)), at(116));
         clock.set_back(at(112), SECOND);
-        assert_shows(&clock, &[(at(112), at(10)), (at(116), at(10)), (at(117), at(11))]);
+        assert_shows(
+            &clock,
+            &[(at(112), at(10)), (at(116), at(10)), (at(117), at(11))],
+        );
         let mut goes_on = clock;
         goes_on.go_on(at(112));
         assert_shows(&goes_on, &[(at(112), at(10)), (at(113), at(11))]);
@@ -199,16 +248,26 @@ mod tests {
     fn a_clock_set_back_beyond_its_start_stands_still_as_long() {
         let mut clock = even();
         clock.set_back(at(102), 10 * SECOND);
-        assert_shows(&clock, &[(at(102), at(2)), (at(112), at(2)), (at(113), at(3))]);
+        assert_shows(
+            &clock,
+            &[(at(102), at(2)), (at(112), at(2)), (at(113), at(3))],
+        );
         assert_eq!(clock.world(at(3)), at(113));
         clock.set_drift(at(104), 0);
-        assert_shows(&clock, &[(at(104), at(2)), (at(112), at(2)), (at(113), at(3))]);
+        assert_shows(
+            &clock,
+            &[(at(104), at(2)), (at(112), at(2)), (at(113), at(3))],
+        );
     }
 
     #[test]
     fn deadlines_are_exact_to_the_nanosecond() {
         let mut rng = SmallRng::seed_from_u64(2);
-        let config = ClockConfig { drift_ppm_max: 100_000, start_min: Duration::ZERO, start_max: 1000 * SECOND };
+        let config = ClockConfig {
+            drift_ppm_max: 100_000,
+            start_min: Duration::ZERO,
+            start_max: 1000 * SECOND,
+        };
         for _ in 0..2000 {
             let now = Instant::from_nanos(rng.random_range(0..1 << 40));
             let mut clock = Clock::start(now, config, &mut rng);
@@ -222,7 +281,10 @@ mod tests {
             let deadline = shown + Duration::from_nanos(rng.random_range(1..1 << 33));
             let due = clock.world(deadline);
             assert!(due > now && clock.local(due) >= deadline, "{clock:?}");
-            assert!(clock.local(Instant::from_nanos(due.as_nanos() - 1)) < deadline, "{clock:?}");
+            assert!(
+                clock.local(Instant::from_nanos(due.as_nanos() - 1)) < deadline,
+                "{clock:?}"
+            );
             assert!(clock.local(now + SECOND) >= shown, "{clock:?}");
         }
     }

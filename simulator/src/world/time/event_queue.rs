@@ -22,9 +22,18 @@ pub(crate) enum ScheduledEvent {
     /// The alarm of a party may be due.
     WakeUp { party: Party, number: u64 },
     /// The operating system tells a process that the process of a member has ended.
-    ProcessExit { to: u16, process: u64, member: MemberId, boot_id: u64 },
+    ProcessExit {
+        to: u16,
+        process: u64,
+        member: MemberId,
+        boot_id: u64,
+    },
     /// The disk or the snapshot store of a node has finished work for the process with this number.
-    Stored { id: u16, process: u64, notice: Notice },
+    Stored {
+        id: u16,
+        process: u64,
+        notice: Notice,
+    },
     /// A timer of the process that is starting on host `id` may be due.
     Start { id: u16 },
     /// The slow service of node `id` reports its progress to the node.
@@ -83,8 +92,15 @@ impl EventQueue {
             self.now = end;
             return None;
         };
-        self.events_now = if at == self.now { self.events_now + 1 } else { 0 };
-        assert!(self.events_now < EVENTS_PER_INSTANT_MAX, "virtual time does not advance; last event: {event:?}");
+        self.events_now = if at == self.now {
+            self.events_now + 1
+        } else {
+            0
+        };
+        assert!(
+            self.events_now < EVENTS_PER_INSTANT_MAX,
+            "virtual time does not advance; last event: {event:?}"
+        );
         self.now = at;
         Some(event)
     }
@@ -92,14 +108,18 @@ impl EventQueue {
     /// Makes the present work of all disks, snapshot stores and services end now.
     pub(crate) fn end_hangs(&mut self) {
         use ScheduledEvent::{Applied, Stored};
-        self.events.bring_forward(self.now, |event| matches!(event, Stored { .. } | Applied { .. }));
+        self.events.bring_forward(self.now, |event| {
+            matches!(event, Stored { .. } | Applied { .. })
+        });
     }
 
     /// Returns when the last datagram or exit notice arrives that is on its way now.
     pub(crate) fn last_arrival(&self) -> Instant {
         use ScheduledEvent::{Arrive, Deliver, ProcessExit};
-        let arrivals =
-            self.events.iter().filter(|(_, event)| matches!(event, Arrive(_) | Deliver(_) | ProcessExit { .. }));
+        let arrivals = self
+            .events
+            .iter()
+            .filter(|(_, event)| matches!(event, Arrive(_) | Deliver(_) | ProcessExit { .. }));
         arrivals.map(|(at, _)| at).max().unwrap_or(self.now)
     }
 }
@@ -113,11 +133,20 @@ mod tests {
     #[test]
     fn only_work_is_brought_forward() {
         let mut event_queue = EventQueue::default();
-        event_queue.schedule_wake_up(Party::Gateway, Some(WakeUp { at: Instant::from_nanos(200), number: 1 }));
+        event_queue.schedule_wake_up(
+            Party::Gateway,
+            Some(WakeUp {
+                at: Instant::from_nanos(200),
+                number: 1,
+            }),
+        );
         event_queue.schedule_after(Duration::from_nanos(300), ScheduledEvent::Applied { id: 1 });
         assert!(event_queue.advance(END).is_none());
         event_queue.end_hangs();
-        assert!(matches!(event_queue.advance(END), Some(ScheduledEvent::Applied { id: 1 })));
+        assert!(matches!(
+            event_queue.advance(END),
+            Some(ScheduledEvent::Applied { id: 1 })
+        ));
         assert!(event_queue.advance(END).is_none());
         assert_eq!((event_queue.now(), event_queue.last_arrival()), (END, END));
     }

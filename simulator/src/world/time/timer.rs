@@ -22,7 +22,12 @@ pub(crate) struct Timer {
 
 impl Default for Timer {
     fn default() -> Self {
-        Self { clock: Clock::default(), deadline: Instant::FAR_FUTURE, wakes_at: Instant::FAR_FUTURE, number: 0 }
+        Self {
+            clock: Clock::default(),
+            deadline: Instant::FAR_FUTURE,
+            wakes_at: Instant::FAR_FUTURE,
+            number: 0,
+        }
     }
 }
 
@@ -54,7 +59,11 @@ impl Timer {
 
     /// Changes the clock, and adapts the alarm. Returns an event to schedule, if a new one is
     /// needed.
-    pub(crate) fn change_clock(&mut self, now: Instant, change: impl FnOnce(&mut Clock, Instant)) -> Option<WakeUp> {
+    pub(crate) fn change_clock(
+        &mut self,
+        now: Instant,
+        change: impl FnOnce(&mut Clock, Instant),
+    ) -> Option<WakeUp> {
         change(&mut self.clock, now);
         self.set(self.deadline, now)
     }
@@ -75,13 +84,20 @@ impl Timer {
 
     /// Clears the alarm, because the process has ended.
     pub(crate) fn clear(&mut self) {
-        *self = Self { clock: self.clock, number: self.number + 1, ..Self::default() };
+        *self = Self {
+            clock: self.clock,
+            number: self.number + 1,
+            ..Self::default()
+        };
     }
 
     fn wake_up(&mut self, at: Instant) -> WakeUp {
         self.wakes_at = at;
         self.number += 1;
-        WakeUp { at, number: self.number }
+        WakeUp {
+            at,
+            number: self.number,
+        }
     }
 }
 
@@ -96,27 +112,68 @@ mod tests {
     #[test]
     fn a_postponed_deadline_needs_no_new_event() {
         let mut timer = Timer::default();
-        assert_eq!(timer.set(at(10), at(0)), Some(WakeUp { at: at(10), number: 1 }));
+        assert_eq!(
+            timer.set(at(10), at(0)),
+            Some(WakeUp {
+                at: at(10),
+                number: 1
+            })
+        );
         assert_eq!(timer.set(at(20), at(5)), None);
-        assert_eq!(timer.fired(1, at(10)), (false, Some(WakeUp { at: at(20), number: 2 })));
+        assert_eq!(
+            timer.fired(1, at(10)),
+            (
+                false,
+                Some(WakeUp {
+                    at: at(20),
+                    number: 2
+                })
+            )
+        );
         assert_eq!(timer.fired(2, at(20)), (true, None));
-        assert_eq!(timer.fired(2, at(30)), (false, None), "only after it is set again");
+        assert_eq!(
+            timer.fired(2, at(30)),
+            (false, None),
+            "only after it is set again"
+        );
     }
 
     #[test]
     fn an_earlier_deadline_needs_a_new_event() {
         let mut timer = Timer::default();
-        assert_eq!(timer.set(at(20), at(0)), Some(WakeUp { at: at(20), number: 1 }));
-        assert_eq!(timer.set(at(10), at(5)), Some(WakeUp { at: at(10), number: 2 }));
+        assert_eq!(
+            timer.set(at(20), at(0)),
+            Some(WakeUp {
+                at: at(20),
+                number: 1
+            })
+        );
+        assert_eq!(
+            timer.set(at(10), at(5)),
+            Some(WakeUp {
+                at: at(10),
+                number: 2
+            })
+        );
         assert_eq!(timer.fired(2, at(10)), (true, None));
-        assert_eq!(timer.fired(1, at(20)), (false, None), "the event is outdated");
+        assert_eq!(
+            timer.fired(1, at(20)),
+            (false, None),
+            "the event is outdated"
+        );
     }
 
     #[test]
     fn an_overdue_deadline_is_due_now_and_far_future_is_never_due() {
         let mut timer = Timer::default();
         assert_eq!(timer.set(Instant::FAR_FUTURE, at(3)), None);
-        assert_eq!(timer.set(at(1), at(3)), Some(WakeUp { at: at(3), number: 1 }));
+        assert_eq!(
+            timer.set(at(1), at(3)),
+            Some(WakeUp {
+                at: at(3),
+                number: 1
+            })
+        );
         timer.clear();
         assert_eq!(timer.fired(1, at(3)), (false, None));
     }
@@ -125,7 +182,18 @@ mod tests {
     fn a_clock_that_jumps_ahead_wakes_its_process_earlier() {
         let mut timer = Timer::default();
         timer.set(at(20), at(0));
-        let wake_up = timer.change_clock(at(5), |clock, now| clock.jump(now, std::time::Duration::from_nanos(10)));
-        assert_eq!((wake_up, timer.local(at(10))), (Some(WakeUp { at: at(10), number: 2 }), at(20)));
+        let wake_up = timer.change_clock(at(5), |clock, now| {
+            clock.jump(now, std::time::Duration::from_nanos(10))
+        });
+        assert_eq!(
+            (wake_up, timer.local(at(10))),
+            (
+                Some(WakeUp {
+                    at: at(10),
+                    number: 2
+                }),
+                at(20)
+            )
+        );
     }
 }

@@ -36,20 +36,40 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let compare::Args { nodes, load, placement, .. } = &args.common;
+    let compare::Args {
+        nodes,
+        load,
+        placement,
+        ..
+    } = &args.common;
     load.check()?;
     if args.peers {
         hovercraft_platform::require_linux("--peers").map_err(Failure::usage)?;
     }
-    let (machine, events) = (Machine::this(), Events::listen()?);
+    let machine = Machine::this();
+    let events = Events::listen()?;
     let floors = if args.floor.is_zero() {
         Vec::new()
     } else {
-        floor::measure_all(placement, load.operations.request_size.max(32), args.floor, nodes)?
+        floor::measure_all(
+            placement,
+            load.operations.request_size.max(32),
+            args.floor,
+            nodes,
+        )?
     };
-    let Some(rows) = compare::measure(&args.common, &events)? else { return Ok(ExitCode::from(EXIT_FAILED)) };
-    let peers = if args.peers { peers::run(load, placement, &events)? } else { Vec::new() };
-    let echo = floors.iter().rfind(|floor| floor.name.starts_with("echo")).map(|floor| floor.receiver_us);
+    let Some(rows) = compare::measure(&args.common, &events)? else {
+        return Ok(ExitCode::from(EXIT_FAILED));
+    };
+    let peers = if args.peers {
+        peers::run(load, placement, &events)?
+    } else {
+        Vec::new()
+    };
+    let echo = floors
+        .iter()
+        .rfind(|floor| floor.name.starts_with("echo"))
+        .map(|floor| floor.receiver_us);
     let extras = Extras {
         json: vec![("floors", json!(floors)), ("peers", json!(peers))],
         before: (!floors.is_empty()).then(|| floor::table(&floors)),

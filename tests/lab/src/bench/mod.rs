@@ -57,10 +57,17 @@ trait HelpOrder {
 impl HelpOrder for clap::Command {
     fn list_after(self, previous: &str, id: &str) -> Self {
         let previous = self.get_arguments().find(|arg| arg.get_id() == previous);
-        let place = previous.expect("the command has the previous option").get_display_order() + 1;
+        let place = previous
+            .expect("the command has the previous option")
+            .get_display_order()
+            + 1;
         self.mut_args(|arg| {
             let own = arg.get_display_order();
-            let new = if arg.get_id() == id { place } else { own + usize::from(own >= place) };
+            let new = if arg.get_id() == id {
+                place
+            } else {
+                own + usize::from(own >= place)
+            };
             arg.display_order(new)
         })
     }
@@ -84,11 +91,21 @@ mod tests {
     #[test]
     fn the_help_lists_added_options_among_the_standard_ones() {
         for (name, options) in [
-            ("compare", &["--rounds", "--floor", "--one-core", "--peers", "--out"][..]),
+            (
+                "compare",
+                &["--rounds", "--floor", "--one-core", "--peers", "--out"][..],
+            ),
             ("scale", &["--modes", "--standard", "--paper", "--cpu"]),
         ] {
-            let help = definition().find_subcommand_mut(name).expect("the subcommand exists").render_help().to_string();
-            let place = |option: &&str| help.find(&format!("  {option}")).expect("the help has the option");
+            let help = definition()
+                .find_subcommand_mut(name)
+                .expect("the subcommand exists")
+                .render_help()
+                .to_string();
+            let place = |option: &&str| {
+                help.find(&format!("  {option}"))
+                    .expect("the help has the option")
+            };
             assert!(options.iter().map(place).is_sorted(), "{help}");
         }
     }

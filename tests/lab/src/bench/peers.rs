@@ -41,39 +41,69 @@ pub(crate) struct Peer {
 
 impl Peer {
     fn skipped(name: &str, why: &str) -> Self {
-        Self { name: name.to_owned(), skipped: Some(why.to_owned()), ..Self::default() }
+        Self {
+            name: name.to_owned(),
+            skipped: Some(why.to_owned()),
+            ..Self::default()
+        }
     }
 
     /// Cells of the table: name, replies per second, p50, p99, p99.9, busiest process, all
     /// processes.
     fn cells(&self) -> Vec<String> {
-        let Summary { p50_us, p99_us, p999_us, .. } = self.latency;
+        let Summary {
+            p50_us,
+            p99_us,
+            p999_us,
+            ..
+        } = self.latency;
         match &self.skipped {
             Some(why) => vec![self.name.clone(), format!("skipped: {why}")],
-            None => [self.name.clone(), hovercraft_commands::output::grouped(self.rate as u64)]
-                .into_iter()
-                .chain([p50_us, p99_us, p999_us].map(|us| format!("{us:.1}")))
-                .chain([self.busiest_us, self.all_us].map(|us| format!("{us:.2}")))
-                .collect(),
+            None => [
+                self.name.clone(),
+                hovercraft_commands::output::grouped(self.rate as u64),
+            ]
+            .into_iter()
+            .chain([p50_us, p99_us, p999_us].map(|us| format!("{us:.1}")))
+            .chain([self.busiest_us, self.all_us].map(|us| format!("{us:.2}")))
+            .collect(),
         }
     }
 }
 
 /// Table of the results.
 pub(crate) fn table(peers: &[Peer]) -> Table {
-    let mut table = Table::new(&["other system", "replies/s", "p50 µs", "p99 µs", "p99.9 µs", "busiest µs", "all µs"]);
+    let mut table = Table::new(&[
+        "other system",
+        "replies/s",
+        "p50 µs",
+        "p99 µs",
+        "p99.9 µs",
+        "busiest µs",
+        "all µs",
+    ]);
     peers.iter().for_each(|peer| table.row(peer.cells()));
     table
 }
 
 /// Measures all other systems, one after the other.
-pub(crate) fn run(load: &LoadArgs, placement: &PlacementArgs, events: &Events) -> Result<Vec<Peer>, Failure> {
+pub(crate) fn run(
+    load: &LoadArgs,
+    placement: &PlacementArgs,
+    events: &Events,
+) -> Result<Vec<Peer>, Failure> {
     let scratch = Scratch::new()?;
-    let bench = Bench { load, placement, events };
+    let bench = Bench {
+        load,
+        placement,
+        events,
+    };
     let mut peers = Vec::new();
-    for (name, replicas, sets) in
-        [("Redis, alone", 0, 1), ("Redis, pipelines of 16", 0, PIPELINE), ("Redis, 2 replicas, WAIT 1", 2, 1)]
-    {
+    for (name, replicas, sets) in [
+        ("Redis, alone", 0, 1),
+        ("Redis, pipelines of 16", 0, PIPELINE),
+        ("Redis, 2 replicas, WAIT 1", 2, 1),
+    ] {
         peers.push(match installed("redis-server") {
             false => Peer::skipped(name, "redis-server is not installed"),
             true => bench.redis(name, replicas, sets, scratch.path())?,
@@ -89,14 +119,30 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    fn redis(&self, name: &str, replicas: u16, sets: usize, scratch: &Path) -> Result<Peer, Failure> {
+    fn redis(
+        &self,
+        name: &str,
+        replicas: u16,
+        sets: usize,
+        scratch: &Path,
+    ) -> Result<Peer, Failure> {
         let ports = free_ports(1 + usize::from(replicas))?;
         let mut processes = Vec::new();
         for (number, port) in ports.iter().enumerate() {
             let directory = scratch.join(format!("redis-{port}"));
             let mut command = Command::new("redis-server");
             command
-                .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--dir"])
+                .args([
+                    "--port",
+                    &port.to_string(),
+                    "--bind",
+                    "127.0.0.1",
+                    "--save",
+                    "",
+                    "--appendonly",
+                    "no",
+                    "--dir",
+                ])
                 .arg(&directory);
             if number > 0 {
                 command.args(["--replicaof", "127.0.0.1", &ports[0].to_string()]);
@@ -109,7 +155,12 @@ impl Bench<'_> {
             0 => exchange(server, b"PING\r\n").starts_with(b"+PONG"),
             _ => exchange(server, ready).starts_with(b":2"),
         })?;
-        let mut dialogue = Resp { sets, waits: replicas > 0, number: 0, load: self.load };
+        let mut dialogue = Resp {
+            sets,
+            waits: replicas > 0,
+            number: 0,
+            load: self.load,
+        };
         self.measure(name, &[server], (&mut dialogue, sets), &processes)
     }
 
@@ -124,25 +175,46 @@ impl Bench<'_> {
     ) -> Result<Peer, Failure> {
         let edges: RefCell<Vec<(u64, Vec<Duration>)>> = RefCell::default();
         let used = |server: &Process| process::processor_time(server.pid()).unwrap_or_default();
-        let look = |answered| edges.borrow_mut().push((answered, processes.iter().map(used).collect()));
+        let look = |answered| {
+            edges
+                .borrow_mut()
+                .push((answered, processes.iter().map(used).collect()))
+        };
         let bar = progress::bar(name.to_owned());
-        let mut watch = Watch { bar: bar.clone(), events: self.events, on_boundary: Box::new(look) };
-        let (load, cores) = (self.load, self.placement.load());
-        let run =
-            || tcp::closed_loop(servers, load.clients as usize, load.warm_up, load.duration, dialogue, &mut watch);
+        let mut watch = Watch {
+            bar: bar.clone(),
+            events: self.events,
+            on_boundary: Box::new(look),
+        };
+        let load = self.load;
+        let cores = self.placement.load();
+        let run = || {
+            tcp::closed_loop(
+                servers,
+                load.clients as usize,
+                load.warm_up,
+                load.duration,
+                dialogue,
+                &mut watch,
+            )
+        };
         let report = thread::on_cores(&cores, run).unwrap_or_else(|error| Err(error.into()));
         let report = report.map_err(|error| Failure::new(format!("{name}: {error}")))?;
         drop(watch);
         bar.clear();
         let edges = edges.into_inner();
         let [(before, times_before), (after, times_after)] = &edges[..] else {
-            return Err(Failure::new(format!("{name}: the run ended before the measurement was complete")));
+            return Err(Failure::new(format!(
+                "{name}: the run ended before the measurement was complete"
+            )));
         };
         let operations = after.saturating_sub(*before).max(1) as f64 * writes as f64;
         let costs: Vec<f64> = times_after
             .iter()
             .zip(times_before)
-            .map(|(after, before)| after.saturating_sub(*before).as_nanos() as f64 / 1e3 / operations)
+            .map(|(after, before)| {
+                after.saturating_sub(*before).as_nanos() as f64 / 1e3 / operations
+            })
             .collect();
         Ok(Peer {
             name: name.to_owned(),
@@ -168,12 +240,15 @@ impl RequestProtocol for Resp<'_> {
     fn request(&mut self, to: &mut Vec<u8>) {
         for _ in 0..self.sets {
             self.number += 1;
-            let (key, value) = (
-                format!("user{:012}", self.number % self.load.operations.records),
-                vec![b'x'; self.load.operations.value_len()],
-            );
+            let key = format!("user{:012}", self.number % self.load.operations.records);
+            let value = vec![b'x'; self.load.operations.value_len()];
             to.extend_from_slice(
-                format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n", key.len(), value.len()).as_bytes(),
+                format!(
+                    "*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n",
+                    key.len(),
+                    value.len()
+                )
+                .as_bytes(),
             );
             to.extend_from_slice(&value);
             to.extend_from_slice(b"\r\n");
@@ -185,9 +260,13 @@ impl RequestProtocol for Resp<'_> {
 
     fn answered(&self, bytes: &[u8]) -> Result<bool, String> {
         if bytes.first() == Some(&b'-') {
-            return Err(format!("Redis refused a request: {}", String::from_utf8_lossy(bytes).trim()));
+            return Err(format!(
+                "Redis refused a request: {}",
+                String::from_utf8_lossy(bytes).trim()
+            ));
         }
-        Ok(bytes.iter().filter(|byte| **byte == b'\n').count() >= self.sets + usize::from(self.waits))
+        Ok(bytes.iter().filter(|byte| **byte == b'\n').count()
+            >= self.sets + usize::from(self.waits))
     }
 }
 
@@ -197,10 +276,16 @@ mod tests {
 
     #[test]
     fn a_redis_reply_is_complete_with_all_its_lines() {
-        let arguments = <LoadArgs as clap::Args>::augment_args(clap::Command::new("load")).get_matches_from(["load"]);
-        let load =
-            <LoadArgs as clap::FromArgMatches>::from_arg_matches(&arguments).expect("every load option has a default");
-        let mut redis = Resp { sets: 1, waits: true, number: 0, load: &load };
+        let arguments = <LoadArgs as clap::Args>::augment_args(clap::Command::new("load"))
+            .get_matches_from(["load"]);
+        let load = <LoadArgs as clap::FromArgMatches>::from_arg_matches(&arguments)
+            .expect("every load option has a default");
+        let mut redis = Resp {
+            sets: 1,
+            waits: true,
+            number: 0,
+            load: &load,
+        };
         assert_eq!(redis.answered(b"+OK\r\n"), Ok(false));
         assert_eq!(redis.answered(b"+OK\r\n:1\r\n"), Ok(true));
         assert!(redis.answered(b"-ERR no\r\n").is_err());

@@ -19,12 +19,21 @@ const START_TIMEOUT: Duration = Duration::from_secs(15);
 const PACE: Duration = Duration::from_millis(50);
 
 /// Starts a server on the cores of the nodes, with a directory for its files.
-pub(super) fn spawn(mut command: Command, directory: &Path, placement: &PlacementArgs) -> Result<Process, Failure> {
+pub(super) fn spawn(
+    mut command: Command,
+    directory: &Path,
+    placement: &PlacementArgs,
+) -> Result<Process, Failure> {
     let program = command.get_program().to_owned();
     let cannot = |error| Failure::new(format!("cannot start {}: {error}", program.display()));
     hovercraft_config::trusted::create_directory(directory).map_err(cannot)?;
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    placement.on_node_cores(|| Process::spawn(&mut command))?.map_err(cannot)
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    placement
+        .on_node_cores(|| Process::spawn(&mut command))?
+        .map_err(cannot)
 }
 
 /// A temporary directory, removed when dropped.
@@ -34,8 +43,12 @@ pub(super) struct Scratch(PathBuf);
 impl Scratch {
     pub(super) fn new() -> Result<Self, Failure> {
         let path = std::env::temp_dir().join(format!("hovercraft-peers-{}", std::process::id()));
-        hovercraft_config::trusted::create_directory(&path)
-            .map_err(|error| Failure::new(format!("cannot create the directory {}: {error}", path.display())))?;
+        hovercraft_config::trusted::create_directory(&path).map_err(|error| {
+            Failure::new(format!(
+                "cannot create the directory {}: {error}",
+                path.display()
+            ))
+        })?;
         Ok(Self(path))
     }
 
@@ -59,8 +72,19 @@ pub(super) fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
     let listen = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
     let cannot = |error| Failure::new(format!("cannot find a free TCP port: {error}"));
     // All listeners exist at once, so that the ports differ.
-    let listeners = (0..count).map(|_| listen()).collect::<Result<Vec<_>, _>>().map_err(cannot)?;
-    listeners.iter().map(|listener| listener.local_addr().map(|address| address.port()).map_err(cannot)).collect()
+    let listeners = (0..count)
+        .map(|_| listen())
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(cannot)?;
+    listeners
+        .iter()
+        .map(|listener| {
+            listener
+                .local_addr()
+                .map(|address| address.port())
+                .map_err(cannot)
+        })
+        .collect()
 }
 
 /// Sends one request on a new connection, and returns the start of the reply: one read of at most
@@ -83,7 +107,9 @@ pub(super) fn wait_until(name: &str, mut ready: impl FnMut() -> bool) -> Result<
     let (_keep, never) = std::sync::mpsc::channel::<()>();
     while !ready() {
         if clock.now().since(r2p2::Instant::ZERO) > START_TIMEOUT {
-            return Err(Failure::new(format!("{name} did not become ready within {START_TIMEOUT:?}")));
+            return Err(Failure::new(format!(
+                "{name} did not become ready within {START_TIMEOUT:?}"
+            )));
         }
         // The channel never receives anything: this waits for `PACE`.
         _ = never.recv_timeout(PACE);

@@ -70,30 +70,51 @@ pub struct Experiment {
 impl Experiment {
     /// Starts the cluster, and returns when it has a leader and all clients have their sessions.
     pub fn new(setup: &Setup) -> Self {
-        let (mut world, clients) = (World::new(setup.world.clone(), Registers::default), setup.world.clients);
-        let leader = if setup.world.node.mode == Mode::Unreplicated { 1 } else { world.elect() };
+        let mut world = World::new(setup.world.clone(), Registers::default);
+        let clients = setup.world.clients;
+        let leader = if setup.world.node.mode == Mode::Unreplicated {
+            1
+        } else {
+            world.elect()
+        };
         for id in (1..=world.hosts()).filter(|id| *id != leader) {
-            world.network_mut().set_distance(Party::Node(id), setup.follower_distance);
+            world
+                .network_mut()
+                .set_distance(Party::Node(id), setup.follower_distance);
         }
         let operations: Rc<RefCell<Vec<Operation>>> = Rc::default();
-        let (rng, unfinished) = (stream(setup.world.seed, "offered load", 0), vec![BTreeMap::new(); clients]);
-        let mut new = Self { world, rng, operations: Rc::clone(&operations), unfinished, first_term: 0 };
+        let rng = stream(setup.world.seed, "offered load", 0);
+        let unfinished = vec![BTreeMap::new(); clients];
+        let mut new = Self {
+            world,
+            rng,
+            operations: Rc::clone(&operations),
+            unfinished,
+            first_term: 0,
+        };
         new.first_term = new.term();
         for first in (0..clients).step_by(OPENED_AT_ONCE) {
             let some = first..clients.min(first + OPENED_AT_ONCE);
             for client in some.clone() {
-                new.world.network_mut().set_distance(Party::Client(client), setup.client_distance);
-                new.world.client_mut(client).submit(Class::Read, Request::Get(0).encode());
+                new.world
+                    .network_mut()
+                    .set_distance(Party::Client(client), setup.client_distance);
+                new.world
+                    .client_mut(client)
+                    .submit(Class::Read, Request::Get(0).encode());
             }
             for client in some {
-                new.world.run_until(setup.world.client.timeout, |world| world.clients().has_completions_of(client));
+                new.world.run_until(setup.world.client.timeout, |world| {
+                    world.clients().has_completions_of(client)
+                });
                 new.world.client_mut(client).take_completions();
             }
         }
         // The requests for sessions must not overload the cluster before the experiment begins.
         for id in 1..=new.world.hosts() {
             let settings = new.world.host_mut(id).settings_mut();
-            (settings.datagram_time, settings.service_time) = (setup.datagram_time, setup.service_time);
+            (settings.datagram_time, settings.service_time) =
+                (setup.datagram_time, setup.service_time);
         }
         new.world.network_mut().lose_when(move |flight| {
             for number in numbers_in(flight) {
@@ -122,7 +143,11 @@ impl Experiment {
     /// flow that had the same index in the previous call.
     pub fn offer(&mut self, flows: &[Flow], time: Duration) -> Range<Instant> {
         let span = self.world.now()..self.world.now() + time;
-        let mut due: Vec<Instant> = flows.iter().enumerate().map(|(at, flow)| self.begin(at, flow)).collect();
+        let mut due: Vec<Instant> = flows
+            .iter()
+            .enumerate()
+            .map(|(at, flow)| self.begin(at, flow))
+            .collect();
         while self.world.now() < span.end && self.world.observer().violation().is_none() {
             let next = due.iter().copied().fold(span.end, Instant::min);
             while !self.world.clients().has_completions() && self.world.step(next) {}
@@ -143,7 +168,9 @@ impl Experiment {
     /// earlier. Returns whether that happens within `limit`.
     pub fn catch_up(&mut self, flow: &Flow, limit: Duration) -> bool {
         let ends = |world: &World| {
-            Vec::from_iter((1..=world.hosts()).filter_map(|id| Some(world.node(id)?.consensus().log().last())))
+            Vec::from_iter(
+                (1..=world.hosts()).filter_map(|id| Some(world.node(id)?.consensus().log().last())),
+            )
         };
         let end = self.world.now() + limit;
         while self.world.now() < end && self.world.observer().violation().is_none() {
@@ -162,17 +189,26 @@ impl Experiment {
     /// An interval is normal if 95 % of its operations are answered within `prompt` after their
     /// submission. Three normal intervals must follow each other.
     pub fn recover(&mut self, flow: &Flow, prompt: Duration, limit: Duration) -> Option<Duration> {
-        let for_forty = if let Pace::Rate(rate) = flow.pace { Duration::from_secs_f64(40.0 / rate) } else { prompt };
+        let for_forty = if let Pace::Rate(rate) = flow.pace {
+            Duration::from_secs_f64(40.0 / rate)
+        } else {
+            prompt
+        };
         let interval = Duration::from_millis(50).max(prompt).max(for_forty);
-        let (mut recovery, mut normal, mut previous) = (Duration::ZERO, 0, None::<Range<usize>>);
+        let mut recovery = Duration::ZERO;
+        let mut normal = 0;
+        let mut previous = None::<Range<usize>>;
         while normal < NORMAL_INTERVALS {
             let first = self.operations.borrow().len();
             self.offer(std::slice::from_ref(flow), interval);
             let operations = self.operations.borrow();
             // The operations of the previous interval have had their time now.
-            let Some(judged) = previous.replace(first..operations.len()) else { continue };
-            let is_late =
-                |operation: &&Operation| operation.outcome != OK || operation.ended > operation.submitted + prompt;
+            let Some(judged) = previous.replace(first..operations.len()) else {
+                continue;
+            };
+            let is_late = |operation: &&Operation| {
+                operation.outcome != OK || operation.ended > operation.submitted + prompt
+            };
             normal += 1;
             if operations[judged.clone()].iter().filter(is_late).count() * 20 > judged.len() {
                 (recovery, normal) = (recovery + interval * normal as u32, 0);
@@ -187,7 +223,13 @@ impl Experiment {
     /// Returns the statistics during `span` for the flow with the index `flow`.
     pub fn measure(&self, span: &Range<Instant>, flow: usize) -> Measurement {
         let operations = self.operations.borrow();
-        Measurement::new(operations.iter().filter(|operation| operation.flow as usize == flow), span, self.world.now())
+        Measurement::new(
+            operations
+                .iter()
+                .filter(|operation| operation.flow as usize == flow),
+            span,
+            self.world.now(),
+        )
     }
 
     /// Describes an operation that was reported as not executed although its request had been sent,
@@ -196,9 +238,18 @@ impl Experiment {
     pub fn sent_but_not_executed(&self) -> Option<String> {
         let operations = self.operations.borrow();
         let refused = outcome_name(&Outcome::NotExecuted(NotExecuted::NeverSent));
-        let Operation { client, sent, ended, .. } =
-            operations.iter().find(|operation| operation.outcome == refused && operation.sent < Instant::FAR_FUTURE)?;
-        Some(format!("client {client} sent an operation at {sent:?}, and ended it as not executed at {ended:?}"))
+        let Operation {
+            client,
+            sent,
+            ended,
+            ..
+        } = operations.iter().find(|operation| {
+            operation.outcome == refused && operation.sent < Instant::FAR_FUTURE
+        })?;
+        Some(format!(
+            "client {client} sent an operation at {sent:?}, and ended it as not executed at \
+             {ended:?}"
+        ))
     }
 
     /// Returns the number of terms that have begun after that of the first leader.
@@ -209,7 +260,10 @@ impl Experiment {
     /// Returns the number of sessions that have expired.
     pub fn expired_sessions(&self) -> u64 {
         let appliers = (1..=self.world.hosts()).filter_map(|id| self.world.applier(id));
-        appliers.map(|applier| applier.sessions().counters().expired).max().unwrap_or(0)
+        appliers
+            .map(|applier| applier.sessions().counters().expired)
+            .max()
+            .unwrap_or(0)
     }
 
     fn term(&self) -> Term {
@@ -222,9 +276,11 @@ impl Experiment {
     fn begin(&mut self, at: usize, flow: &Flow) -> Instant {
         if let Pace::InFlight(total) = flow.pace {
             for (place, client) in flow.clients.clone().enumerate().take(total) {
-                let is_of_flow = |number: &&usize| self.operations.borrow()[**number].flow as usize == at;
+                let is_of_flow =
+                    |number: &&usize| self.operations.borrow()[**number].flow as usize == at;
                 let present = self.unfinished[client].values().filter(is_of_flow).count();
-                (present..(total - place).div_ceil(flow.clients.len())).for_each(|_| self.submit(client, at, flow));
+                (present..(total - place).div_ceil(flow.clients.len()))
+                    .for_each(|_| self.submit(client, at, flow));
                 self.end_turn(client);
             }
         }
@@ -234,7 +290,9 @@ impl Experiment {
     /// Draws the time of the next operation. The gaps are uniform, because the platform's logarithm
     /// may differ between machines.
     fn next_arrival(&mut self, flow: &Flow) -> Instant {
-        let Pace::Rate(rate) = flow.pace else { return Instant::FAR_FUTURE };
+        let Pace::Rate(rate) = flow.pace else {
+            return Instant::FAR_FUTURE;
+        };
         self.world.now() + Duration::from_secs_f64(2.0 * self.rng.random::<f64>() / rate)
     }
 
@@ -251,7 +309,9 @@ impl Experiment {
     }
 
     fn submit(&mut self, client: usize, at: usize, flow: &Flow) {
-        let (now, number, never) = (self.world.now(), self.operations.borrow().len(), Instant::FAR_FUTURE);
+        let now = self.world.now();
+        let number = self.operations.borrow().len();
+        let never = Instant::FAR_FUTURE;
         let operation = Operation {
             client: client as u32,
             flow: at as u32,
@@ -271,13 +331,22 @@ impl Experiment {
         let request = request.encode();
         body[..request.len()].copy_from_slice(&request);
         body[NUMBER_AT..SHORT].copy_from_slice(&(number as u64).to_be_bytes());
-        let submitted = self.world.client_mut(client).hand_in(Duration::ZERO, flow.class, body.into());
+        let submitted =
+            self.world
+                .client_mut(client)
+                .hand_in(Duration::ZERO, flow.class, body.into());
         if !self.has_bundles() {
             self.world.client_mut(client).drive();
         }
         match submitted {
             Ok(ticket) => _ = self.unfinished[client].insert(ticket, number),
-            Err(_) => self.operations.borrow_mut()[number] = Operation { ended: now, outcome: "full", ..operation },
+            Err(_) => {
+                self.operations.borrow_mut()[number] = Operation {
+                    ended: now,
+                    outcome: "full",
+                    ..operation
+                }
+            }
         }
     }
 
@@ -285,12 +354,20 @@ impl Experiment {
     fn take_completions(&mut self, flows: &[Flow]) {
         while let Some(client) = self.world.clients().first_with_completions() {
             for (ended, completion) in self.world.client_mut(client).take_completions() {
-                let Some(number) = self.unfinished[client].remove(&completion.ticket) else { continue };
+                let Some(number) = self.unfinished[client].remove(&completion.ticket) else {
+                    continue;
+                };
                 let operation = self.operations.borrow()[number];
                 let outcome = outcome_name(&completion.outcome);
-                self.operations.borrow_mut()[number] = Operation { ended, outcome, ..operation };
+                self.operations.borrow_mut()[number] = Operation {
+                    ended,
+                    outcome,
+                    ..operation
+                };
                 let at = operation.flow as usize;
-                let is_closed = |flow: &&Flow| matches!(flow.pace, Pace::InFlight(_)) && flow.clients.contains(&client);
+                let is_closed = |flow: &&Flow| {
+                    matches!(flow.pace, Pace::InFlight(_)) && flow.clients.contains(&client)
+                };
                 if let Some(flow) = flows.get(at).filter(is_closed) {
                     self.submit(client, at, flow);
                 }
@@ -303,8 +380,15 @@ impl Experiment {
 /// Returns the numbers of the operations whose requests begin with this datagram.
 fn numbers_in(flight: &Flight<'_>) -> impl Iterator<Item = usize> {
     let is_request = matches!(flight.from, Party::Client(_)) && flight.what == "request";
-    let operations = is_request.then(|| bundles::operations(flight.packet)).into_iter().flatten();
+    let operations = is_request
+        .then(|| bundles::operations(flight.packet))
+        .into_iter()
+        .flatten();
     operations
         .filter(|(header, body)| header.first && Request::decode(body).is_some())
-        .filter_map(|(_, body)| u64::from_be_bytes(body.get(NUMBER_AT..SHORT)?.try_into().ok()?).try_into().ok())
+        .filter_map(|(_, body)| {
+            u64::from_be_bytes(body.get(NUMBER_AT..SHORT)?.try_into().ok()?)
+                .try_into()
+                .ok()
+        })
 }

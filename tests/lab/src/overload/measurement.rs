@@ -45,18 +45,28 @@ impl Measurement {
         now: Instant,
     ) -> Self {
         let (answers, latencies, outcomes, longest_hold) = Default::default();
-        let mut new = Self { time: span.end.since(span.start), answers, latencies, outcomes, longest_hold };
+        let mut new = Self {
+            time: span.end.since(span.start),
+            answers,
+            latencies,
+            outcomes,
+            longest_hold,
+        };
         for operation in operations {
             let has_ended = span.contains(&operation.ended);
             if has_ended || span.contains(&operation.submitted) {
-                *new.answers.entry(operation.client).or_default() += u64::from(has_ended && operation.outcome == OK);
+                *new.answers.entry(operation.client).or_default() +=
+                    u64::from(has_ended && operation.outcome == OK);
             }
             if has_ended {
                 *new.outcomes.entry(operation.outcome).or_default() += 1;
             }
             if span.contains(&operation.sent) {
-                new.longest_hold = new.longest_hold.max(operation.sent.since(operation.submitted));
-                new.latencies.push(operation.ended.min(now).since(operation.sent));
+                new.longest_hold = new
+                    .longest_hold
+                    .max(operation.sent.since(operation.submitted));
+                new.latencies
+                    .push(operation.ended.min(now).since(operation.sent));
             }
         }
         new.latencies.sort_unstable();
@@ -77,7 +87,11 @@ impl Measurement {
     /// whatever its outcome was. It is zero if no operation was sent.
     pub fn latency(&self, quantile: f64) -> Duration {
         let at = (self.latencies.len() as f64 * quantile) as usize;
-        self.latencies.get(at).or(self.latencies.last()).copied().unwrap_or_default()
+        self.latencies
+            .get(at)
+            .or(self.latencies.last())
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Returns the longest time for which an operation waited in its client before it was sent.
@@ -101,8 +115,15 @@ impl Measurement {
 
 impl fmt::Display for Measurement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (goodput, p50, p99) = (self.goodput(), self.latency(0.5), self.latency(0.99));
-        write!(f, "{goodput:.0}/s, p50 {p50:.1?}, p99 {p99:.1?}, fairness {:.2}, {:?}", self.fairness(), self.outcomes)
+        let goodput = self.goodput();
+        let p50 = self.latency(0.5);
+        let p99 = self.latency(0.99);
+        write!(
+            f,
+            "{goodput:.0}/s, p50 {p50:.1?}, p99 {p99:.1?}, fairness {:.2}, {:?}",
+            self.fairness(),
+            self.outcomes
+        )
     }
 }
 
@@ -113,10 +134,25 @@ mod tests {
     #[test]
     fn a_client_without_answers_counts_for_fairness_and_its_wait_for_latency() {
         let at = |millis| Instant::ZERO + Duration::from_millis(millis);
-        let answered = Operation { client: 0, flow: 0, submitted: at(0), sent: at(5), ended: at(6), outcome: OK };
-        let waiting = Operation { client: 1, ended: Instant::FAR_FUTURE, outcome: "", ..answered };
+        let answered = Operation {
+            client: 0,
+            flow: 0,
+            submitted: at(0),
+            sent: at(5),
+            ended: at(6),
+            outcome: OK,
+        };
+        let waiting = Operation {
+            client: 1,
+            ended: Instant::FAR_FUTURE,
+            outcome: "",
+            ..answered
+        };
         let measured = Measurement::new([answered, waiting].iter(), &(at(0)..at(500)), at(905));
         assert_eq!((measured.goodput(), measured.fairness()), (2.0, 0.5));
-        assert_eq!([0.0, 1.0].map(|quantile| measured.latency(quantile).as_millis()), [1, 900]);
+        assert_eq!(
+            [0.0, 1.0].map(|quantile| measured.latency(quantile).as_millis()),
+            [1, 900]
+        );
     }
 }

@@ -68,7 +68,12 @@ impl Setup {
     /// Returns a setup with three nodes and `clients` clients on a fast network. The clients send
     /// short writes, each in its own request as in the paper. No invariant checker runs.
     pub fn new(seed: u64, clients: usize, service_time: Duration) -> Self {
-        let mut world = WorldConfig { clients, checks: false, read_at_once: 64, ..WorldConfig::new(seed, 3) };
+        let mut world = WorldConfig {
+            clients,
+            checks: false,
+            read_at_once: 64,
+            ..WorldConfig::new(seed, 3)
+        };
         world.client = ClientConfig::default();
         (world.network.processing, world.network.in_order) = (Duration::from_micros(10), true);
         world.loopback = false;
@@ -97,17 +102,31 @@ impl Setup {
 
     /// Returns the flow in which all clients send the requests of this setup.
     pub fn flow(&self, pace: Pace) -> Flow {
-        Flow { clients: 0..self.world.clients, class: self.class, len: self.len, reply_len: self.reply_len, pace }
+        Flow {
+            clients: 0..self.world.clients,
+            class: self.class,
+            len: self.len,
+            reply_len: self.reply_len,
+            pace,
+        }
     }
 
     /// Returns an approximate upper bound on the latency of a request of `len` bytes in an idle
     /// cluster.
     pub fn idle_latency(&self, len: usize) -> Duration {
         let len = len + self.reply_len as usize;
-        let on_links = self.world.network.bandwidth.map_or(0.0, |bits| 2.0 * 8.0 * (len + 500) as f64 / bits as f64);
-        let on_disks =
-            if self.world.node.durable { self.world.disk.latency + self.world.disk.jitter } else { Duration::ZERO };
-        let on_processors = (self.world.network.processing + self.datagram_time * 4) * 4 + self.service_time;
+        let on_links = self
+            .world
+            .network
+            .bandwidth
+            .map_or(0.0, |bits| 2.0 * 8.0 * (len + 500) as f64 / bits as f64);
+        let on_disks = if self.world.node.durable {
+            self.world.disk.latency + self.world.disk.jitter
+        } else {
+            Duration::ZERO
+        };
+        let on_processors =
+            (self.world.network.processing + self.datagram_time * 4) * 4 + self.service_time;
         let on_the_way = self.client_distance * 2 + self.follower_distance * 4;
         Duration::from_secs_f64(on_links) + on_disks * 2 + on_processors + on_the_way
     }
@@ -123,7 +142,8 @@ impl Setup {
         let mut setup = self.clone();
         setup.world.clients = setup.world.clients.min(16);
         setup.world.client.timeout = ClientConfig::default().timeout;
-        let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::InFlight(in_flight))]);
+        let mut experiment = Experiment::new(&setup);
+        let flows = [setup.flow(Pace::InFlight(in_flight))];
         let time = Duration::from_millis(50).max(self.idle_latency(self.len) * 200);
         experiment.offer(&flows, time);
         let span = experiment.offer(&flows, time);
@@ -145,12 +165,22 @@ impl Setup {
 
     /// Lets the clients offer `load` times `peak` operations per second, and then half of `peak`.
     pub fn trial(&self, peak: f64, load: f64) -> Trial {
-        let (mut experiment, flows) = (Experiment::new(self), [self.flow(Pace::Rate(peak * load))]);
+        let mut experiment = Experiment::new(self);
+        let flows = [self.flow(Pace::Rate(peak * load))];
         // Shares are chance unless each client has many replies.
-        let measured = Duration::from_secs_f64((100.0 * self.world.clients.min(200) as f64 / peak).clamp(0.5, 20.0));
-        experiment.offer(&flows, Duration::from_secs(1).max(self.idle_latency(self.len) * 50));
+        let measured = Duration::from_secs_f64(
+            (100.0 * self.world.clients.min(200) as f64 / peak).clamp(0.5, 20.0),
+        );
+        experiment.offer(
+            &flows,
+            Duration::from_secs(1).max(self.idle_latency(self.len) * 50),
+        );
         let span = experiment.offer(&flows, measured);
-        let recovery = experiment.recover(&self.flow(Pace::Rate(peak * CALM_LOAD)), self.prompt(), RECOVERY_MAX);
+        let recovery = experiment.recover(
+            &self.flow(Pace::Rate(peak * CALM_LOAD)),
+            self.prompt(),
+            RECOVERY_MAX,
+        );
         Trial {
             loaded: experiment.measure(&span, 0),
             recovery,
@@ -167,7 +197,8 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     fn goodput(setup: &Setup, in_flight: usize) -> f64 {
-        let (mut experiment, flows) = (Experiment::new(setup), [setup.flow(Pace::InFlight(in_flight))]);
+        let mut experiment = Experiment::new(setup);
+        let flows = [setup.flow(Pace::InFlight(in_flight))];
         experiment.offer(&flows, 20 * MS);
         let span = experiment.offer(&flows, 100 * MS);
         experiment.measure(&span, 0).goodput()
@@ -177,24 +208,53 @@ mod tests {
     fn every_node_executes_a_write_and_one_node_a_read() {
         let mut setup = Setup::new(1, 2, MS);
         setup.world.checks = true;
-        let (writes, reads) = (goodput(&setup, 2), goodput(&Setup { class: Class::Read, ..setup }, 6));
-        assert!((950.0..1050.0).contains(&writes) && (2000.0..3050.0).contains(&reads), "{writes}, {reads}");
+        let writes = goodput(&setup, 2);
+        let reads = goodput(
+            &Setup {
+                class: Class::Read,
+                ..setup
+            },
+            6,
+        );
+        assert!(
+            (950.0..1050.0).contains(&writes) && (2000.0..3050.0).contains(&reads),
+            "{writes}, {reads}"
+        );
     }
 
     #[test]
     fn the_processor_limits_short_operations() {
-        let goodput = goodput(&Setup { datagram_time: MS / 10, ..Setup::new(1, 2, Duration::ZERO) }, 16);
+        let goodput = goodput(
+            &Setup {
+                datagram_time: MS / 10,
+                ..Setup::new(1, 2, Duration::ZERO)
+            },
+            16,
+        );
         assert!((2_000.0..10_000.0).contains(&goodput), "{goodput}");
     }
 
     #[test]
     fn a_light_load_is_answered_after_one_round_trip() {
-        let setup = Setup { client_distance: MS, ..Setup::new(1, 4, MS / 10) };
-        let (mut experiment, flow) = (Experiment::new(&setup), setup.flow(Pace::Rate(1000.0)));
+        let setup = Setup {
+            client_distance: MS,
+            ..Setup::new(1, 4, MS / 10)
+        };
+        let mut experiment = Experiment::new(&setup);
+        let flow = setup.flow(Pace::Rate(1000.0));
         let span = experiment.offer(std::slice::from_ref(&flow), 100 * MS);
-        assert_eq!(experiment.recover(&flow, setup.prompt(), 100 * MS), Some(Duration::ZERO));
+        assert_eq!(
+            experiment.recover(&flow, setup.prompt(), 100 * MS),
+            Some(Duration::ZERO)
+        );
         let measured = experiment.measure(&span, 0);
-        assert!((850.0..1150.0).contains(&measured.goodput()) && measured.fairness() > 0.9, "{measured}");
-        assert!(measured.latency(0.0) > 2 * MS && measured.latency(0.99) < 3 * MS, "{measured}");
+        assert!(
+            (850.0..1150.0).contains(&measured.goodput()) && measured.fairness() > 0.9,
+            "{measured}"
+        );
+        assert!(
+            measured.latency(0.0) > 2 * MS && measured.latency(0.99) < 3 * MS,
+            "{measured}"
+        );
     }
 }

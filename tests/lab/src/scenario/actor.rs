@@ -22,7 +22,11 @@ pub trait Operation {
 
 impl Operation for Request {
     fn class(&self) -> Class {
-        if matches!(self, Self::Get(_)) { Class::Read } else { Class::Write }
+        if matches!(self, Self::Get(_)) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn body(&self) -> Bytes {
@@ -54,17 +58,30 @@ impl<'a> ClientHandle<'a> {
 
     /// Submits an operation without waiting for its result.
     pub fn begin(&mut self, operation: impl Operation) -> Ticket {
-        self.world.client_mut(self.number).submit(operation.class(), operation.body())
+        self.world
+            .client_mut(self.number)
+            .submit(operation.class(), operation.body())
     }
 
     /// Submits the same operation several times at once.
     pub fn begin_many(&mut self, count: usize, operation: impl Operation) -> Vec<Ticket> {
-        (0..count).map(|_| self.world.client_mut(self.number).submit(operation.class(), operation.body())).collect()
+        (0..count)
+            .map(|_| {
+                self.world
+                    .client_mut(self.number)
+                    .submit(operation.class(), operation.body())
+            })
+            .collect()
     }
 
     /// Submits several operations at once, so that the client may bundle them into one request.
-    pub fn begin_together(&mut self, operations: impl IntoIterator<Item = impl Operation>) -> Vec<Ticket> {
-        self.world.client_mut(self.number).submit_together(operations.into_iter().map(|one| (one.class(), one.body())))
+    pub fn begin_together(
+        &mut self,
+        operations: impl IntoIterator<Item = impl Operation>,
+    ) -> Vec<Ticket> {
+        self.world
+            .client_mut(self.number)
+            .submit_together(operations.into_iter().map(|one| (one.class(), one.body())))
     }
 
     /// Returns the number of operations that have not ended.
@@ -93,13 +110,26 @@ impl<'a> ClientHandle<'a> {
     /// If the operations do not end within `limit`.
     #[track_caller]
     pub fn end_within(&mut self, limit: Duration, count: usize) -> Vec<Completion> {
-        let (mut done, number) = (Vec::new(), self.number);
+        let mut done = Vec::new();
+        let number = self.number;
         let all = self.world.run_until(limit, |world| {
-            done.extend(world.client_mut(number).take_completions().into_iter().map(|(_, completion)| completion));
+            done.extend(
+                world
+                    .client_mut(number)
+                    .take_completions()
+                    .into_iter()
+                    .map(|(_, completion)| completion),
+            );
             done.len() >= count
         });
         if !all {
-            give_up(self.world, &format!("{count} operations of c{number} have ended ({} have)", done.len()));
+            give_up(
+                self.world,
+                &format!(
+                    "{count} operations of c{number} have ended ({} have)",
+                    done.len()
+                ),
+            );
         }
         done
     }
@@ -154,7 +184,9 @@ impl<'a> ClientHandle<'a> {
         let mut values: Vec<u64> = Vec::new();
         for completion in self.end(count) {
             match completion.outcome {
-                Outcome::Ok(reply) => values.push(decode_reply(&reply).expect("registers answer with numbers")),
+                Outcome::Ok(reply) => {
+                    values.push(decode_reply(&reply).expect("registers answer with numbers"))
+                }
                 other => panic!("an operation ended as {other:?}"),
             }
         }

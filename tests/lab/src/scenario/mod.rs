@@ -140,7 +140,11 @@ impl Setup {
 
 impl Scenario {
     fn new(world: World) -> Self {
-        Self { rng: stream(world.config().seed, "scenario", 2), world, first: None }
+        Self {
+            rng: stream(world.config().seed, "scenario", 2),
+            world,
+            first: None,
+        }
     }
 
     /// Configures a scenario with `nodes` nodes. Their Raft clocks tick every millisecond, which
@@ -196,7 +200,9 @@ impl Scenario {
 
     /// Returns the ids of all hosts but that of the [first leader](Self::first_leader).
     pub fn followers(&self) -> Vec<u16> {
-        (1..=self.hosts()).filter(|id| *id != self.first_leader()).collect()
+        (1..=self.hosts())
+            .filter(|id| *id != self.first_leader())
+            .collect()
     }
 
     /// Checks that at most `most` terms have begun after that of the first leader.
@@ -205,21 +211,36 @@ impl Scenario {
     /// If there were more.
     #[track_caller]
     pub fn assert_elections_at_most(&self, most: u64) {
-        let latest = self.running().into_iter().map(|id| self.term(id)).max().unwrap_or(0);
+        let latest = self
+            .running()
+            .into_iter()
+            .map(|id| self.term(id))
+            .max()
+            .unwrap_or(0);
         let begun = latest.saturating_sub(self.first.map_or(0, |(_, term)| term));
-        assert!(begun <= most, "{begun} terms have begun, but {most} are enough");
+        assert!(
+            begun <= most,
+            "{begun} terms have begun, but {most} are enough"
+        );
     }
 
     /// Gives each sync of a node's disk exactly this duration.
     pub fn set_sync_time(&mut self, id: u16, latency: Duration) {
-        self.host_mut(id).volume_mut().set_speed(DiskConfig { latency, jitter: Duration::ZERO });
+        self.host_mut(id).volume_mut().set_speed(DiskConfig {
+            latency,
+            jitter: Duration::ZERO,
+        });
     }
 
     /// Kills all nodes, and starts them again after `down`.
     pub fn restart_all(&mut self, down: Duration) {
-        self.all().into_iter().for_each(|id| self.node_mut(id).kill());
+        self.all()
+            .into_iter()
+            .for_each(|id| self.node_mut(id).kill());
         self.run_for(down);
-        self.all().into_iter().for_each(|id| self.node_mut(id).start());
+        self.all()
+            .into_iter()
+            .for_each(|id| self.node_mut(id).start());
     }
 
     /// Waits for a leader and returns the ids of all running nodes: the leader first, then the
@@ -231,8 +252,12 @@ impl Scenario {
         let leader = self.elect();
         let others = self.world.running().into_iter().filter(|id| *id != leader);
         let parts: Vec<u16> = std::iter::once(leader).chain(others).collect();
-        <[u16; N]>::try_from(parts)
-            .unwrap_or_else(|parts| panic!("the cluster has {} running nodes, but the scenario names {N}", parts.len()))
+        <[u16; N]>::try_from(parts).unwrap_or_else(|parts| {
+            panic!(
+                "the cluster has {} running nodes, but the scenario names {N}",
+                parts.len()
+            )
+        })
     }
 
     /// Returns a handle for a client.
@@ -316,7 +341,10 @@ impl Scenario {
             match attempt(&mut self.world) {
                 Ok(Some(done)) => return done,
                 refused if self.world.now() >= end => {
-                    give_up(&self.world, &format!("{what} (last result: {:?})", refused.map(|_| "not yet")));
+                    give_up(
+                        &self.world,
+                        &format!("{what} (last result: {:?})", refused.map(|_| "not yet")),
+                    );
                 }
                 _ => self.world.run_for(ATTEMPT_EVERY),
             }
@@ -327,7 +355,10 @@ impl Scenario {
     #[track_caller]
     pub fn until_another_leads(&mut self, old: u16) -> u16 {
         self.until("another node leads", |world| {
-            let node = world.leader().filter(|leader| *leader != old).and_then(|leader| world.node(leader));
+            let node = world
+                .leader()
+                .filter(|leader| *leader != old)
+                .and_then(|leader| world.node(leader));
             node.is_some_and(|node| node.consensus().commit_is_current())
         });
         self.world.leader().expect("a leader was just found")
@@ -340,10 +371,17 @@ impl Scenario {
         self.until("all logs and states are equal", |world| {
             let ids = world.running();
             let view = |id: &u16| {
-                let (node, applier) = (world.node(*id)?, world.applier(*id)?);
-                Some((node.consensus().log().last(), node.applied(), applier.state_hash()))
+                let node = world.node(*id)?;
+                let applier = world.applier(*id)?;
+                Some((
+                    node.consensus().log().last(),
+                    node.applied(),
+                    applier.state_hash(),
+                ))
             };
-            let Some(first) = ids.first().and_then(view) else { return true };
+            let Some(first) = ids.first().and_then(view) else {
+                return true;
+            };
             first.0 == first.1 && ids.iter().all(|id| view(id) == Some(first))
         });
     }
@@ -374,12 +412,17 @@ impl Scenario {
 
     /// Returns the sum of a counter over the running nodes.
     pub fn total(&self, counter: fn(&Counters) -> u64) -> u64 {
-        self.running().into_iter().map(|id| counter(&self.counters(id))).sum()
+        self.running()
+            .into_iter()
+            .map(|id| counter(&self.counters(id)))
+            .sum()
     }
 
     #[track_caller]
     fn running_node(&self, id: u16) -> &hovercraft_core::Node {
-        self.world.node(id).unwrap_or_else(|| panic!("n{id} does not run"))
+        self.world
+            .node(id)
+            .unwrap_or_else(|| panic!("n{id} does not run"))
     }
 }
 
@@ -400,7 +443,10 @@ impl DerefMut for Scenario {
 #[track_caller]
 fn give_up(world: &World, what: &str) -> ! {
     let recent: Vec<String> = world.observer().recent().map(ToString::to_string).collect();
-    panic!("timed out waiting until {what}\n{world:?}\nmost recent events:\n{}", recent.join("\n"));
+    panic!(
+        "timed out waiting until {what}\n{world:?}\nmost recent events:\n{}",
+        recent.join("\n")
+    );
 }
 
 #[cfg(test)]
@@ -467,6 +513,8 @@ mod tests {
     #[test]
     #[should_panic(expected = "timed out waiting until two nodes lead")]
     fn a_condition_that_never_holds_panics_with_its_description() {
-        Scenario::cluster(3).registers().until("two nodes lead", |_| false);
+        Scenario::cluster(3)
+            .registers()
+            .until("two nodes lead", |_| false);
     }
 }

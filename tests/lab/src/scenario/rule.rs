@@ -8,7 +8,9 @@ use bytes::Bytes;
 use r2p2::Address;
 
 use simulator::flight::{Flight, Party};
-use simulator::world::{World, aggregator_address, client_address, gateway_address, peer_address, request_address};
+use simulator::world::{
+    World, aggregator_address, client_address, gateway_address, peer_address, request_address,
+};
 
 /// A rule for datagrams, in force from its creation. Each method restricts the rule further. The
 /// value may be dropped without ending the rule, or kept to query its number of hits.
@@ -42,9 +44,17 @@ struct Shared {
 impl Rule {
     pub(super) fn add(world: &mut World, kinds: &'static str, holds: bool) -> Self {
         let held = holds.then(Vec::new);
-        let shared = Rc::new(RefCell::new(Shared { kinds, every: 1, first: u64::MAX, held, ..Shared::default() }));
+        let shared = Rc::new(RefCell::new(Shared {
+            kinds,
+            every: 1,
+            first: u64::MAX,
+            held,
+            ..Shared::default()
+        }));
         let rule = shared.clone();
-        let number = world.network_mut().lose_when(move |flight| rule.borrow_mut().stops(flight));
+        let number = world
+            .network_mut()
+            .lose_when(move |flight| rule.borrow_mut().stops(flight));
         Self { number, shared }
     }
 
@@ -78,7 +88,10 @@ impl Rule {
     /// # Panics
     /// If `n` is 0.
     pub fn every(self, n: u64) -> Self {
-        assert!(n > 0, "a rule for every 0th datagram matches nothing; use at least 1");
+        assert!(
+            n > 0,
+            "a rule for every 0th datagram matches nothing; use at least 1"
+        );
         self.narrow(|shared| shared.every = n)
     }
 
@@ -115,7 +128,10 @@ impl Rule {
 
 impl Shared {
     fn stops(&mut self, flight: &Flight<'_>) -> bool {
-        let named = self.kinds.split('|').any(|kind| kind == flight.what || kind == "*");
+        let named = self
+            .kinds
+            .split('|')
+            .any(|kind| kind == flight.what || kind == "*");
         let fits = named
             && self.from.is_none_or(|from| from == flight.from)
             && self.to.is_none_or(|to| to == flight.to)
@@ -130,7 +146,11 @@ impl Shared {
         if let Some(held) = &mut self.held {
             let is_inside = |party| matches!(party, Party::Node(_) | Party::Aggregator(_));
             let internal = is_inside(flight.from) && is_inside(flight.to);
-            held.push((address(flight.from, internal), address(flight.to, internal), flight.packet.clone()));
+            held.push((
+                address(flight.from, internal),
+                address(flight.to, internal),
+                flight.packet.clone(),
+            ));
         }
         !self.passing
     }
@@ -143,13 +163,18 @@ fn address(party: Party, internal: bool) -> Address {
         Party::Client(number) => client_address(number),
         Party::Aggregator(_) => aggregator_address(),
         Party::Gateway => gateway_address(),
-        Party::Raw => panic!("only datagrams between nodes, clients and network roles of the world can be held back"),
+        Party::Raw => panic!(
+            "only datagrams between nodes, clients and network roles of the world can be held back"
+        ),
     }
 }
 
 impl fmt::Debug for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shared = self.shared.borrow();
-        f.debug_struct("Rule").field("what", &shared.kinds).field("hits", &shared.hits).finish_non_exhaustive()
+        f.debug_struct("Rule")
+            .field("what", &shared.kinds)
+            .field("hits", &shared.hits)
+            .finish_non_exhaustive()
     }
 }

@@ -103,12 +103,24 @@ impl CatchUp {
     /// Draws the options, if the run has this phase.
     pub(super) fn draw(draw: Draw) -> Option<Self> {
         draw.chance("catch-up", SHARE).then(|| Self {
-            missed: *draw.pick("missed", &[Missed::Entries, Missed::Entries, Missed::Bodies, Missed::Snapshot]),
+            missed: *draw.pick(
+                "missed",
+                &[
+                    Missed::Entries,
+                    Missed::Entries,
+                    Missed::Bodies,
+                    Missed::Snapshot,
+                ],
+            ),
             bytes: draw.range("missed bytes", 300_000..=2_000_000),
             len: *draw.pick("missed writes", &[600, 1_000, 1_000, 4_000, 30_000]),
             distance: draw.micros("distance to catch up", 100..=40_000),
             megabits: *draw.pick("link to catch up", &[20, 100, 1_000, 1_000]),
-            loss: if draw.chance("lossy catch-up", 0.3) { 0.01 } else { 0.0 },
+            loss: if draw.chance("lossy catch-up", 0.3) {
+                0.01
+            } else {
+                0.0
+            },
         })
     }
 
@@ -123,25 +135,53 @@ impl CatchUp {
         // In mode `raft` a follower gets no entry without its body.
         let is_spread = options.cluster.mode.is_spread();
         let phase = Self {
-            missed: if self.missed == Missed::Bodies && !is_spread { Missed::Entries } else { self.missed },
+            missed: if self.missed == Missed::Bodies && !is_spread {
+                Missed::Entries
+            } else {
+                self.missed
+            },
             ..*self
         };
-        let state_len = if phase.missed == Missed::Snapshot { self.bytes } else { 0 };
-        let config = WorldConfig { recording, ..phase.world(options) };
+        let state_len = if phase.missed == Missed::Snapshot {
+            self.bytes
+        } else {
+            0
+        };
+        let config = WorldConfig {
+            recording,
+            ..phase.world(options)
+        };
         let world = slot.insert(World::new(config, move || Ballast(state_len)));
         let result = phase.steps(world, options.seed);
-        world.observer().violation().cloned().map(Verdict::Safety).or(result.err()).unwrap_or(Verdict::Clean)
+        world
+            .observer()
+            .violation()
+            .cloned()
+            .map(Verdict::Safety)
+            .or(result.err())
+            .unwrap_or(Verdict::Clean)
     }
 
     fn world(&self, options: &Options) -> WorldConfig {
         let mut config = WorldConfig::new(options.seed, 3);
-        (config.collect, config.unicast, config.seals) = (true, options.network.unicast, options.security.seals);
+        (config.collect, config.unicast, config.seals) =
+            (true, options.network.unicast, options.security.seals);
         // The other phases check safety, which would cost more here than all else.
         config.checks = false;
-        (config.loopback, config.network.in_order, config.client.congestion_control) = (false, true, false);
-        config.node.mode =
-            if options.cluster.mode == Mode::Unreplicated { Mode::Hovercraft } else { options.cluster.mode };
-        (config.node.durable, config.aggregators) = (options.disks.is_durable(), options.cluster.aggregators().min(1));
+        (
+            config.loopback,
+            config.network.in_order,
+            config.client.congestion_control,
+        ) = (false, true, false);
+        config.node.mode = if options.cluster.mode == Mode::Unreplicated {
+            Mode::Hovercraft
+        } else {
+            options.cluster.mode
+        };
+        (config.node.durable, config.aggregators) = (
+            options.disks.is_durable(),
+            options.cluster.aggregators().min(1),
+        );
         if self.missed == Missed::Snapshot {
             config.node.limits.retention.entries_max = RETAINED_BEFORE_SNAPSHOT;
         } else if config.node.durable {
@@ -155,32 +195,51 @@ impl CatchUp {
 
     fn steps(&self, world: &mut World, seed: u64) -> Result {
         let leader = world.elect();
-        let (follower, is_durable) = (leader % 3 + 1, world.config().node.durable);
+        let follower = leader % 3 + 1;
+        let is_durable = world.config().node.durable;
         // The first writes open a session, and find the leader.
         write(world, PIPELINE, 0)?;
-        let (meter, refused) = (Meter::start(world), refused_unproved(world));
+        let meter = Meter::start(world);
+        let refused = refused_unproved(world);
         let count = (100_000 / self.len).clamp(1, 3 * PIPELINE);
         write(world, count, self.len)?;
         // The aggregator and the followers may first meet during these writes. A packet that is
         // refused for want of a proof is lost, so the client may have to retransmit
         // (docs/internals/protocol/keys.md).
         if refused_unproved(world) == refused {
-            meter.check(world, "a healthy cluster", &vec![(self.len, 0); count], false).map_err(Verdict::Safety)?;
+            meter
+                .check(
+                    world,
+                    "a healthy cluster",
+                    &vec![(self.len, 0); count],
+                    false,
+                )
+                .map_err(Verdict::Safety)?;
         }
 
         let (count, len) = self.miss(world, leader, follower)?;
-        let goal = world.node(leader).map_or(0, |node| node.consensus().commit());
+        let goal = world
+            .node(leader)
+            .map_or(0, |node| node.consensus().commit());
         world.network_mut().heal();
-        world.network_mut().set_distance(Party::Node(follower), self.distance);
-        let network = NetworkConfig { bandwidth: Some(self.megabits * 1_000_000), ..world.config().network };
+        world
+            .network_mut()
+            .set_distance(Party::Node(follower), self.distance);
+        let network = NetworkConfig {
+            bandwidth: Some(self.megabits * 1_000_000),
+            ..world.config().network
+        };
         world.network_mut().set_config(network);
-        let (mut rng, loss) = (stream(seed, "loss in catch-up", 0), self.loss);
+        let mut rng = stream(seed, "loss in catch-up", 0);
+        let loss = self.loss;
         let is_first_lost = Rc::new(Cell::new(false));
         let noted = Rc::clone(&is_first_lost);
-        let (mut long_messages, lacks_entries) = (0_u32, self.missed == Missed::Entries);
+        let mut long_messages = 0_u32;
+        let lacks_entries = self.missed == Missed::Entries;
         world.network_mut().lose_when(move |flight| {
             let is_lost = flight.to == Party::Node(follower) && rng.random_bool(loss);
-            let (is_fragment, is_long) = (flight.what == "fragment", flight.packet.len() > PAYLOAD_MIN / 2);
+            let is_fragment = flight.what == "fragment";
+            let is_long = flight.packet.len() > PAYLOAD_MIN / 2;
             let begins_long = flight.to == Party::Node(follower) && is_long && !is_fragment;
             long_messages += u32::from(begins_long);
             // The first Append is lost with any of its datagrams.
@@ -189,26 +248,35 @@ impl CatchUp {
             }
             is_lost
         });
-        let (meter, begun) = (Meter::start(world), world.now());
+        let meter = Meter::start(world);
+        let begun = world.now();
         if world.node(follower).is_none() {
             world.node_mut(follower).start();
         }
-        world.run_until(STALLED_AFTER, |world| world.node(follower).is_some_and(|node| node.applied() >= goal));
-        let (took, time_max) = (world.now().since(begun), self.time_max(count * len));
+        world.run_until(STALLED_AFTER, |world| {
+            world
+                .node(follower)
+                .is_some_and(|node| node.applied() >= goal)
+        });
+        let took = world.now().since(begun);
+        let time_max = self.time_max(count * len);
         if took > time_max {
             return Err(Verdict::Liveness(format!(
                 "n{follower} needs {took:?} to catch up, but may take {time_max:?}: {self}"
             )));
         }
         let what = format!("a cluster in which n{follower} catches up ({self})");
-        let mut pieces = count + self.repeated(count, len, world.config().node.limits.fetch.retry_min);
+        let mut pieces =
+            count + self.repeated(count, len, world.config().node.limits.fetch.retry_min);
         // A follower keeps no Appends behind a gap before its log has matched
         // (docs/internals/protocol/loss.md#lost-or-reordered-append). The leader learns that after
         // two more round trips, and then repeats all three windows.
         if is_first_lost.get() {
             pieces += (7.0 * FIRST_WINDOW / len as f64) as usize;
         }
-        meter.check_transfer(world, &what, pieces, len).map_err(Verdict::Safety)?;
+        meter
+            .check_transfer(world, &what, pieces, len)
+            .map_err(Verdict::Safety)?;
         if is_durable {
             // The checker of memory watches the start.
             world.node_mut(leader).kill();
@@ -224,7 +292,8 @@ impl CatchUp {
         match self.missed {
             Missed::Bodies => {
                 _ = world.network_mut().lose_when(move |flight| {
-                    flight.to == me && flight.what == "request" || flight.from == me && flight.what == "fetch"
+                    flight.to == me && flight.what == "request"
+                        || flight.from == me && flight.what == "fetch"
                 })
             }
             _ if world.config().node.durable => world.node_mut(follower).kill(),
@@ -242,7 +311,11 @@ impl CatchUp {
             let pieces = self.len.div_ceil(PIECE_LEN);
             // The leader sends short bodies to a follower that is out of step, which also fetches
             // them.
-            let copies = if self.missed == Missed::Bodies && pieces == 1 { 2 } else { 1 };
+            let copies = if self.missed == Missed::Bodies && pieces == 1 {
+                2
+            } else {
+                1
+            };
             (copies * count * pieces, self.len / pieces + ENTRY_LEN)
         };
         // Nodes store a hash of their state, up to which a restart may compact the log.
@@ -261,7 +334,11 @@ impl CatchUp {
     fn repeated(&self, count: usize, len: usize, retry_min: Duration) -> usize {
         let lost = self.loss * (count * len.div_ceil(PAYLOAD_MIN)) as f64;
         let asks = self.missed != Missed::Entries || self.len > PIECE_LEN;
-        let timeouts = if asks { (1.0 + (2 * self.distance).div_duration_f64(retry_min)).log2() } else { 0.0 };
+        let timeouts = if asks {
+            (1.0 + (2 * self.distance).div_duration_f64(retry_min)).log2()
+        } else {
+            0.0
+        };
         (lost + timeouts * FIRST_WINDOW / len as f64).ceil() as usize
     }
 
@@ -272,19 +349,37 @@ impl CatchUp {
     /// `n² / 16` initial windows.
     fn time_max(&self, bytes: usize) -> Duration {
         let windows = bytes as f64 / FIRST_WINDOW;
-        let growth = if self.loss > 0.0 { 4.0 * windows.sqrt() } else { (1.0 + windows).log2() };
+        let growth = if self.loss > 0.0 {
+            4.0 * windows.sqrt()
+        } else {
+            (1.0 + windows).log2()
+        };
         let on_link = Duration::from_secs_f64(8.0 * bytes as f64 / (self.megabits as f64 * 1e6));
-        let pause = if self.loss > 0.0 || self.missed == Missed::Bodies { RETRIED_WITHIN } else { Duration::ZERO };
-        BEGUN_WITHIN + pause + ((2 * self.distance).mul_f64(PREPARATIONS + growth) + on_link).mul_f64(SLACK)
+        let pause = if self.loss > 0.0 || self.missed == Missed::Bodies {
+            RETRIED_WITHIN
+        } else {
+            Duration::ZERO
+        };
+        BEGUN_WITHIN
+            + pause
+            + ((2 * self.distance).mul_f64(PREPARATIONS + growth) + on_link).mul_f64(SLACK)
     }
 }
 
 impl fmt::Display for CatchUp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { missed, bytes, len, distance, megabits, loss } = self;
+        let Self {
+            missed,
+            bytes,
+            len,
+            distance,
+            megabits,
+            loss,
+        } = self;
         write!(
             f,
-            "{missed:?} of {bytes} B missed, writes of {len} B, {distance:?} away, {megabits} Mbit/s, loss {loss}"
+            "{missed:?} of {bytes} B missed, writes of {len} B, {distance:?} away, {megabits} \
+             Mbit/s, loss {loss}"
         )
     }
 }
@@ -293,25 +388,37 @@ impl fmt::Display for CatchUp {
 /// sender had not proved itself yet.
 fn refused_unproved(world: &World) -> u64 {
     let Some(seals) = world.seals() else { return 0 };
-    let parties = (1..=world.hosts()).map(Party::Node).chain((0..world.config().aggregators).map(Party::Aggregator));
-    parties.filter_map(|party| seals.counters(party)).map(|counters| counters.packets_refused_unproved).sum()
+    let parties = (1..=world.hosts())
+        .map(Party::Node)
+        .chain((0..world.config().aggregators).map(Party::Aggregator));
+    parties
+        .filter_map(|party| seals.counters(party))
+        .map(|counters| counters.packets_refused_unproved)
+        .sum()
 }
 
 /// Executes `count` writes of `len` bytes.
 fn write(world: &mut World, count: usize, len: usize) -> Result {
-    let (body, mut submitted, mut answered) = (Bytes::from(vec![7; len]), 0, 0);
+    let body = Bytes::from(vec![7; len]);
+    let mut submitted = 0;
+    let mut answered = 0;
     while answered < count {
         while submitted < count.min(answered + PIPELINE) {
             world.client_mut(0).submit(Class::Write, body.clone());
             submitted += 1;
         }
         if !world.run_until(STALLED_AFTER, |world| world.clients().has_completions()) {
-            return Err(Verdict::Liveness(format!("a majority answers no write of {len} bytes")));
+            return Err(Verdict::Liveness(format!(
+                "a majority answers no write of {len} bytes"
+            )));
         }
         for (_, completion) in world.client_mut(0).take_completions() {
             answered += 1;
             if !matches!(completion.outcome, Outcome::Ok(_)) {
-                let what = format!("a write of {len} bytes has ended as {:?}", completion.outcome);
+                let what = format!(
+                    "a write of {len} bytes has ended as {:?}",
+                    completion.outcome
+                );
                 return Err(Verdict::Safety(Violation::InvalidReply { what }));
             }
         }

@@ -82,8 +82,11 @@ impl StateMachine for Ledger {
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        let Ok(write) = decode::<u64>(request) else { return };
-        let (token, timeline) = (context.token(), context.timeline());
+        let Ok(write) = decode::<u64>(request) else {
+            return;
+        };
+        let token = context.token();
+        let timeline = context.timeline();
         reply.write(&encode(&Appended {
             write,
             position: self.lines.len(),
@@ -92,7 +95,12 @@ impl StateMachine for Ledger {
             seed: context.seed(),
             first_token: timeline.first_token(),
             lease_wait: timeline.earlier_leases_end(LEASE).since(context.now()),
-            offset: Duration::from_nanos(context.wall_clock().as_nanos().saturating_sub(context.now().as_nanos())),
+            offset: Duration::from_nanos(
+                context
+                    .wall_clock()
+                    .as_nanos()
+                    .saturating_sub(context.now().as_nanos()),
+            ),
         }));
         self.lines.push((write, token));
         self.hash = scramble(self.hash ^ write) ^ token;
@@ -187,20 +195,31 @@ impl Audit {
     /// Returns the length of the ledger up to the last write that the current timeline has
     /// acknowledged.
     pub(super) fn acknowledged(&self) -> usize {
-        self.timelines[self.present()].replies.last_key_value().map_or(0, |(position, _)| position + 1)
+        self.timelines[self.present()]
+            .replies
+            .last_key_value()
+            .map_or(0, |(position, _)| position + 1)
     }
 
     /// Ends the present timeline, and begins one from a backup of `writes`.
     pub(super) fn restore(&mut self, now: Instant, writes: Vec<u64>) {
-        self.timelines.push(Timeline { inherited: writes, follows_at: now, ..Timeline::default() });
+        self.timelines.push(Timeline {
+            inherited: writes,
+            follows_at: now,
+            ..Timeline::default()
+        });
     }
 
     /// Ends the current timeline, and begins a new timeline from a surviving node that has the log
     /// entries up to index `kept`.
     pub(super) fn recover(&mut self, now: Instant, kept: LogIndex) {
-        let Timeline { inherited, replies, .. } = &self.timelines[self.present()];
+        let Timeline {
+            inherited, replies, ..
+        } = &self.timelines[self.present()];
         let kept = replies.values().filter(|appended| appended.index <= kept);
-        let recovered = kept.map(|appended| (appended.position, appended.write)).collect();
+        let recovered = kept
+            .map(|appended| (appended.position, appended.write))
+            .collect();
         self.restore(now, inherited.clone());
         self.present_mut().recovered = Some(recovered);
     }
@@ -222,30 +241,68 @@ impl Audit {
     }
 
     /// Checks the completion of a write, which its client has got at the time `now`.
-    pub(super) fn completed(&mut self, now: Instant, client: usize, write: u64, completion: &Completion) -> Checked {
+    pub(super) fn completed(
+        &mut self,
+        now: Instant,
+        client: usize,
+        write: u64,
+        completion: &Completion,
+    ) -> Checked {
         let appended = match &completion.outcome {
-            Outcome::ClusterReplaced if self.present() > 0 && !self.has_answered(client) => return Ok(()),
-            Outcome::Ok(reply) => decode::<Appended>(reply).ok().filter(|appended| appended.write == write),
+            Outcome::ClusterReplaced if self.present() > 0 && !self.has_answered(client) => {
+                return Ok(());
+            }
+            Outcome::Ok(reply) => decode::<Appended>(reply)
+                .ok()
+                .filter(|appended| appended.write == write),
             _ => None,
         };
-        let appended = appended.ok_or_else(|| format!("write {write} has ended as {:?}", completion.outcome))?;
-        let appended = Appended { index: completion.entry_index.unwrap_or(LogIndex::MAX), ..appended };
+        let appended = appended
+            .ok_or_else(|| format!("write {write} has ended as {:?}", completion.outcome))?;
+        let appended = Appended {
+            index: completion.entry_index.unwrap_or(LogIndex::MAX),
+            ..appended
+        };
         let is_its = |timeline: &Timeline| timeline.first_token() == Some(appended.first_token);
-        let number = self.timelines.iter().position(is_its).unwrap_or(self.present());
-        let before = std::mem::replace(&mut self.clients[client], Client { timeline: Some(number), is_told: false });
-        if before.timeline.is_some_and(|timeline| timeline > number || timeline < number && !before.is_told) {
-            return Err(format!("timeline {number} answers client {client}, which takes it for {:?}", before.timeline));
+        let number = self
+            .timelines
+            .iter()
+            .position(is_its)
+            .unwrap_or(self.present());
+        let before = std::mem::replace(
+            &mut self.clients[client],
+            Client {
+                timeline: Some(number),
+                is_told: false,
+            },
+        );
+        if before
+            .timeline
+            .is_some_and(|timeline| timeline > number || timeline < number && !before.is_told)
+        {
+            return Err(format!(
+                "timeline {number} answers client {client}, which takes it for {:?}",
+                before.timeline
+            ));
         }
         if number < self.present() && appended.index > self.previous_end {
-            return Err(format!("timeline {number} acknowledges entry {}, which it has not executed", appended.index));
+            return Err(format!(
+                "timeline {number} acknowledges entry {}, which it has not executed",
+                appended.index
+            ));
         }
-        self.timelines[number].add(now, appended).map_err(|what| format!("timeline {number} {what}"))?;
+        self.timelines[number]
+            .add(now, appended)
+            .map_err(|what| format!("timeline {number} {what}"))?;
         if !self.seeds.insert(appended.seed) {
             return Err(format!("write {write} has the seed of an earlier one"));
         }
         let tokens: Vec<_> = self.timelines.iter().filter_map(Timeline::tokens).collect();
         match tokens.windows(2).find(|two| two[1].0 <= two[0].1) {
-            Some(two) => Err(format!("a timeline has the token {}, but an earlier one had {}", two[1].0, two[0].1)),
+            Some(two) => Err(format!(
+                "a timeline has the token {}, but an earlier one had {}",
+                two[1].0, two[0].1
+            )),
             None => Ok(()),
         }
     }
@@ -254,25 +311,35 @@ impl Audit {
     /// `promised` writes, which were acknowledged when it began.
     pub(super) fn check_backup(&self, writes: &[u64], promised: usize) -> Checked {
         let timeline = &self.timelines[self.present()];
-        let differs = |(position, appended): (&usize, &Appended)| writes[*position] != appended.write;
+        let differs =
+            |(position, appended): (&usize, &Appended)| writes[*position] != appended.write;
         if writes.len() < promised
             || !writes.starts_with(&timeline.inherited)
             || timeline.replies.range(..writes.len()).any(differs)
         {
-            return Err(format!("a backup has the writes {writes:?}, but must have the first {promised} acknowledged"));
+            return Err(format!(
+                "a backup has the writes {writes:?}, but must have the first {promised} \
+                 acknowledged"
+            ));
         }
         Ok(())
     }
 
     /// Checks the ledger of a replica that has caught up, while no write is in flight.
     pub(super) fn check_replica(&mut self, ledger: &Ledger) -> Checked {
-        let (writes, number, timeline) = (ledger.writes(), self.present(), self.present_mut());
+        let writes = ledger.writes();
+        let number = self.present();
+        let timeline = self.present_mut();
         if let Some(kept) = timeline.recovered.take() {
             let first_token = timeline.first_token().unwrap_or(u64::MAX);
-            let earlier = &writes[..ledger.lines.partition_point(|(_, token)| *token < first_token)];
+            let earlier = &writes[..ledger
+                .lines
+                .partition_point(|(_, token)| *token < first_token)];
             let is_lost = |(position, write): (&usize, &u64)| earlier.get(*position) != Some(write);
             if !earlier.starts_with(&timeline.inherited) || kept.iter().any(is_lost) {
-                return Err(format!("timeline {number} begins with {earlier:?}, but its survivor had {kept:?}"));
+                return Err(format!(
+                    "timeline {number} begins with {earlier:?}, but its survivor had {kept:?}"
+                ));
             }
             timeline.inherited = earlier.to_vec();
         }
@@ -281,12 +348,16 @@ impl Audit {
         if writes == expected {
             Ok(())
         } else {
-            Err(format!("timeline {number} has {writes:?} instead of {expected:?}"))
+            Err(format!(
+                "timeline {number} has {writes:?} instead of {expected:?}"
+            ))
         }
     }
 
     fn present_mut(&mut self) -> &mut Timeline {
-        self.timelines.last_mut().expect("there is a first timeline")
+        self.timelines
+            .last_mut()
+            .expect("there is a first timeline")
     }
 }
 
@@ -299,23 +370,40 @@ impl Timeline {
 
     /// Returns the lowest and the highest token that clients have got.
     fn tokens(&self) -> Option<(u64, u64)> {
-        Some((self.replies.first_key_value()?.1.token, self.replies.last_key_value()?.1.token))
+        Some((
+            self.replies.first_key_value()?.1.token,
+            self.replies.last_key_value()?.1.token,
+        ))
     }
 
     /// Checks and records a reply that has arrived at `now`. The error text lacks its subject,
     /// which is this timeline.
     fn add(&mut self, now: Instant, appended: Appended) -> Checked {
-        let Appended { write, position, lease_wait, offset, .. } = appended;
+        let Appended {
+            write,
+            position,
+            lease_wait,
+            offset,
+            ..
+        } = appended;
         if now + lease_wait < self.follows_at + LEASE {
-            return Err(format!("would grant a lease of {LEASE:?} in {lease_wait:?}, while an earlier one may last"));
+            return Err(format!(
+                "would grant a lease of {LEASE:?} in {lease_wait:?}, while an earlier one may last"
+            ));
         }
         let is_newest = self.replies.range(position..).next().is_none();
         if is_newest && offset + CORRECTION_MAX < self.offset {
-            return Err(format!("has a time of day that falls {:?} behind log time", self.offset - offset));
+            return Err(format!(
+                "has a time of day that falls {:?} behind log time",
+                self.offset - offset
+            ));
         }
         self.offset = self.offset.max(offset);
         match self.replies.insert(position, appended) {
-            Some(other) => Err(format!("has the writes {} and {write} at position {position}", other.write)),
+            Some(other) => Err(format!(
+                "has the writes {} and {write} at position {position}",
+                other.write
+            )),
             None => Ok(()),
         }
     }

@@ -81,17 +81,36 @@ mod tests {
             let ticket = history.call(1, Instant::from_nanos(*call), *op);
             history.ret(ticket, Instant::from_nanos(*ret), *reply);
         }
-        check::<RegisterModel>(&history, 10_000).verdict.is_linearizable()
+        check::<RegisterModel>(&history, 10_000)
+            .verdict
+            .is_linearizable()
     }
 
     #[test]
     fn linearizable_histories_are_accepted_and_others_rejected() {
         use RegisterOp::{Add, Cas, Get, Set};
-        assert!(is_linearizable(&[(1, 2, Set(5), 0), (3, 4, Add(2), 7), (5, 6, Cas(7, 9), 7), (7, 8, Get, 9)]));
-        assert!(is_linearizable(&[(1, 9, Set(5), 0), (2, 3, Get, 5), (4, 8, Get, 5)]), "concurrent");
-        assert!(!is_linearizable(&[(1, 2, Set(5), 0), (3, 4, Get, 0)]), "stale");
-        assert!(!is_linearizable(&[(1, 2, Add(1), 1), (3, 4, Add(1), 1)]), "lost");
-        assert!(!is_linearizable(&[(1, 2, Add(1), 1), (3, 4, Add(1), 3)]), "doubled");
+        assert!(is_linearizable(&[
+            (1, 2, Set(5), 0),
+            (3, 4, Add(2), 7),
+            (5, 6, Cas(7, 9), 7),
+            (7, 8, Get, 9)
+        ]));
+        assert!(
+            is_linearizable(&[(1, 9, Set(5), 0), (2, 3, Get, 5), (4, 8, Get, 5)]),
+            "concurrent"
+        );
+        assert!(
+            !is_linearizable(&[(1, 2, Set(5), 0), (3, 4, Get, 0)]),
+            "stale"
+        );
+        assert!(
+            !is_linearizable(&[(1, 2, Add(1), 1), (3, 4, Add(1), 1)]),
+            "lost"
+        );
+        assert!(
+            !is_linearizable(&[(1, 2, Add(1), 1), (3, 4, Add(1), 3)]),
+            "doubled"
+        );
         assert!(
             !is_linearizable(&[(1, 2, Set(5), 0), (3, 4, Cas(4, 9), 5), (5, 6, Get, 9)]),
             "a failed cas takes no effect"

@@ -109,7 +109,11 @@ impl Overload {
     /// Draws the options, if the run has this phase.
     pub(super) fn draw(draw: Draw) -> Option<Self> {
         let distance = |name: &str, length: &str| {
-            if draw.chance(name, 0.2) { draw.micros(length, 1_000..=8_000) } else { Duration::ZERO }
+            if draw.chance(name, 0.2) {
+                draw.micros(length, 1_000..=8_000)
+            } else {
+                Duration::ZERO
+            }
         };
         draw.chance("overload", SHARE).then(|| Self {
             bottleneck: match draw.range("bottleneck", 0..3) {
@@ -124,7 +128,11 @@ impl Overload {
             },
             clients: *draw.pick("overloading clients", &[1, 2, 8, 32, 150]),
             load: *draw.pick("load", &[1.5, 3.0, 10.0]),
-            class: if draw.chance("overloading reads", 0.2) { Class::Read } else { Class::Write },
+            class: if draw.chance("overloading reads", 0.2) {
+                Class::Read
+            } else {
+                Class::Write
+            },
             mixes_lengths: draw.chance("mixed lengths", 0.5),
             client_distance: distance("distant clients", "distance of clients"),
             follower_distance: distance("distant followers", "distance of followers"),
@@ -146,22 +154,33 @@ impl Overload {
     /// Returns the cluster of this phase in a run with these options.
     fn setup(&self, options: &Options) -> Setup {
         let mut setup = Setup::new(options.seed, self.clients, Duration::ZERO);
-        (setup.client_distance, setup.follower_distance) = (self.client_distance, self.follower_distance);
+        (setup.client_distance, setup.follower_distance) =
+            (self.client_distance, self.follower_distance);
         let has_log = options.cluster.mode != Mode::Unreplicated;
         (setup.class, setup.datagram_time) = (self.class, Duration::ZERO);
         // In mode `raft` the first full link is that from the leader to its followers. No window
         // limits the bytes on it, so sessions may expire behind the bodies of ordered entries.
         let is_narrow = matches!(self.bottleneck, Bottleneck::Link { .. });
-        let mode =
-            if is_narrow && options.cluster.mode == Mode::Raft { Mode::Hovercraft } else { options.cluster.mode };
+        let mode = if is_narrow && options.cluster.mode == Mode::Raft {
+            Mode::Hovercraft
+        } else {
+            options.cluster.mode
+        };
         let world = &mut setup.world;
         (world.checks, world.collect, world.unicast) = (true, true, options.network.unicast);
-        world.nodes = if has_log { options.cluster.nodes.min(3) } else { 1 };
+        world.nodes = if has_log {
+            options.cluster.nodes.min(3)
+        } else {
+            1
+        };
         if world.nodes == 1 {
             setup.follower_distance = Duration::ZERO;
         }
         (world.node.mode, world.aggregators) = (mode, options.cluster.aggregators().min(1));
-        (world.node.durable, world.disk) = (options.disks.is_durable(), options.disks.speed.unwrap_or_default());
+        (world.node.durable, world.disk) = (
+            options.disks.is_durable(),
+            options.disks.speed.unwrap_or_default(),
+        );
         world.client.timeout = CALL_TIMEOUT;
         // As in the shipped clients. In mode `raft` only the leader would execute the single reads
         // of a light load, and a third of the peak of three nodes is all that it can do.
@@ -176,10 +195,16 @@ impl Overload {
         }
         match self.bottleneck {
             // The nodes share the reads, which would triple the work of the simulator.
-            Bottleneck::Service(time) if setup.class == Class::Read => setup.service_time = time * 2,
+            Bottleneck::Service(time) if setup.class == Class::Read => {
+                setup.service_time = time * 2
+            }
             Bottleneck::Service(time) => setup.service_time = time,
             Bottleneck::Processor(time) => (setup.datagram_time, world.read_at_once) = (time, 8),
-            Bottleneck::Link { megabits, queue, len } => {
+            Bottleneck::Link {
+                megabits,
+                queue,
+                len,
+            } => {
                 world.network.bandwidth = Some(megabits * 1_000_000);
                 world.network.queue_max = (queue.as_micros() as u64 * megabits / 8) as usize;
                 setup.len = len;
@@ -193,7 +218,9 @@ impl Overload {
         match self.bottleneck {
             Bottleneck::Service(time) => time,
             Bottleneck::Processor(time) => time * 3,
-            Bottleneck::Link { megabits, len, .. } => Duration::from_micros(len as u64 * 8 / megabits),
+            Bottleneck::Link { megabits, len, .. } => {
+                Duration::from_micros(len as u64 * 8 / megabits)
+            }
         }
     }
 
@@ -204,12 +231,21 @@ impl Overload {
     /// bounds. It also does not bundle operations, because a light load could not form bundles.
     fn peak(&self, setup: &Setup) -> f64 {
         let mut setup = setup.clone();
-        (setup.world.clients, setup.world.checks, setup.world.client.congestion_control) = (1, false, false);
+        (
+            setup.world.clients,
+            setup.world.checks,
+            setup.world.client.congestion_control,
+        ) = (1, false, false);
         setup.world.client.bundle_max = 1;
         // Retransmissions of requests that only wait would lower the peak.
-        (setup.world.client.retransmit_min, setup.world.client.retransmit_max) = (CALL_TIMEOUT, CALL_TIMEOUT);
+        (
+            setup.world.client.retransmit_min,
+            setup.world.client.retransmit_max,
+        ) = (CALL_TIMEOUT, CALL_TIMEOUT);
         let round_trip = setup.idle_latency(setup.len) + TARGET_DELAY;
-        let flows = [setup.flow(Pace::InFlight(round_trip.div_duration_f64(self.operation_time()) as usize + 1))];
+        let flows = [setup.flow(Pace::InFlight(
+            round_trip.div_duration_f64(self.operation_time()) as usize + 1,
+        ))];
         let mut experiment = Experiment::new(&setup);
         experiment.offer(&flows, round_trip * 3);
         let span = experiment.offer(&flows, (round_trip * 5).max(self.operation_time() * 40));
@@ -225,9 +261,11 @@ impl Overload {
     ) -> Verdict {
         let mut setup = self.setup(options);
         let peak = self.peak(&setup);
-        (setup.world.clients, setup.world.recording) = (self.clients.min(peak as usize / 6).max(1), recording);
+        (setup.world.clients, setup.world.recording) =
+            (self.clients.min(peak as usize / 6).max(1), recording);
         let experiment = slot.insert(Experiment::new(&setup));
-        let result = begin_calmly(experiment, &setup).and_then(|()| self.overload(experiment, &setup, peak));
+        let result =
+            begin_calmly(experiment, &setup).and_then(|()| self.overload(experiment, &setup, peak));
         if let Some(violation) = experiment.world().observer().violation() {
             return Verdict::Safety(violation.clone());
         }
@@ -236,17 +274,29 @@ impl Overload {
         }
         let result = match (experiment.elections(), experiment.expired_sessions()) {
             (0, 0) => result,
-            (terms, sessions) => Err(format!("{terms} terms have begun, and {sessions} sessions have expired")),
+            (terms, sessions) => Err(format!(
+                "{terms} terms have begun, and {sessions} sessions have expired"
+            )),
         };
-        result.map_or_else(|what| Verdict::Liveness(format!("in the overload phase, {what}")), |()| Verdict::Clean)
+        result.map_or_else(
+            |what| Verdict::Liveness(format!("in the overload phase, {what}")),
+            |()| Verdict::Clean,
+        )
     }
 
     /// Offers the overload, and then a light load.
-    fn overload(&self, experiment: &mut Experiment, setup: &Setup, peak: f64) -> Result<(), String> {
+    fn overload(
+        &self,
+        experiment: &mut Experiment,
+        setup: &Setup,
+        peak: f64,
+    ) -> Result<(), String> {
         let mut flows = vec![setup.flow(Pace::Rate(peak * self.load))];
         if self.mixes_lengths && setup.world.clients <= 8 {
-            flows
-                .push(Flow { len: if setup.len < LONG { LONG } else { SHORT }, ..setup.flow(Pace::Rate(BESIDE_RATE)) });
+            flows.push(Flow {
+                len: if setup.len < LONG { LONG } else { SHORT },
+                ..setup.flow(Pace::Rate(BESIDE_RATE))
+            });
         }
         let began = experiment.offer(&flows, ADAPTATION_MIN).start;
         let end = began + ADAPTATION_MAX;
@@ -256,7 +306,8 @@ impl Overload {
             Bottleneck::Link { megabits, .. } => Duration::from_micros(PACKET_BITS / megabits),
             Bottleneck::Service(_) | Bottleneck::Processor(_) => setup.datagram_time * 3,
         };
-        let is_read_at = began + CALL_TIMEOUT + datagram_time * FIRST_DATAGRAMS * setup.world.clients as u32;
+        let is_read_at =
+            began + CALL_TIMEOUT + datagram_time * FIRST_DATAGRAMS * setup.world.clients as u32;
         loop {
             let span = experiment.offer(&flows, INTERVAL);
             let beside = flows.get(1).map(|_| experiment.measure(&span, 1));
@@ -266,11 +317,13 @@ impl Overload {
             })?;
             match self.judge(setup, peak, &measured, beside) {
                 Ok(()) => break,
-                Err(_) if span.end < end && experiment.world().observer().violation().is_none() => {}
+                Err(_) if span.end < end && experiment.world().observer().violation().is_none() => {
+                }
                 Err(what) => return Err(format!("after {ADAPTATION_MAX:?} {what}: {measured}")),
             }
         }
-        let (light, prompt) = (setup.flow(Pace::Rate(self.light(peak))), setup.prompt() + self.operation_time() * 4);
+        let light = setup.flow(Pace::Rate(self.light(peak)));
+        let prompt = setup.prompt() + self.operation_time() * 4;
         // A follower must first fetch what a full link has dropped
         // (docs/internals/protocol/loss.md#lost-or-reordered-append).
         // That may be most of the overload's requests.
@@ -278,7 +331,9 @@ impl Overload {
             format!("a follower has not caught up {ADAPTATION_MAX:?} after the overload")
         })?;
         let recovery = experiment.recover(&light, prompt, RECOVERY_MAX);
-        require(recovery.is_some(), || format!("a light load is not answered within {prompt:?} after {RECOVERY_MAX:?}"))
+        require(recovery.is_some(), || {
+            format!("a light load is not answered within {prompt:?} after {RECOVERY_MAX:?}")
+        })
     }
 
     /// Returns a light load, in operations per second, for a cluster whose peak goodput is `peak`.
@@ -293,7 +348,8 @@ impl Overload {
 
     /// Returns the bound for the 90th percentile of the latency.
     fn latency_max(&self, setup: &Setup) -> Duration {
-        let bound = TARGET_DELAY * 20 + setup.idle_latency(setup.len) * 2 + self.operation_time() * 20;
+        let bound =
+            TARGET_DELAY * 20 + setup.idle_latency(setup.len) * 2 + self.operation_time() * 20;
         if !matches!(self.bottleneck, Bottleneck::Link { .. }) {
             return bound;
         }
@@ -303,7 +359,11 @@ impl Overload {
         let half_of_base = setup.client_distance + setup.follower_distance;
         let tolerated = half_of_base + JITTER;
         // The latency counts from the first packet, and the leader needs the last one.
-        let paced = if setup.len < LONG { Duration::ZERO } else { PACING_MAX };
+        let paced = if setup.len < LONG {
+            Duration::ZERO
+        } else {
+            PACING_MAX
+        };
         bound + tolerated * 3 + paced
     }
 
@@ -323,32 +383,50 @@ impl Overload {
             format!("the goodput is far below the peak of {peak:.0}/s")
         })?;
         let bound = self.latency_max(setup);
-        require(measured.latency(0.9) <= bound, || format!("a tenth of the sent operations take over {bound:.1?}"))?;
+        require(measured.latency(0.9) <= bound, || {
+            format!("a tenth of the sent operations take over {bound:.1?}")
+        })?;
         // With few replies for each client, the shares are chance.
         let is_chance = measured.answered() < 10 * setup.world.clients as u64;
         // Each client has its own estimate of the empty path, and the highest one wins most of a
         // link.
         let is_link = matches!(self.bottleneck, Bottleneck::Link { .. });
-        require(is_chance || is_link || measured.fairness() >= FAIRNESS_MIN, || {
-            "equal clients get unequal shares".to_owned()
-        })
+        require(
+            is_chance || is_link || measured.fairness() >= FAIRNESS_MIN,
+            || "equal clients get unequal shares".to_owned(),
+        )
     }
 }
 
 impl fmt::Display for Overload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { bottleneck, clients, load, class, mixes_lengths, client_distance, follower_distance } = self;
+        let Self {
+            bottleneck,
+            clients,
+            load,
+            class,
+            mixes_lengths,
+            client_distance,
+            follower_distance,
+        } = self;
         write!(
             f,
-            "{load} times the peak from up to {clients} clients, {class:?}, limited by {bottleneck:?}, mixed lengths \
-             {mixes_lengths}; clients {client_distance:?} away, followers {follower_distance:?}"
+            "{load} times the peak from up to {clients} clients, {class:?}, limited by \
+             {bottleneck:?}, mixed lengths {mixes_lengths}; clients {client_distance:?} away, \
+             followers {follower_distance:?}"
         )
     }
 }
 
 /// Lets one client send short requests one by one, and then a burst.
 fn begin_calmly(experiment: &mut Experiment, setup: &Setup) -> Result<(), String> {
-    let flow = |in_flight| [Flow { clients: 0..1, len: SHORT, ..setup.flow(Pace::InFlight(in_flight)) }];
+    let flow = |in_flight| {
+        [Flow {
+            clients: 0..1,
+            len: SHORT,
+            ..setup.flow(Pace::InFlight(in_flight))
+        }]
+    };
     let longest_hold = |experiment: &mut Experiment| {
         let span = experiment.offer(&flow(1), setup.idle_latency(SHORT) * 40);
         experiment.measure(&span, 0).longest_hold()
@@ -359,12 +437,16 @@ fn begin_calmly(experiment: &mut Experiment, setup: &Setup) -> Result<(), String
         let mut alone = setup.clone();
         (alone.world.clients, alone.world.recording) = (1, None);
         let held = longest_hold(&mut Experiment::new(&alone));
-        require(held.is_zero(), || format!("a lone client with one operation in flight pauses for {held:?}"))?;
+        require(held.is_zero(), || {
+            format!("a lone client with one operation in flight pauses for {held:?}")
+        })?;
     }
     experiment.offer(&flow(BURST_MAX + 1), Duration::ZERO);
     let client = experiment.world().client(0).core();
     let sent = client.outstanding() - client.held();
-    require(sent <= BURST_MAX, || format!("a client that has had one operation in flight sends {sent} at once"))
+    require(sent <= BURST_MAX, || {
+        format!("a client that has had one operation in flight sends {sent} at once")
+    })
 }
 
 fn require(holds: bool, otherwise: impl FnOnce() -> String) -> Result<(), String> {

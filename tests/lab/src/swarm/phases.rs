@@ -29,23 +29,59 @@ type Feature = (&'static str, fn(&mut Phases));
 /// All features that can be left out of the phases. The first three also exist in the rest of a
 /// run.
 const FEATURES: &[Feature] = &[
-    ("launch-crashes", |p| p.starts.iter_mut().for_each(|starts| starts.crashes = 0.0)),
-    ("distance", |p| p.overload.iter_mut().for_each(Overload::remove_distances)),
-    ("archives", |p| p.timelines.iter_mut().for_each(|timelines| timelines.archives = false)),
+    ("launch-crashes", |p| {
+        p.starts.iter_mut().for_each(|starts| starts.crashes = 0.0)
+    }),
+    ("distance", |p| {
+        p.overload.iter_mut().for_each(Overload::remove_distances)
+    }),
+    ("archives", |p| {
+        p.timelines
+            .iter_mut()
+            .for_each(|timelines| timelines.archives = false)
+    }),
     ("starts", |p| p.starts = None),
-    ("lost-votes", |p| p.starts.iter_mut().for_each(|starts| starts.loses_votes = false)),
-    ("wiped-disks", |p| p.starts.iter_mut().for_each(|starts| starts.wipes = false)),
+    ("lost-votes", |p| {
+        p.starts
+            .iter_mut()
+            .for_each(|starts| starts.loses_votes = false)
+    }),
+    ("wiped-disks", |p| {
+        p.starts.iter_mut().for_each(|starts| starts.wipes = false)
+    }),
     ("timelines", |p| p.timelines = None),
-    ("recoveries", |p| p.timelines.iter_mut().for_each(|timelines| timelines.recovers = false)),
-    ("restore-crashes", |p| p.timelines.iter_mut().for_each(|timelines| timelines.crashes = false)),
-    ("remnants", |p| p.timelines.iter_mut().for_each(|timelines| timelines.has_remnants = false)),
-    ("early-clocks", |p| p.timelines.iter_mut().for_each(|timelines| timelines.begins_ahead = false)),
+    ("recoveries", |p| {
+        p.timelines
+            .iter_mut()
+            .for_each(|timelines| timelines.recovers = false)
+    }),
+    ("restore-crashes", |p| {
+        p.timelines
+            .iter_mut()
+            .for_each(|timelines| timelines.crashes = false)
+    }),
+    ("remnants", |p| {
+        p.timelines
+            .iter_mut()
+            .for_each(|timelines| timelines.has_remnants = false)
+    }),
+    ("early-clocks", |p| {
+        p.timelines
+            .iter_mut()
+            .for_each(|timelines| timelines.begins_ahead = false)
+    }),
     ("rekeying", |p| p.rekeying = None),
     ("catch-up", |p| p.catch_up = None),
     ("logs", |p| p.has_logs = false),
     ("overload", |p| p.overload = None),
-    ("narrow-links", |p| p.overload.iter_mut().for_each(Overload::widen_links)),
-    ("mixed-lengths", |p| p.overload.iter_mut().for_each(|overload| overload.mixes_lengths = false)),
+    ("narrow-links", |p| {
+        p.overload.iter_mut().for_each(Overload::widen_links)
+    }),
+    ("mixed-lengths", |p| {
+        p.overload
+            .iter_mut()
+            .for_each(|overload| overload.mixes_lengths = false)
+    }),
 ];
 
 /// The phases of one run, in the order in which they are executed.
@@ -71,7 +107,10 @@ impl Phases {
             rekeying: Rekeying::draw(draw),
             has_logs: draw.chance("logs", LOGS_SHARE),
         };
-        for (_, leave_out) in FEATURES.iter().filter(|(name, _)| case.overrides.leaves_out(name)) {
+        for (_, leave_out) in FEATURES
+            .iter()
+            .filter(|(name, _)| case.overrides.leaves_out(name))
+        {
             leave_out(&mut phases);
         }
         phases
@@ -93,12 +132,22 @@ impl FurtherPhases for OwnPhases {
     fn describe(&self, case: &Case) -> String {
         let phases = Phases::draw(case);
         let lines = [
-            phases.overload.map(|overload| format!("\noverload   {overload}")),
-            phases.catch_up.map(|catch_up| format!("\ncatch-up   {catch_up}")),
+            phases
+                .overload
+                .map(|overload| format!("\noverload   {overload}")),
+            phases
+                .catch_up
+                .map(|catch_up| format!("\ncatch-up   {catch_up}")),
             phases.starts.map(|starts| format!("\nstarts     {starts}")),
-            phases.timelines.map(|timelines| format!("\ntimelines  {timelines}")),
-            phases.rekeying.map(|rekeying| format!("\nrekeying   {rekeying}")),
-            phases.has_logs.then(|| format!("\nlogs       {LOGS} random ones, with and without workers")),
+            phases
+                .timelines
+                .map(|timelines| format!("\ntimelines  {timelines}")),
+            phases
+                .rekeying
+                .map(|rekeying| format!("\nrekeying   {rekeying}")),
+            phases
+                .has_logs
+                .then(|| format!("\nlogs       {LOGS} random ones, with and without workers")),
         ];
         lines.into_iter().flatten().collect()
     }
@@ -110,21 +159,42 @@ impl FurtherPhases for OwnPhases {
         recording: Option<RecordingConfig>,
         report: &mut Report,
     ) -> Option<Recording> {
-        let (phases, mut failure) = (Phases::draw(case), None);
+        let phases = Phases::draw(case);
+        let mut failure = None;
         if let Some(overload) = phases.overload {
-            failure = run_apart(report, |slot| overload.run(options, recording, slot), Experiment::world_mut);
+            failure = run_apart(
+                report,
+                |slot| overload.run(options, recording, slot),
+                Experiment::world_mut,
+            );
         }
         if let Some(catch_up) = phases.catch_up.filter(|_| !report.has_failed()) {
-            failure = run_apart(report, |slot| catch_up.run(options, recording, slot), |world| world);
+            failure = run_apart(
+                report,
+                |slot| catch_up.run(options, recording, slot),
+                |world| world,
+            );
         }
         if let Some(starts) = phases.starts.filter(|_| !report.has_failed()) {
-            failure = run_apart(report, |slot| starts.run(options, recording, slot), |world| world);
+            failure = run_apart(
+                report,
+                |slot| starts.run(options, recording, slot),
+                |world| world,
+            );
         }
         if let Some(timelines) = phases.timelines.filter(|_| !report.has_failed()) {
-            failure = run_apart(report, |slot| timelines.run(options, recording, slot), |world| world);
+            failure = run_apart(
+                report,
+                |slot| timelines.run(options, recording, slot),
+                |world| world,
+            );
         }
         if let Some(rekeying) = phases.rekeying.filter(|_| !report.has_failed()) {
-            failure = run_apart(report, |slot| rekeying.run(options, recording, slot), |world| world);
+            failure = run_apart(
+                report,
+                |slot| rekeying.run(options, recording, slot),
+                |world| world,
+            );
         }
         if phases.has_logs && !report.has_failed() {
             let compared = panics::catch(|| ErrorWatch::default().over(|| compare_logs(case.seed)));
@@ -144,7 +214,8 @@ impl FurtherPhases for OwnPhases {
 fn compare_logs(seed: u64) -> Result<(), Violation> {
     let mut rng = stream(seed, "logs", 0);
     for _ in 0..LOGS {
-        let (seed, flaw) = (rng.random(), Flaw::ALL[rng.random_range(0..Flaw::ALL.len())]);
+        let seed = rng.random();
+        let flaw = Flaw::ALL[rng.random_range(0..Flaw::ALL.len())];
         match rng.random_range(0..8) {
             0 => logs::compare_eager(seed)?,
             1..4 => logs::compare_partitioned(seed, None)?,
@@ -161,9 +232,12 @@ fn run_apart<C>(
     phase: impl FnOnce(&mut Option<C>) -> Verdict,
     world_of: fn(&mut C) -> &mut World,
 ) -> Option<Recording> {
-    let (mut slot, watch) = (None, ErrorWatch::default());
+    let mut slot = None;
+    let watch = ErrorWatch::default();
     let verdict = panics::catch(|| watch.over(|| phase(&mut slot)));
-    let logged = watch.first().map(|what| Verdict::Safety(Violation::ErrorLogged { what }));
+    let logged = watch
+        .first()
+        .map(|what| Verdict::Safety(Violation::ErrorLogged { what }));
     let verdict = logged.unwrap_or_else(|| verdict.unwrap_or_else(Verdict::Panic));
     let has_failed = verdict != Verdict::Clean;
     if has_failed {

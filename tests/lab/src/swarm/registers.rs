@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::service::{BoxError, Needs, Parallel, ParallelMachine, Parts, decode, encode};
-use hovercraft_core::{Class, ClientId, Context, Mode, QueryContext, Reply, SessionEnd, StateMachine};
+use hovercraft_core::{
+    Class, ClientId, Context, Mode, QueryContext, Reply, SessionEnd, StateMachine,
+};
 use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -63,20 +65,29 @@ pub fn registers() -> Simulation {
             .upgrade_from(Parallel::<LongRegisters<1>, Bytewise>::default)
             .or_typed(Schemas::Extended, typed::simulation(Schemas::Extended))
             .or_typed(Schemas::Migrated, typed::simulation(Schemas::Migrated));
-        Simulation::from(check).with_phases(&OwnPhases).with_recorded_seeds(RECORDED_SEEDS)
+        Simulation::from(check)
+            .with_phases(&OwnPhases)
+            .with_recorded_seeds(RECORDED_SEEDS)
     });
     SIMULATION.clone()
 }
 
 /// Returns the check of a service that answers like [`LongRegisters`].
-pub fn check_of<M: StateMachine>(new: impl Fn() -> M + Send + Sync + 'static) -> Check<M, Bytewise> {
+pub fn check_of<M: StateMachine>(
+    new: impl Fn() -> M + Send + Sync + 'static,
+) -> Check<M, Bytewise> {
     check(new)
         .generators(|options, _| {
             let options = options.clone();
             Box::new(move |rng, client| request(&options, rng, client))
         })
         .probes(|class| {
-            if class == Class::Read { Request::Get(STEADY_STATE) } else { Request::Add(STEADY_STATE, 1) }.encode()
+            if class == Class::Read {
+                Request::Get(STEADY_STATE)
+            } else {
+                Request::Add(STEADY_STATE, 1)
+            }
+            .encode()
         })
         .describe(describe_request, describe_reply)
         .model_by_part::<RegisterModel, u64>(
@@ -100,17 +111,27 @@ pub fn check_of<M: StateMachine>(new: impl Fn() -> M + Send + Sync + 'static) ->
 fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) -> Bytes {
     let register = rng.random_range(0..options.workload.registers);
     let value = witness::unique(client);
-    let last_seen = client.last_reply_bytes().and_then(|reply| decode_reply(reply)).unwrap_or(0);
+    let last_seen = client
+        .last_reply_bytes()
+        .and_then(|reply| decode_reply(reply))
+        .unwrap_or(0);
     let [get, set, cas, _] = options.workload.mix;
     let draw = rng.random_range(0..options.workload.mix.iter().sum());
-    let key = |is_read: bool| if is_read || client.has_session() { register } else { UNCHECKED + register };
+    let key = |is_read: bool| {
+        if is_read || client.has_session() {
+            register
+        } else {
+            UNCHECKED + register
+        }
+    };
     let request = match draw {
         draw if draw < get => Request::Get(key(true)),
         draw if draw < get + set => Request::Set(key(false), value << 20),
         draw if draw < get + set + cas => Request::Cas(key(false), last_seen, value << 20),
         _ => Request::Add(key(false), rng.random_range(1..4)),
     };
-    let (large, oversized) = (rng.random_bool(options.workload.large), rng.random_bool(options.workload.oversized));
+    let large = rng.random_bool(options.workload.large);
+    let oversized = rng.random_bool(options.workload.oversized);
     let len = match rng.random_range(1_500..3_000) {
         // As long as the nodes accept.
         len if len % 16 == 0 => options.limits.request_max,
@@ -125,26 +146,53 @@ fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) 
     // A worker without a log executes copies that the network has made. The parts of two long
     // replies may then be mixed, if their client has neither a session nor a key.
     let is_bare = !client.has_session() && !options.security.seals;
-    let may_mix = is_bare && options.cluster.mode == Mode::Unreplicated && options.network.links.duplicate > 0.0;
+    let may_mix = is_bare
+        && options.cluster.mode == Mode::Unreplicated
+        && options.network.links.duplicate > 0.0;
     let reply_len = if client.details().random_bool(options.workload.long_replies) && !may_mix {
-        *REPLY_LENS.choose(client.details()).expect("the list is not empty")
+        *REPLY_LENS
+            .choose(client.details())
+            .expect("the list is not empty")
     } else {
         REPLY_MIN
     };
     // Every node executes copies of a sessionless read.
-    let reply_len = if is_bare && matches!(request, Request::Get(_)) { REPLY_MIN } else { reply_len };
+    let reply_len = if is_bare && matches!(request, Request::Get(_)) {
+        REPLY_MIN
+    } else {
+        reply_len
+    };
     let witnessed = witness::draw_bits(options, client.details());
     // The operator skips entries only until all operations with a session have ended.
     let may_panic = options.panics() && client.has_session() && !matches!(request, Request::Get(_));
     let is_chosen = || {
-        scramble(options.seed ^ value) as usize % (options.clients.with_sessions * options.workload.operations)
+        scramble(options.seed ^ value) as usize
+            % (options.clients.with_sessions * options.workload.operations)
             < PANICS_MEAN
     };
     let panics = if may_panic && is_chosen() { PANICS } else { 0 };
-    let pads = if options.service.large_states { PADS } else { 0 };
-    let rows = if options.service.tables.is_some() { ROWS } else { 0 };
-    let newer = if options.upgrades() && client.details().random_bool(NEWER_SHARE) { NEWER } else { 0 };
-    tagged(&request, len_min, reply_len, value | witnessed | panics | pads | newer | rows).into()
+    let pads = if options.service.large_states {
+        PADS
+    } else {
+        0
+    };
+    let rows = if options.service.tables.is_some() {
+        ROWS
+    } else {
+        0
+    };
+    let newer = if options.upgrades() && client.details().random_bool(NEWER_SHARE) {
+        NEWER
+    } else {
+        0
+    };
+    tagged(
+        &request,
+        len_min,
+        reply_len,
+        value | witnessed | panics | pads | newer | rows,
+    )
+    .into()
 }
 
 /// Returns a request that wants a reply of `reply_len` bytes, with a tag at its end. The tag makes
@@ -166,12 +214,20 @@ const REPLY_MAX: usize = 1 << 16;
 /// `hash` plus a multiple of the active service version, so no part of one reply is valid in
 /// another reply.
 fn lengthen(request: &[u8], (hash, version): (u64, u32), reply: &mut Reply) {
-    let wanted = request.len().checked_sub(16).and_then(|at| request[at..].first_chunk::<8>());
+    let wanted = request
+        .len()
+        .checked_sub(16)
+        .and_then(|at| request[at..].first_chunk::<8>());
     let wanted = wanted.map_or(0, |len| u64::from_be_bytes(*len) as usize);
     // Requests of the steady-state check state no length.
-    let wanted = if wanted > REPLY_MAX { REPLY_MIN } else { wanted.max(REPLY_MIN) };
-    let words: Vec<[u8; 8]> =
-        (1..wanted.div_ceil(8) as u64).map(|word| hash.wrapping_add(word * u64::from(version)).to_be_bytes()).collect();
+    let wanted = if wanted > REPLY_MAX {
+        REPLY_MIN
+    } else {
+        wanted.max(REPLY_MIN)
+    };
+    let words: Vec<[u8; 8]> = (1..wanted.div_ceil(8) as u64)
+        .map(|word| hash.wrapping_add(word * u64::from(version)).to_be_bytes())
+        .collect();
     reply.write(&words.as_flattened()[..wanted - 8]);
 }
 
@@ -190,13 +246,18 @@ impl<const VERSION: u32> LongRegisters<VERSION> {
     /// `Witness` of each partition that the request uses.
     fn write(&mut self, hash: u64, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         let tag = tag_of(request);
-        self.is_padded |= tag & PADS != 0 && register_of(request).is_multiple_of(Self::PARTITIONS as u64);
+        self.is_padded |=
+            tag & PADS != 0 && register_of(request).is_multiple_of(Self::PARTITIONS as u64);
         self.registers.apply(request, context, reply);
         if tag & ROWS != 0 {
             self.rows.write(tag, context);
         }
         assert!(tag & PANICS == 0, "{PLANNED_PANIC}");
-        lengthen(request, (hash ^ self.rows.read(tag), context.version()), reply);
+        lengthen(
+            request,
+            (hash ^ self.rows.read(tag), context.version()),
+            reply,
+        );
     }
 
     /// Executes a read on the partition of its register. `hash` is the combined hash of the
@@ -204,7 +265,11 @@ impl<const VERSION: u32> LongRegisters<VERSION> {
     fn read(&self, hash: u64, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         if !refuses(context, request, reply) {
             self.registers.query(request, context, reply);
-            lengthen(request, (hash ^ self.rows.read(tag_of(request)), context.version()), reply);
+            lengthen(
+                request,
+                (hash ^ self.rows.read(tag_of(request)), context.version()),
+                reply,
+            );
         }
     }
 
@@ -224,7 +289,9 @@ fn refuses(context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
 }
 
 fn tag_of(request: &[u8]) -> u64 {
-    request.last_chunk().map_or(0, |tag| u64::from_be_bytes(*tag))
+    request
+        .last_chunk()
+        .map_or(0, |tag| u64::from_be_bytes(*tag))
 }
 
 fn register_of(request: &[u8]) -> u64 {
@@ -248,25 +315,43 @@ impl<const VERSION: u32> ParallelMachine for LongRegisters<VERSION> {
     }
 
     fn read_view(&self) -> Option<Self> {
-        self.state_hash().filter(|hash| hash % 3 > 0).map(|_| self.clone())
+        self.state_hash()
+            .filter(|hash| hash % 3 > 0)
+            .map(|_| self.clone())
     }
 
-    fn apply_across(parts: &mut Parts<Self>, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+    fn apply_across(
+        parts: &mut Parts<Self>,
+        request: &Bytes,
+        context: &mut Context<'_>,
+        reply: &mut Reply,
+    ) {
         if refuses(context, request, reply) {
             return;
         }
         let tag = tag_of(request);
-        let hash = witness::across(parts, Self::witness, context, |first, context| first.write(tag, context));
+        let hash = witness::across(parts, Self::witness, context, |first, context| {
+            first.write(tag, context)
+        });
         parts[register_of(request)].write(hash, context, request, reply);
     }
 
-    fn query_across(parts: &Parts<Self>, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        let hash = parts.iter().fold(0, |hash, part| scramble(hash ^ part.witness.read(context)));
+    fn query_across(
+        parts: &Parts<Self>,
+        request: &Bytes,
+        context: &QueryContext,
+        reply: &mut Reply,
+    ) {
+        let hash = parts
+            .iter()
+            .fold(0, |hash, part| scramble(hash ^ part.witness.read(context)));
         parts[register_of(request)].read(hash, context, request, reply);
     }
 
     fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_>) {
-        witness::across(parts, Self::witness, context, |first, context| first.fire(id, context));
+        witness::across(parts, Self::witness, context, |first, context| {
+            first.fire(id, context)
+        });
     }
 }
 
@@ -311,11 +396,17 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        self.registers.state_hash().map(|hash| hash ^ self.witness.hash() ^ self.rows.hash() ^ u64::from(VERSION))
+        self.registers
+            .state_hash()
+            .map(|hash| hash ^ self.witness.hash() ^ self.rows.hash() ^ u64::from(VERSION))
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        let mut snapshot = Vec::from(encode(&(self.registers.snapshot(), &self.witness, &self.rows)));
+        let mut snapshot = Vec::from(encode(&(
+            self.registers.snapshot(),
+            &self.witness,
+            &self.rows,
+        )));
         snapshot.resize(snapshot.len() + if self.is_padded { PADDING } else { 0 }, 0);
         snapshot
     }
@@ -338,8 +429,15 @@ mod tests {
         for wanted in [16, 17, 23, 24, 25, 3001] {
             let mut reply = Reply::new(1 << 16);
             reply.write(&5u64.to_be_bytes());
-            lengthen(&tagged(&Request::Get(1), 0, wanted, 7), (u64::MAX / 3, 1), &mut reply);
-            assert_eq!((reply.as_bytes().len(), decode_reply(reply.as_bytes())), (wanted, Some(5)));
+            lengthen(
+                &tagged(&Request::Get(1), 0, wanted, 7),
+                (u64::MAX / 3, 1),
+                &mut reply,
+            );
+            assert_eq!(
+                (reply.as_bytes().len(), decode_reply(reply.as_bytes())),
+                (wanted, Some(5))
+            );
             let parts: std::collections::BTreeSet<&[u8]> = reply.as_bytes().chunks(8).collect();
             assert_eq!(parts.len(), wanted.div_ceil(8));
         }

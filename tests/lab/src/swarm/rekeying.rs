@@ -82,14 +82,19 @@ impl Rekeying {
         let mut rng = stream(options.seed, "rekeying phase", 0);
         let mut config = WorldConfig::new(rng.random(), NODES);
         (config.collect, config.recording, config.seals) = (true, recording, true);
-        (config.clients, config.operators, config.aggregators) = (CLIENTS, 1, options.cluster.aggregators().min(1));
+        (config.clients, config.operators, config.aggregators) =
+            (CLIENTS, 1, options.cluster.aggregators().min(1));
         (config.unicast, config.loopback) = (options.network.unicast, false);
         (config.node.durable, config.node.sessionless_clients) = (self.is_durable, false);
         (config.client.needs_cluster, config.client.timeout) = (true, UNLIMITED);
-        config.node.mode =
-            if options.cluster.mode == Mode::Unreplicated { Mode::Hovercraft } else { options.cluster.mode };
+        config.node.mode = if options.cluster.mode == Mode::Unreplicated {
+            Mode::Hovercraft
+        } else {
+            options.cluster.mode
+        };
         if self.has_gateway {
-            (config.gateway, config.client.unicast_after) = (Some(GatewayConfig::default()), AROUND_GATEWAY_AFTER);
+            (config.gateway, config.client.unicast_after) =
+                (Some(GatewayConfig::default()), AROUND_GATEWAY_AFTER);
             config.client.fan_out = Route::Group;
             config.client.packet_max -= r2p2::FORWARDED_LEN;
         } else if !config.node.mode.is_spread() {
@@ -97,16 +102,33 @@ impl Rekeying {
         }
         let world = slot.insert(World::new(config, Registers::default));
         let (operator, renewed, values) = Default::default();
-        let mut phase =
-            Phase { options: *self, world, rng, operator, renewed, values, unknown: 0, pending: [0; CLIENTS] };
-        let stall = phase.run().err().map(|what| format!("in the replacement of keys, {what}"));
+        let mut phase = Phase {
+            options: *self,
+            world,
+            rng,
+            operator,
+            renewed,
+            values,
+            unknown: 0,
+            pending: [0; CLIENTS],
+        };
+        let stall = phase
+            .run()
+            .err()
+            .map(|what| format!("in the replacement of keys, {what}"));
         super::verdict_on(phase.world, stall)
     }
 }
 
 impl fmt::Display for Rekeying {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "disks {}, gateway {}, loss {:.1}%", self.is_durable, self.has_gateway, self.loss * 100.0)
+        write!(
+            f,
+            "disks {}, gateway {}, loss {:.1}%",
+            self.is_durable,
+            self.has_gateway,
+            self.loss * 100.0
+        )
     }
 }
 
@@ -133,7 +155,11 @@ impl Phase<'_> {
         self.write_once(CLIENTS)?;
         for step in [Rotation::Add, Rotation::Use, Rotation::Drop] {
             self.take(step)?;
-            self.write_once(if step == Rotation::Drop { OUTDATED } else { CLIENTS })?;
+            self.write_once(if step == Rotation::Drop {
+                OUTDATED
+            } else {
+                CLIENTS
+            })?;
         }
         self.intrude()
     }
@@ -143,16 +169,24 @@ impl Phase<'_> {
     fn take(&mut self, step: Rotation) -> Result<(), String> {
         self.world.tally_mut().count("key_steps");
         let seals = self.world.seals_mut().expect("the world has seals");
-        seals.rotate(step).map_err(|due| format!("`key replace` refuses {step:?}, and demands {due:?}"))?;
+        seals
+            .rotate(step)
+            .map_err(|due| format!("`key replace` refuses {step:?}, and demands {due:?}"))?;
         let nodes: Vec<Party> = (1..=NODES).map(Party::Node).collect();
-        nodes.iter().chain([&Party::Client(CLIENTS)]).for_each(|party| self.world.cluster_mut().install_keys(*party));
+        nodes
+            .iter()
+            .chain([&Party::Client(CLIENTS)])
+            .for_each(|party| self.world.cluster_mut().install_keys(*party));
         let roles = (0..self.world.config().aggregators).map(Party::Aggregator);
         let roles = roles.chain(self.options.has_gateway.then_some(Party::Gateway));
         // Only the step `use` changes the key of a client, but an operator may copy each file.
-        let clients = (0..OUTDATED).filter(|_| step == Rotation::Use || self.rng.random()).map(Party::Client);
+        let clients = (0..OUTDATED)
+            .filter(|_| step == Rotation::Use || self.rng.random())
+            .map(Party::Client);
         let all: Vec<Party> = roles.chain(clients).collect();
         let mut waiting = all.clone();
-        let (loss, reorder_by) = (self.options.loss, Duration::from_millis(3));
+        let loss = self.options.loss;
+        let reorder_by = Duration::from_millis(3);
         self.world.network_mut().set_config(NetworkConfig {
             loss,
             duplicate: loss,
@@ -160,7 +194,9 @@ impl Phase<'_> {
             reorder_by,
             ..NetworkConfig::default()
         });
-        let mut heal_at = Some(self.world.now() + Duration::from_millis(self.rng.random_range(0..FAULT_TIME_MAX)));
+        let mut heal_at = Some(
+            self.world.now() + Duration::from_millis(self.rng.random_range(0..FAULT_TIME_MAX)),
+        );
         self.until(&format!("the step {step:?} is not finished"), |phase| {
             if heal_at.take_if(|at| phase.world.now() >= *at).is_some() {
                 phase.heal();
@@ -169,7 +205,13 @@ impl Phase<'_> {
                 phase.disturb();
             }
             if phase.rng.random_bool(0.08) {
-                let client = phase.rng.random_range(0..if step == Rotation::Drop { OUTDATED } else { CLIENTS });
+                let client = phase.rng.random_range(
+                    0..if step == Rotation::Drop {
+                        OUTDATED
+                    } else {
+                        CLIENTS
+                    },
+                );
                 phase.write(client);
             }
             if !waiting.is_empty() && phase.rng.random_bool(0.05) {
@@ -186,16 +228,30 @@ impl Phase<'_> {
     /// rolling restart ends early if `cluster can-stop` objects, and the operator then retries it.
     fn restart(&mut self, nodes: &[Party]) -> bool {
         self.operator.act(self.world);
-        let (is_idle, is_done) = (self.operator.unfinished(self.world).is_none(), self.have_present_keys(nodes));
+        let is_idle = self.operator.unfinished(self.world).is_none();
+        let is_done = self.have_present_keys(nodes);
         if is_idle && !is_done {
-            let (id, seed) = (FaultId { kind: FaultKind::Restart, number: 1 }, self.rng.random());
-            self.operator.enqueue(Fault { id, at: Duration::ZERO, lasts: Duration::ZERO, seed });
+            let id = FaultId {
+                kind: FaultKind::Restart,
+                number: 1,
+            };
+            let seed = self.rng.random();
+            self.operator.enqueue(Fault {
+                id,
+                at: Duration::ZERO,
+                lasts: Duration::ZERO,
+                seed,
+            });
         }
         is_idle && is_done
     }
 
     fn have_present_keys(&self, parties: &[Party]) -> bool {
-        parties.iter().all(|party| self.world.seals().is_some_and(|seals| seals.has_present_keys(*party)))
+        parties.iter().all(|party| {
+            self.world
+                .seals()
+                .is_some_and(|seals| seals.has_present_keys(*party))
+        })
     }
 
     /// Gives the running process `party` its new key file. If it is a client, it first submits a
@@ -225,7 +281,9 @@ impl Phase<'_> {
 
     fn heal(&mut self) {
         self.world.network_mut().reconnect();
-        self.world.network_mut().set_config(NetworkConfig::default());
+        self.world
+            .network_mut()
+            .set_config(NetworkConfig::default());
     }
 
     /// Lets a client and a node try the original key file, whose keys were dropped. The checker of
@@ -237,10 +295,15 @@ impl Phase<'_> {
         seals.put_back_first_keys(Party::Node(id));
         // Time passes. In its first second a packet protector demands a proof, which needs the new
         // key anyway.
-        let all = (1..=NODES).map(Party::Node).chain((0..=CLIENTS).map(Party::Client));
-        all.chain([Party::Gateway, Party::Aggregator(0)]).for_each(|party| seals.shift_clock(party, 2_000_000));
+        let all = (1..=NODES)
+            .map(Party::Node)
+            .chain((0..=CLIENTS).map(Party::Client));
+        all.chain([Party::Gateway, Party::Aggregator(0)])
+            .for_each(|party| seals.shift_clock(party, 2_000_000));
         self.world.node_mut(id).start_with(Launch::default());
-        self.world.client_mut(OUTDATED).submit(Class::Write, Request::Add(0, 1).encode());
+        self.world
+            .client_mut(OUTDATED)
+            .submit(Class::Write, Request::Add(0, 1).encode());
         self.world.run_for(INTRUSION);
         self.write_once(OUTDATED)
     }
@@ -248,7 +311,9 @@ impl Phase<'_> {
     fn write(&mut self, client: usize) {
         if self.pending[client] < 2 {
             self.pending[client] += 1;
-            self.world.client_mut(client).submit(Class::Write, Request::Add(0, 1).encode());
+            self.world
+                .client_mut(client)
+                .submit(Class::Write, Request::Add(0, 1).encode());
         }
     }
 
@@ -256,21 +321,33 @@ impl Phase<'_> {
     /// Then waits until all writes have ended.
     fn write_once(&mut self, clients: usize) -> Result<(), String> {
         (0..clients).for_each(|client| self.write(client));
-        self.until("a client gets no reply", |phase| phase.pending == [0; CLIENTS])?;
-        let (answered, value) = (self.values.len(), self.values.last().map_or(0, |value| *value as usize));
+        self.until("a client gets no reply", |phase| {
+            phase.pending == [0; CLIENTS]
+        })?;
+        let answered = self.values.len();
+        let value = self.values.last().map_or(0, |value| *value as usize);
         if value > answered + self.unknown {
-            self.fail(format!("{answered} increments were answered, but the register has the value {value}"));
+            self.fail(format!(
+                "{answered} increments were answered, but the register has the value {value}"
+            ));
         }
         Ok(())
     }
 
     /// Runs until `is_done`, and checks the outcomes of the writes. Fails with `what` if that takes
     /// too long.
-    fn until(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) -> Result<(), String> {
+    fn until(
+        &mut self,
+        what: &str,
+        mut is_done: impl FnMut(&mut Self) -> bool,
+    ) -> Result<(), String> {
         let end = self.world.now() + HEAL_BOUND;
         while !is_done(self) {
             if self.world.now() >= end || self.world.observer().violation().is_some() {
-                return Err(format!("{what} ({:?})", self.operator.unfinished(self.world)));
+                return Err(format!(
+                    "{what} ({:?})",
+                    self.operator.unfinished(self.world)
+                ));
             }
             self.world.run_for(LOOK_EVERY);
             (0..CLIENTS).for_each(|client| self.take_results(client));
@@ -280,18 +357,28 @@ impl Phase<'_> {
 
     fn take_results(&mut self, client: usize) {
         for (at, completion) in self.world.client_mut(client).take_completions() {
-            let has_waited = self.renewed.get(&client).is_some_and(|since| at.since(*since) >= DRAINED_WITHIN);
+            let has_waited = self
+                .renewed
+                .get(&client)
+                .is_some_and(|since| at.since(*since) >= DRAINED_WITHIN);
             match completion.outcome {
-                _ if self.pending[client] == 0 => self.fail("a client with a dropped key gets a result".to_owned()),
-                Outcome::Ok(reply) if decode_reply(&reply).is_some_and(|value| self.values.insert(value)) => {}
+                _ if self.pending[client] == 0 => {
+                    self.fail("a client with a dropped key gets a result".to_owned())
+                }
+                Outcome::Ok(reply)
+                    if decode_reply(&reply).is_some_and(|value| self.values.insert(value)) => {}
                 Outcome::Unknown if has_waited => self.unknown += 1,
-                outcome => self.fail(format!("an increment of client {client} ends as {outcome:?}")),
+                outcome => self.fail(format!(
+                    "an increment of client {client} ends as {outcome:?}"
+                )),
             }
             self.pending[client] = self.pending[client].saturating_sub(1);
         }
     }
 
     fn fail(&mut self, what: String) {
-        self.world.report(Violation::RecipeFails { what: format!("during a replacement of keys, {what}") });
+        self.world.report(Violation::RecipeFails {
+            what: format!("during a replacement of keys, {what}"),
+        });
     }
 }

@@ -35,20 +35,32 @@ impl Reminders {
 
     /// Sets or cancels a timer, or sends messages to `client`. The choice is random, seeded by the
     /// log entry and `seed`. If it has set a timer, returns the timer's id and due time.
-    pub(super) fn act(&mut self, client: ClientId, seed: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
+    pub(super) fn act(
+        &mut self,
+        client: ClientId,
+        seed: u64,
+        context: &mut Context<'_>,
+    ) -> Option<(u64, Instant)> {
         let mut rng = SmallRng::seed_from_u64(context.seed() ^ seed);
-        let (id, now) = (rng.random_range(0..IDS), context.now().as_nanos());
+        let id = rng.random_range(0..IDS);
+        let now = context.now().as_nanos();
         let (count, words) = match rng.random_range(0..1_000) {
             0..400 => {
                 // The first of these times has passed.
                 let at = (now / GRID + rng.random_range(0..5u64).pow(2)) * GRID;
-                context.set_timer(id, Instant::from_nanos(at)).expect("there are few timers");
+                context
+                    .set_timer(id, Instant::from_nanos(at))
+                    .expect("there are few timers");
                 self.pending.insert(id, (at.max(now + 1), client));
                 return Some((id, Instant::from_nanos(at)));
             }
             400..500 => {
-                let (was_pending, is_expected) = (context.cancel_timer(id), self.pending.remove(&id).is_some());
-                assert!(was_pending == is_expected || is_expected && self.may_lose, "timer {id}");
+                let was_pending = context.cancel_timer(id);
+                let is_expected = self.pending.remove(&id).is_some();
+                assert!(
+                    was_pending == is_expected || is_expected && self.may_lose,
+                    "timer {id}"
+                );
                 return None;
             }
             500 => (FLOOD, 1),
@@ -69,14 +81,22 @@ impl Reminders {
         while let Some(lost) = self.due(context).filter(|due| *due != id && self.may_lose) {
             self.pending.remove(&lost);
         }
-        assert_eq!(Some(id), self.due(context), "this timer fires, but is not the next one that is due");
+        assert_eq!(
+            Some(id),
+            self.due(context),
+            "this timer fires, but is not the next one that is due"
+        );
         let (_, client) = self.pending.remove(&id)?;
         self.act(client, id, context)
     }
 
     /// Checks that all timers have fired that are due before a request.
     pub(super) fn check(&self, context: &QueryContext) {
-        assert_eq!(self.due(context).filter(|_| !self.may_lose), None, "this timer is due, but has not fired");
+        assert_eq!(
+            self.due(context).filter(|_| !self.may_lose),
+            None,
+            "this timer is due, but has not fired"
+        );
     }
 
     fn due(&self, context: &QueryContext) -> Option<u64> {

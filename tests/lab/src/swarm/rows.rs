@@ -26,9 +26,13 @@ impl Rows {
     /// Writes one row and may delete one, as `tag` decides. Now and then it drops the table,
     /// replaces it by a clone, or makes further changes in a transaction.
     pub(super) fn write(&mut self, tag: u64, context: &mut Context<'_>) {
-        let (choice, table) = (scramble(tag), self.0.get_or_insert_default());
+        let choice = scramble(tag);
+        let table = self.0.get_or_insert_default();
         let [first, second] = [choice % KEYS, (choice >> 8) % KEYS];
-        table.put(&first, &table.get(&second).unwrap_or(0).wrapping_add(choice));
+        table.put(
+            &first,
+            &table.get(&second).unwrap_or(0).wrapping_add(choice),
+        );
         match choice >> 58 {
             0 => self.0 = None,
             1 => *table = table.clone(),
@@ -42,13 +46,22 @@ impl Rows {
     /// Returns a hash of the results of a lookup and a range scan, at a key that is derived from
     /// `tag`.
     pub(super) fn read(&self, tag: u64) -> u64 {
-        let (Some(table), key) = (&self.0, (scramble(tag) >> 16) % KEYS) else { return 0 };
-        let rows = table.range(key..).take(3).chain(table.range(..key).next_back());
-        rows.fold(table.get(&key).unwrap_or(0), |hash, (key, value)| scramble(hash ^ key ^ value))
+        let (Some(table), key) = (&self.0, (scramble(tag) >> 16) % KEYS) else {
+            return 0;
+        };
+        let rows = table
+            .range(key..)
+            .take(3)
+            .chain(table.range(..key).next_back());
+        rows.fold(table.get(&key).unwrap_or(0), |hash, (key, value)| {
+            scramble(hash ^ key ^ value)
+        })
     }
 
     pub(super) fn prefetch(&self, tag: u64) {
-        self.0.iter().for_each(|table| table.prefetch(&(scramble(tag) % KEYS)));
+        self.0
+            .iter()
+            .for_each(|table| table.prefetch(&(scramble(tag) % KEYS)));
     }
 
     pub(super) fn hash(&self) -> u64 {
@@ -60,7 +73,13 @@ impl Rows {
 /// model.
 fn transact(table: &mut Table<u64, u64>, choice: u64, context: &mut Context<'_>) {
     let [first, second, third] = [16, 24, 32].map(|shift| (choice >> shift) % KEYS);
-    let result_of = |bit: u32| if choice >> bit & 1 == 0 { Ok(()) } else { Err(()) };
+    let result_of = |bit: u32| {
+        if choice >> bit & 1 == 0 {
+            Ok(())
+        } else {
+            Err(())
+        }
+    };
     let [inner, outer] = [40, 41].map(result_of);
 
     let mut expected: BTreeMap<u64, u64> = table.range(..).collect();
@@ -88,7 +107,10 @@ fn transact(table: &mut Table<u64, u64>, choice: u64, context: &mut Context<'_>)
         }
         outer
     });
-    assert!(table.range(..).eq(expected) && context.effects().timers == timers, "a transaction is not atomic");
+    assert!(
+        table.range(..).eq(expected) && context.effects().timers == timers,
+        "a transaction is not atomic"
+    );
 }
 
 /// Deletes a row while a clone shares the changes of the table. The next writes merge that deletion
@@ -108,7 +130,11 @@ fn delete_while_shared(table: &mut Table<u64, u64>, key: u64) {
 fn insert_into_gap(table: &mut Table<u64, u64>, key: u64) {
     let first_key = |table: &Table<u64, u64>| table.range(KEYS..).next().map(|(key, _)| key);
     (KEYS..KEYS + GAP_ROWS).for_each(|key| _ = table.delete(&key));
-    assert_eq!(first_key(table), Some(KEYS + GAP_ROWS), "a scan does not skip exactly the deleted rows");
+    assert_eq!(
+        first_key(table),
+        Some(KEYS + GAP_ROWS),
+        "a scan does not skip exactly the deleted rows"
+    );
 
     table.put(&key, &key);
     assert_eq!(first_key(table), Some(key), "a gap hides a new row");

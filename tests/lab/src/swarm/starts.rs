@@ -73,7 +73,14 @@ impl Starts {
     /// Draws the options, if the run has this phase.
     pub(super) fn draw(draw: Draw) -> Option<Self> {
         let is_durable = draw.chance("durable starts", 0.4);
-        let nodes = *draw.pick("starting nodes", if is_durable { &[1, 3, 3, 3, 3] } else { &[1, 2, 3, 3, 3] });
+        let nodes = *draw.pick(
+            "starting nodes",
+            if is_durable {
+                &[1, 3, 3, 3, 3]
+            } else {
+                &[1, 2, 3, 3, 3]
+            },
+        );
         draw.chance("starts", SHARE).then(|| Self {
             nodes,
             spares: *draw.pick("starting spares", &[0, 1, 1, 2]),
@@ -97,17 +104,41 @@ impl Starts {
         (config.collect, config.recording, config.spares) = (true, recording, self.spares);
         (config.node.durable, config.operators, config.waits_for_init) = (self.is_durable, 1, true);
         (config.unicast, config.loopback) = (options.network.unicast, false);
-        config.node.mode = if options.cluster.mode == Mode::Raft { Mode::Raft } else { Mode::Hovercraft };
+        config.node.mode = if options.cluster.mode == Mode::Raft {
+            Mode::Raft
+        } else {
+            Mode::Hovercraft
+        };
         (config.client.needs_cluster, config.client.timeout) = (true, Duration::from_secs(3600));
-        let (delay_max, knows_first_only) = (Duration::from_millis(40), rng.random());
-        config.launch = Launch { delay_max, knows_first_only, crashes: self.crashes, ..Launch::default() };
-        let (launch, network) = (config.launch, config.network);
+        let delay_max = Duration::from_millis(40);
+        let knows_first_only = rng.random();
+        config.launch = Launch {
+            delay_max,
+            knows_first_only,
+            crashes: self.crashes,
+            ..Launch::default()
+        };
+        let launch = config.launch;
+        let network = config.network;
         let world = slot.insert(World::new(config, Registers::default));
         let launches = vec![launch; self.nodes.into()];
-        let mut phase =
-            Phase { options: *self, world, rng, launches, forgetful: None, pending: Vec::new(), value: None };
+        let mut phase = Phase {
+            options: *self,
+            world,
+            rng,
+            launches,
+            forgetful: None,
+            pending: Vec::new(),
+            value: None,
+        };
         let mut episode = |number| {
-            phase.world.network_mut().set_config(simulator::NetworkConfig { loss: self.loss, ..network });
+            phase
+                .world
+                .network_mut()
+                .set_config(simulator::NetworkConfig {
+                    loss: self.loss,
+                    ..network
+                });
             // The faults of the first episode may hit the first start.
             if number > EPISODES {
                 phase.rng = stream(options.seed, "lost votes", 0);
@@ -120,7 +151,10 @@ impl Starts {
                 phase.disturb(self.wipes);
             }
             phase.world.network_mut().set_config(network);
-            phase.repair().err().map(|what| format!("in the phase of starts, {what}"))
+            phase
+                .repair()
+                .err()
+                .map(|what| format!("in the phase of starts, {what}"))
         };
         let stall = (0..=EPISODES + u32::from(self.loses_votes)).find_map(&mut episode);
         super::verdict_on(phase.world, stall)
@@ -129,11 +163,19 @@ impl Starts {
 
 impl fmt::Display for Starts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { nodes, spares, is_durable, wipes, loses_votes, crashes, loss } = self;
+        let Self {
+            nodes,
+            spares,
+            is_durable,
+            wipes,
+            loses_votes,
+            crashes,
+            loss,
+        } = self;
         write!(
             f,
-            "{nodes} nodes and {spares} spares, disks {is_durable}, wiped disks {wipes}, lost votes {loses_votes}, \
-             crashes {:.0}%, loss {:.1}%",
+            "{nodes} nodes and {spares} spares, disks {is_durable}, wiped disks {wipes}, lost \
+             votes {loses_votes}, crashes {:.0}%, loss {:.1}%",
             crashes * 100.0,
             loss * 100.0
         )
@@ -172,19 +214,28 @@ struct Acceptances {
 
 impl Acceptances {
     fn new(witnesses: BTreeSet<MemberId>) -> Self {
-        Self { witnesses, processes: BTreeSet::new(), by: BTreeSet::new() }
+        Self {
+            witnesses,
+            processes: BTreeSet::new(),
+            by: BTreeSet::new(),
+        }
     }
 
     /// Inspects a datagram, and records a new process of `member` or a witness that accepts such a
     /// process.
     fn observe(&mut self, member: MemberId, flight: &Flight<'_>) {
-        match matches!(flight.what, "members_query" | "peer_hello_ack").then(|| message(flight.packet)).flatten() {
+        match matches!(flight.what, "members_query" | "peer_hello_ack")
+            .then(|| message(flight.packet))
+            .flatten()
+        {
             Some((envelope, Message::PeerHelloAck(peer_hello_ack)))
                 if self.processes.contains(&peer_hello_ack.process) =>
             {
                 self.by.extend(self.witnesses.get(&envelope.from));
             }
-            Some((envelope, _)) if envelope.from == member => _ = self.processes.insert(envelope.process),
+            Some((envelope, _)) if envelope.from == member => {
+                _ = self.processes.insert(envelope.process)
+            }
             _ => {}
         }
     }
@@ -208,7 +259,8 @@ impl Phase<'_> {
     /// Injects a burst of faults. With `wipes`, restarted nodes may have lost their disks.
     fn disturb(&mut self, wipes: bool) {
         for _ in 0..self.rng.random_range(1..=3) {
-            let (id, wipes) = (self.any_node(), wipes && self.rng.random_bool(0.3));
+            let id = self.any_node();
+            let wipes = wipes && self.rng.random_bool(0.3);
             let mut restarted: Vec<u16> = self.nodes().collect();
             match self.rng.random_range(0..8) {
                 0 => {
@@ -262,33 +314,51 @@ impl Phase<'_> {
 
     /// Draws a node, with a bias to the newest one, because the other members know least about it.
     fn mostly_newest_node(&mut self) -> u16 {
-        if self.rng.random_bool(0.6) { *self.nodes().end() } else { self.any_node() }
+        if self.rng.random_bool(0.6) {
+            *self.nodes().end()
+        } else {
+            self.any_node()
+        }
     }
 
     /// Ends the process of a node, if it has one, and starts another one.
     fn restart(&mut self, id: u16) {
         self.world.node_mut(id).kill();
-        self.world.node_mut(id).start_with(self.launches[usize::from(id - 1)]);
+        self.world
+            .node_mut(id)
+            .start_with(self.launches[usize::from(id - 1)]);
     }
 
     fn write(&mut self) {
         self.value = self.value.map(|value| value + 1);
-        self.pending.push(self.world.client_mut(0).submit(Class::Write, Request::Add(0, 1).encode()));
+        self.pending.push(
+            self.world
+                .client_mut(0)
+                .submit(Class::Write, Request::Add(0, 1).encode()),
+        );
     }
 
     /// Lets the node of a spare host join. A member may be down meanwhile, and so not learn of it.
     fn grow(&mut self) {
         let id = self.nodes().end() + 1;
         if id > 3 && self.rng.random_bool(0.8) {
-            let absent = *[1, 1, 1, 2, 3].choose(&mut self.rng).expect("the list is not empty");
+            let absent = *[1, 1, 1, 2, 3]
+                .choose(&mut self.rng)
+                .expect("the list is not empty");
             self.world.node_mut(absent).kill();
         }
         let learner = self.options.is_durable && self.rng.random_bool(0.7);
-        self.launches.push(Launch { join: true, learner, ..self.launches[0] });
+        self.launches.push(Launch {
+            join: true,
+            learner,
+            ..self.launches[0]
+        });
         // A recovery has handed the unused hosts to the checkers of the previous cluster too.
         self.world.disk_mut(id).discard_data();
         self.restart(id);
-        self.world.run_until(PREPARED_WITHIN, |world| is_member(world, id) && world.nodes().members_settled());
+        self.world.run_until(PREPARED_WITHIN, |world| {
+            is_member(world, id) && world.nodes().members_settled()
+        });
     }
 
     /// Damages the store of one node beyond repair, and injects a burst of faults.
@@ -297,18 +367,37 @@ impl Phase<'_> {
     /// leader may then add a node. After the burst, the operator restores those other stores from
     /// copies.
     fn lose_votes(&mut self) {
-        let (id, spared) = (self.any_node(), self.any_node());
+        let id = self.any_node();
+        let spared = self.any_node();
         self.write();
-        if !self.world.run_until(PREPARED_WITHIN, |world| world.nodes().is_known_to_all(id)) {
+        if !self
+            .world
+            .run_until(PREPARED_WITHIN, |world| world.nodes().is_known_to_all(id))
+        {
             return;
         }
-        let stopped: Vec<u16> = if self.rng.random_bool(0.3) { self.nodes().collect() } else { vec![id] };
-        stopped.iter().for_each(|id| self.world.node_mut(*id).kill());
+        let stopped: Vec<u16> = if self.rng.random_bool(0.3) {
+            self.nodes().collect()
+        } else {
+            vec![id]
+        };
+        stopped
+            .iter()
+            .for_each(|id| self.world.node_mut(*id).kill());
         let others = stopped.iter().filter(|other| ![id, spared].contains(other));
-        let copies: Vec<_> = others.map(|other| (*other, self.world.host(*other).volume().copy())).collect();
+        let copies: Vec<_> = others
+            .map(|other| (*other, self.world.host(*other).volume().copy()))
+            .collect();
         for victim in copies.iter().map(|(other, _)| *other).chain([id]) {
-            let damage = [StoreDamage::Journal, StoreDamage::Registers, StoreDamage::Files].choose(&mut self.rng);
-            self.world.disk_mut(victim).break_store(*damage.expect("the list is not empty"));
+            let damage = [
+                StoreDamage::Journal,
+                StoreDamage::Registers,
+                StoreDamage::Files,
+            ]
+            .choose(&mut self.rng);
+            self.world
+                .disk_mut(victim)
+                .break_store(*damage.expect("the list is not empty"));
         }
         stopped.iter().for_each(|id| self.restart(*id));
         self.disturb(false);
@@ -326,14 +415,19 @@ impl Phase<'_> {
     /// the node's next start.
     fn put_back_copy(&mut self, runs: bool) {
         let id = self.any_node();
-        let Some(member) = self.world.host(id).member() else { return };
+        let Some(member) = self.world.host(id).member() else {
+            return;
+        };
         if !runs {
             self.world.node_mut(id).kill();
         }
         let volume = self.world.host(id).volume();
-        let (copy, last) = (volume.copy(), volume.stored().map_or(0, |stored| stored.number));
+        let copy = volume.copy();
+        let last = volume.stored().map_or(0, |stored| stored.number);
         let others = self.nodes().filter(|other| *other != id);
-        let witnesses: BTreeSet<_> = others.filter_map(|other| self.world.host(other).member()).collect();
+        let witnesses: BTreeSet<_> = others
+            .filter_map(|other| self.world.host(other).member())
+            .collect();
         let acceptances = Rc::new(RefCell::new(Acceptances::new(witnesses.clone())));
         let record = Rc::clone(&acceptances);
         self.world.network_mut().lose_when(move |flight| {
@@ -367,7 +461,8 @@ impl Phase<'_> {
     /// takes too long.
     fn repair(&mut self) -> Result<(), String> {
         self.world.network_mut().reconnect();
-        let (end, mut alive_at) = (self.world.now() + REPAIRED_WITHIN, self.world.now());
+        let end = self.world.now() + REPAIRED_WITHIN;
+        let mut alive_at = self.world.now();
         while let Err(what) = self.check_health() {
             if self.world.now() >= end || self.world.observer().violation().is_some() {
                 return Err(what);
@@ -397,9 +492,15 @@ impl Phase<'_> {
         let is_intact = |member: MemberId| {
             let stored = self.world.host(member.node().0).stored_identity();
             stored.is_some_and(|stored| stored.member == member)
-                && self.forgetful.as_ref().is_none_or(|(forgetful, _)| *forgetful != member)
+                && self
+                    .forgetful
+                    .as_ref()
+                    .is_none_or(|(forgetful, _)| *forgetful != member)
         };
-        self.nodes().filter_map(|id| self.world.node(id)).map(|node| node.membership().is_quorum(is_intact)).collect()
+        self.nodes()
+            .filter_map(|id| self.world.node(id))
+            .map(|node| node.membership().is_quorum(is_intact))
+            .collect()
     }
 
     /// Runs `cluster init`, which must change nothing while one of the initial members has data. If
@@ -411,16 +512,27 @@ impl Phase<'_> {
         if !has_begun(self.world) && self.nodes().any(|id| has_data(self.world, id)) {
             return;
         }
-        let absent = Some(self.any_node()).filter(|id| self.options.nodes > 2 && !has_data(self.world, *id));
+        let absent =
+            Some(self.any_node()).filter(|id| self.options.nodes > 2 && !has_data(self.world, *id));
         let without = Vec::from_iter(absent.filter(|_| self.rng.random_bool(0.3)).map(NodeId));
-        without.iter().for_each(|node| self.world.node_mut(node.0).kill());
-        let node = |id| ConfiguredNode { node: NodeId(id), address: request_address(id), joins: !first.contains(&id) };
+        without
+            .iter()
+            .for_each(|node| self.world.node_mut(node.0).kill());
+        let node = |id| ConfiguredNode {
+            node: NodeId(id),
+            address: request_address(id),
+            joins: !first.contains(&id),
+        };
         let nodes: Vec<_> = self.nodes().map(node).collect();
         let mut terminal = Terminal::<Result<(), InitError>>::new(Purpose::Members);
         terminal.start(self.world, "init", None, async move |operator| {
-            operator.init(&nodes, &without, INIT_TIMEOUT).await.map(drop)
+            operator
+                .init(&nodes, &without, INIT_TIMEOUT)
+                .await
+                .map(drop)
         });
-        let (mut restart, mut is_permitted) = (disturbs.then(|| self.any_node()), false);
+        let mut restart = disturbs.then(|| self.any_node());
+        let mut is_permitted = false;
         while terminal.poll(self.world).is_none() && self.world.observer().violation().is_none() {
             if !is_permitted && !has_begun(self.world) {
                 is_permitted = true;
@@ -430,7 +542,10 @@ impl Phase<'_> {
             // The terminal has just sent its next questions, or the command itself.
             if let Some(id) = restart.take_if(|_| self.rng.random_bool(0.05)) {
                 self.world.node_mut(id).kill();
-                let launch = Launch { delay_max: Duration::ZERO, ..self.launches[usize::from(id - 1)] };
+                let launch = Launch {
+                    delay_max: Duration::ZERO,
+                    ..self.launches[usize::from(id - 1)]
+                };
                 self.world.node_mut(id).start_with(launch);
             }
             self.world.run_for(LOOK_EVERY);
@@ -448,29 +563,50 @@ impl Phase<'_> {
         self.world.run_for(LOST_AFTER / 3);
         self.take_replies();
         if was_lost && !self.pending.contains(&probe) && self.value.is_some() {
-            let what = "a write was acknowledged after the loss of a majority, without an operator".to_owned();
+            let what = "a write was acknowledged after the loss of a majority, without an operator"
+                .to_owned();
             return self.world.report(Violation::InvalidReply { what });
         }
         if !self.quorums().contains(&false) {
             return;
         }
-        let length = |id: &u16| self.world.node(*id).map(|node| node.consensus().log().last());
-        let Some(survivor) = self.nodes().filter(|id| length(id).is_some()).max_by_key(length) else { return };
+        let length = |id: &u16| {
+            self.world
+                .node(*id)
+                .map(|node| node.consensus().log().last())
+        };
+        let Some(survivor) = self
+            .nodes()
+            .filter(|id| length(id).is_some())
+            .max_by_key(length)
+        else {
+            return;
+        };
         let others: Vec<u16> = self.nodes().filter(|id| *id != survivor).collect();
         others.iter().for_each(|id| self.world.node_mut(*id).kill());
         (self.value, self.forgetful) = (None, None);
         // The survivor may still commit an entry with the last datagrams of the others.
         self.world.run_for(Duration::from_millis(20));
-        let is_alone = |world: &mut World| world.node(survivor).is_none_or(|node| node.consensus().leader().is_none());
-        let is_member = |node: &Node| node.membership().get(node.me()).is_some() && node.damaged_at().is_none();
-        if self.world.run_until(2 * LOST_AFTER, is_alone) && self.world.node(survivor).is_some_and(is_member) {
+        let is_alone = |world: &mut World| {
+            world
+                .node(survivor)
+                .is_none_or(|node| node.consensus().leader().is_none())
+        };
+        let is_member =
+            |node: &Node| node.membership().get(node.me()).is_some() && node.damaged_at().is_none();
+        if self.world.run_until(2 * LOST_AFTER, is_alone)
+            && self.world.node(survivor).is_some_and(is_member)
+        {
             self.world.cluster_mut().begin_recovery(survivor);
             if let Err(error) = self.world.node_mut(survivor).recover() {
-                self.world.report(Violation::RecipeFails { what: format!("`cluster recover` fails: {error}") });
+                self.world.report(Violation::RecipeFails {
+                    what: format!("`cluster recover` fails: {error}"),
+                });
             }
         } else {
             // Without a node that can continue, the operator gives up all data.
-            self.nodes().for_each(|id| self.world.disk_mut(id).discard_data());
+            self.nodes()
+                .for_each(|id| self.world.disk_mut(id).discard_data());
             return;
         }
         for id in others {
@@ -500,20 +636,34 @@ impl Phase<'_> {
     /// Reports lost writes and accepted stale stores as violations, and describes what keeps the
     /// cluster from being healthy.
     fn check_health(&mut self) -> Result<(), String> {
-        let forgetful =
-            self.forgetful.as_ref().map(|(member, acceptances)| (*member, acceptances.borrow().by.first().copied()));
+        let forgetful = self
+            .forgetful
+            .as_ref()
+            .map(|(member, acceptances)| (*member, acceptances.borrow().by.first().copied()));
         if let Some((member, Some(witness))) = forgetful {
-            self.world.report(Violation::StaleStoreAccepted { member, witness });
+            self.world
+                .report(Violation::StaleStoreAccepted { member, witness });
         }
         self.take_replies();
         let world = &*self.world;
-        let is_forgetful = |id| forgetful.is_some_and(|(member, _)| world.host(id).member() == Some(member));
-        if let Some(id) = self.nodes().find(|id| !is_member(world, *id) || is_forgetful(*id)) {
+        let is_forgetful =
+            |id| forgetful.is_some_and(|(member, _)| world.host(id).member() == Some(member));
+        if let Some(id) = self
+            .nodes()
+            .find(|id| !is_member(world, *id) || is_forgetful(*id))
+        {
             return Err(format!("n{id} has not become a member with complete data"));
         }
-        let leader = world.leader().and_then(|id| world.node(id)).ok_or("there is no leader")?;
+        let leader = world
+            .leader()
+            .and_then(|id| world.node(id))
+            .ok_or("there is no leader")?;
         let last = leader.consensus().log().last();
-        if !world.nodes().members_settled() || self.nodes().any(|id| world.node(id).map(Node::applied) != Some(last)) {
+        if !world.nodes().members_settled()
+            || self
+                .nodes()
+                .any(|id| world.node(id).map(Node::applied) != Some(last))
+        {
             return Err("the members do not catch up".to_owned());
         }
         if !self.pending.is_empty() {
@@ -524,8 +674,13 @@ impl Phase<'_> {
             return Err("the client does not find the cluster".to_owned());
         }
         let value = world.service::<Registers>(leader.me().node().0).value(0);
-        if let Some(expected) = self.value.replace(value).filter(|expected| *expected != value) {
-            let what = format!("after all increments the register must be {expected}, but it is {value}");
+        if let Some(expected) = self
+            .value
+            .replace(value)
+            .filter(|expected| *expected != value)
+        {
+            let what =
+                format!("after all increments the register must be {expected}, but it is {value}");
             self.world.report(Violation::InvalidReply { what });
         }
         Ok(())
@@ -534,7 +689,10 @@ impl Phase<'_> {
 
 /// Returns whether a node runs and belongs to the leader's committed membership.
 fn is_member(world: &World, id: u16) -> bool {
-    world.node(id).zip(world.nodes().members()).is_some_and(|(node, members)| members.get(node.me()).is_some())
+    world
+        .node(id)
+        .zip(world.nodes().members())
+        .is_some_and(|(node, members)| members.get(node.me()).is_some())
 }
 
 fn has_data(world: &World, id: u16) -> bool {

@@ -45,7 +45,9 @@ use simulator::swarm::operators::late_commands::LateCommands;
 use simulator::swarm::options::Draw;
 use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
 use simulator::swarm::{LOOK_EVERY, Options, Verdict};
-use simulator::world::{Launch, Restoration, SERVICE_NAME, client_address, peer_address, request_address};
+use simulator::world::{
+    Launch, Restoration, SERVICE_NAME, client_address, peer_address, request_address,
+};
 use simulator::{Flight, NetworkConfig, Party, World, WorldConfig};
 
 /// Share of the simulated runs that have the phase in which a lost cluster is restored or
@@ -113,7 +115,8 @@ impl Timelines {
         let mut config = WorldConfig::new(rng.random(), 3);
         (config.collect, config.recording, config.spares) = (true, recording, 1);
         (config.clients, config.operators, config.seals) = (CLIENTS, 1, options.security.seals);
-        (config.unicast, config.loopback, config.storage) = (options.network.unicast, false, options.disks.storage);
+        (config.unicast, config.loopback, config.storage) =
+            (options.network.unicast, false, options.disks.storage);
         (config.node.durable, config.node.sessionless_clients) = (true, false);
         if options.cluster.mode == Mode::Raft {
             (config.node.mode, config.client.fan_out) = (Mode::Raft, Route::Sticky);
@@ -128,18 +131,28 @@ impl Timelines {
         // No node runs before the clocks are set.
         config.launch = Launch::default();
         let mut phase = Phase::new(*self, slot.insert(World::new(config, Ledger::default)), rng);
-        let stall = phase.run().err().map(|what| format!("in timeline {} of its phase, {what}", phase.audit.present()));
+        let stall = phase
+            .run()
+            .err()
+            .map(|what| format!("in timeline {} of its phase, {what}", phase.audit.present()));
         super::verdict_on(phase.world, stall)
     }
 }
 
 impl fmt::Display for Timelines {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { recovers, crashes, has_remnants, begins_ahead, archives, loss } = self;
+        let Self {
+            recovers,
+            crashes,
+            has_remnants,
+            begins_ahead,
+            archives,
+            loss,
+        } = self;
         write!(
             f,
-            "recoveries {recovers}, crashes {crashes}, remnants {has_remnants}, early clocks {begins_ahead}, \
-             archives {archives}, loss {:.1}%",
+            "recoveries {recovers}, crashes {crashes}, remnants {has_remnants}, early clocks \
+             {begins_ahead}, archives {archives}, loss {:.1}%",
             loss * 100.0
         )
     }
@@ -206,7 +219,11 @@ impl<'a> Phase<'a> {
             }
             false
         });
-        let archiving = if options.archives { Some(Archiving::random(rng.random())) } else { None };
+        let archiving = if options.archives {
+            Some(Archiving::random(rng.random()))
+        } else {
+            None
+        };
         Self {
             options,
             world,
@@ -263,16 +280,24 @@ impl<'a> Phase<'a> {
     /// caught up, and checks their state.
     fn settle(&mut self) -> Step {
         self.has_load = false;
-        self.world.network_mut().set_config(NetworkConfig::default());
+        self.world
+            .network_mut()
+            .set_config(NetworkConfig::default());
         self.repair();
         self.until("a client gets no reply", |phase| {
             phase.pending.is_empty() && (0..CLIENTS).all(|client| phase.audit.has_answered(client))
         })?;
         self.until("the members do not catch up", |phase| phase.has_caught_up())?;
-        self.cluster = self.world.node(self.nodes[0]).map_or(ClusterId::UNKNOWN, Node::cluster);
+        self.cluster = self
+            .world
+            .node(self.nodes[0])
+            .map_or(ClusterId::UNKNOWN, Node::cluster);
         let executed = self.world.node(self.nodes[0]).map_or(0, Node::applied);
         self.until("the archive does not catch up", |phase| {
-            phase.archiving.as_ref().is_none_or(|archiving| archiving.has_reached(phase.cluster, executed))
+            phase
+                .archiving
+                .as_ref()
+                .is_none_or(|archiving| archiving.has_reached(phase.cluster, executed))
         })?;
         let checked = self.audit.check_replica(self.world.service(self.nodes[0]));
         self.late.clear();
@@ -281,12 +306,21 @@ impl<'a> Phase<'a> {
 
     /// Returns whether all nodes vote, and have stored and executed the log of the leader.
     fn has_caught_up(&self) -> bool {
-        let Some(leader) = self.world.leader().and_then(|id| self.world.node(id)) else { return false };
-        let (last, members) = (leader.consensus().log().last(), leader.membership());
-        let has_all = |node: &Node| {
-            members.get(node.me()).is_some() && node.applied() == last && node.consensus().persisted() == last
+        let Some(leader) = self.world.leader().and_then(|id| self.world.node(id)) else {
+            return false;
         };
-        self.world.nodes().members_settled() && self.nodes.iter().all(|id| self.world.node(*id).is_some_and(has_all))
+        let last = leader.consensus().log().last();
+        let members = leader.membership();
+        let has_all = |node: &Node| {
+            members.get(node.me()).is_some()
+                && node.applied() == last
+                && node.consensus().persisted() == last
+        };
+        self.world.nodes().members_settled()
+            && self
+                .nodes
+                .iter()
+                .all(|id| self.world.node(*id).is_some_and(has_all))
     }
 
     /// Lets the clients work until `is_done`. Fails with `what` if that takes too long.
@@ -298,12 +332,16 @@ impl<'a> Phase<'a> {
             }
             self.submit_writes();
             self.late_commands.act(self.world);
-            self.archiving.iter_mut().for_each(|archiving| archiving.act(self.world));
+            self.archiving
+                .iter_mut()
+                .for_each(|archiving| archiving.act(self.world));
             if self.rng.random_bool(0.1) {
                 let count = self.rng.random_range(0..=self.late.len());
                 self.late
                     .drain(..count)
-                    .for_each(|(from, to, packet, wire)| self.world.network_mut().arrive_late(from, to, packet, wire));
+                    .for_each(|(from, to, packet, wire)| {
+                        self.world.network_mut().arrive_late(from, to, packet, wire)
+                    });
             }
             self.world.run_for(LOOK_EVERY);
             self.take_results()?;
@@ -336,26 +374,43 @@ impl<'a> Phase<'a> {
     /// Submits a write on `client`. If bundling is enabled, submits up to three together, so that
     /// they can share one request.
     fn submit(&mut self, client: usize) {
-        let count = if self.world.config().client.bundle_max > 1 { self.rng.random_range(1..=3) } else { 1 };
+        let count = if self.world.config().client.bundle_max > 1 {
+            self.rng.random_range(1..=3)
+        } else {
+            1
+        };
         let writes = self.writes + 1..=self.writes + count;
-        let tickets =
-            self.world.client_mut(client).submit_together(writes.clone().map(|write| (Class::Write, encode(&write))));
-        self.pending.extend(tickets.into_iter().map(|ticket| (client, ticket)).zip(writes));
+        let tickets = self
+            .world
+            .client_mut(client)
+            .submit_together(writes.clone().map(|write| (Class::Write, encode(&write))));
+        self.pending.extend(
+            tickets
+                .into_iter()
+                .map(|ticket| (client, ticket))
+                .zip(writes),
+        );
         self.writes += count;
     }
 
     /// Hands the events and the completions of the clients to the audit, in their order.
     fn take_results(&mut self) -> Step {
-        self.audit.set_previous_end(self.world.cluster_mut().executed_by_replaced_cluster());
+        self.audit
+            .set_previous_end(self.world.cluster_mut().executed_by_replaced_cluster());
         for client in 0..CLIENTS {
             let events = self.world.client_mut(client).take_events();
-            let ends = events.into_iter().filter(|(_, event)| *event == Event::SessionEnded);
+            let ends = events
+                .into_iter()
+                .filter(|(_, event)| *event == Event::SessionEnded);
             let mut ends = ends.map(|(at, _)| at).peekable();
             for (at, completion) in self.world.client_mut(client).take_completions() {
                 while ends.next_if(|end| *end < at).is_some() {
                     self.audit.session_ended(client);
                 }
-                let write = self.pending.remove(&(client, completion.ticket)).expect("each write ends once");
+                let write = self
+                    .pending
+                    .remove(&(client, completion.ticket))
+                    .expect("each write ends once");
                 let checked = self.audit.completed(at, client, write, &completion);
                 self.judge(checked)?;
             }
@@ -366,14 +421,18 @@ impl<'a> Phase<'a> {
 
     /// Reports the error in `checked`, if any, as a violation, and returns `checked` unchanged.
     fn judge<T>(&mut self, checked: Result<T, String>) -> Step<T> {
-        checked.inspect_err(|what| self.world.report(Violation::RecipeFails { what: what.clone() }))
+        checked.inspect_err(|what| {
+            self.world
+                .report(Violation::RecipeFails { what: what.clone() })
+        })
     }
 }
 
 /// The injection of faults.
 impl Phase<'_> {
     fn begin_faults(&mut self) {
-        let (loss, reorder_by) = (self.options.loss, Duration::from_millis(3));
+        let loss = self.options.loss;
+        let reorder_by = Duration::from_millis(3);
         self.world.network_mut().set_config(NetworkConfig {
             loss,
             duplicate: loss,
@@ -402,9 +461,15 @@ impl Phase<'_> {
         let id = self.mostly_leader();
         match self.rng.random_range(0..7) {
             0 => self.world.node_mut(id).kill(),
-            1 => self.world.host_mut(id).crash_after(self.rng.random_range(0..20)),
+            1 => self
+                .world
+                .host_mut(id)
+                .crash_after(self.rng.random_range(0..20)),
             2 => self.cut_off(id),
-            3 => self.nodes.iter().for_each(|id| self.world.node_mut(*id).kill()),
+            3 => self
+                .nodes
+                .iter()
+                .for_each(|id| self.world.node_mut(*id).kill()),
             4 => _ = self.world.node_mut(id).take_snapshot(),
             _ => {}
         }
@@ -422,7 +487,9 @@ impl Phase<'_> {
     /// nodes that do not run, unless they have stopped by themselves.
     fn repair(&mut self) {
         self.world.network_mut().reconnect();
-        self.archiving.iter_mut().for_each(|archiving| archiving.start(self.world));
+        self.archiving
+            .iter_mut()
+            .for_each(|archiving| archiving.start(self.world));
         for &id in &self.nodes {
             self.world.host_mut(id).spare();
             if self.world.node(id).is_none()
@@ -435,15 +502,22 @@ impl Phase<'_> {
     }
 
     fn mostly_leader(&mut self) -> u16 {
-        let any = *self.nodes.choose(&mut self.rng).expect("a cluster has nodes");
-        self.world.leader().filter(|_| self.rng.random_bool(0.6)).unwrap_or(any)
+        let any = *self
+            .nodes
+            .choose(&mut self.rng)
+            .expect("a cluster has nodes");
+        self.world
+            .leader()
+            .filter(|_| self.rng.random_bool(0.6))
+            .unwrap_or(any)
     }
 
     /// Ends all nodes but the `survivor`, often in the middle of a write. Returns the hosts of the
     /// lost nodes, and their last datagrams.
     fn lose_nodes(&mut self, survivor: Option<u16>) -> (Vec<u16>, VecDeque<Recorded>) {
         (0..CLIENTS).for_each(|client| self.submit(client));
-        self.world.run_for(Duration::from_micros(self.rng.random_range(0..600)));
+        self.world
+            .run_for(Duration::from_micros(self.rng.random_range(0..600)));
         let (kept, lost): (_, Vec<u16>) = self.nodes.iter().partition(|id| Some(**id) == survivor);
         lost.iter().for_each(|id| self.world.node_mut(*id).kill());
         self.nodes = kept;
@@ -471,13 +545,15 @@ impl Phase<'_> {
         }
         self.has_load = false;
         self.repair();
-        self.until("a node with old data keeps a client from the new cluster", |phase| {
-            (0..CLIENTS).all(|client| phase.audit.has_answered(client))
-        })
+        self.until(
+            "a node with old data keeps a client from the new cluster",
+            |phase| (0..CLIENTS).all(|client| phase.audit.has_answered(client)),
+        )
     }
 
     fn set_clocks(&mut self, error: i64) {
-        (1..=self.world.hosts()).for_each(|id| self.world.host_mut(id).settings_mut().time_of_day_error = error);
+        (1..=self.world.hosts())
+            .for_each(|id| self.world.host_mut(id).settings_mut().time_of_day_error = error);
     }
 }
 
@@ -486,12 +562,17 @@ impl Phase<'_> {
     /// Restarts all nodes with correct clocks. After a while, the operator confirms the earlier
     /// time (docs/operations/locks.md, *Clocks*).
     fn take_time_back(&mut self) -> Step {
-        self.nodes.iter().for_each(|id| self.world.node_mut(*id).kill());
+        self.nodes
+            .iter()
+            .for_each(|id| self.world.node_mut(*id).kill());
         self.set_clocks(0);
         // With a slow service, the next leader knows the clocks before it knows the agreed time.
         let set_delay = |phase: &mut Self, millis| {
             let delay = Duration::from_millis(millis);
-            phase.nodes.iter().for_each(|id| phase.world.host_mut(*id).settings_mut().service_delay = delay);
+            phase
+                .nodes
+                .iter()
+                .for_each(|id| phase.world.host_mut(*id).settings_mut().service_delay = delay);
         };
         set_delay(self, 10);
         self.submit(0);
@@ -500,7 +581,9 @@ impl Phase<'_> {
         self.pass(250)?;
         self.submit(0);
         self.settle()?;
-        self.nodes.iter().for_each(|id| self.world.node_mut(*id).accept_time());
+        self.nodes
+            .iter()
+            .for_each(|id| self.world.node_mut(*id).accept_time());
         self.pass(20)?;
         self.audit.accept_time();
         self.submit(0);
@@ -509,47 +592,78 @@ impl Phase<'_> {
 
     /// Runs `cluster backup` until it succeeds. A fault hits its beginning.
     fn back_up(&mut self) -> Step {
-        let (mut terminal, mut copied) = (Terminal::new(Purpose::Members), None);
-        let (files, promised) = (self.disk.files(), self.audit.acknowledged());
+        let mut terminal = Terminal::new(Purpose::Members);
+        let mut copied = None;
+        let files = self.disk.files();
+        let promised = self.audit.acknowledged();
         let repair_at = self.world.now() + Duration::from_millis(self.rng.random_range(0..60));
         self.inject();
         self.until("a backup is not finished", |phase| {
             if !terminal.is_busy() {
                 let files = files.clone();
                 terminal.start(phase.world, "backup", None, async move |operator| {
-                    let mut snapshot_store = FileSnapshotStore::open(&files, Path::new(BACKUPS), Safety::Synced)?;
-                    let copied = operator.backup(None, &mut snapshot_store, UNLIMITED, &mut |_, _| {}).await?;
+                    let mut snapshot_store =
+                        FileSnapshotStore::open(&files, Path::new(BACKUPS), Safety::Synced)?;
+                    let copied = operator
+                        .backup(None, &mut snapshot_store, UNLIMITED, &mut |_, _| {})
+                        .await?;
                     Ok((snapshot_store.path_of(&copied.info), copied))
                 });
             }
             if phase.world.now() >= repair_at {
                 phase.repair();
             }
-            copied = terminal.poll(phase.world).filter(|result| !result.as_ref().is_err_and(is_exempt));
+            copied = terminal
+                .poll(phase.world)
+                .filter(|result| !result.as_ref().is_err_and(is_exempt));
             copied.is_some()
         })?;
         self.repair();
-        let result = copied.expect("the command has ended").map_err(|error| format!("`cluster backup` fails: {error}"));
+        let result = copied
+            .expect("the command has ended")
+            .map_err(|error| format!("`cluster backup` fails: {error}"));
         let (path, Copied { info, from, .. }) = self.judge(result)?;
         let backup = self.open(&path)?;
-        let writes = self.world.cluster_mut().check_backup(from.0, backup).service().downcast::<Ledger>().writes();
+        let writes = self
+            .world
+            .cluster_mut()
+            .check_backup(from.0, backup)
+            .service()
+            .downcast::<Ledger>()
+            .writes();
         self.judge(self.audit.check_backup(&writes, promised))?;
         // A node that has executed nothing since the last backup sends the same snapshot.
         if self.taken.iter().all(|taken| taken.path != path) {
             let written_us = self.world.true_time_of_day().as_nanos() / 1000;
             let label = |mut all: Vec<Backup>| all[0].write_label(&files, SERVICE_NAME, written_us);
-            self.judge(Backup::list(&files, &path).and_then(label).map_err(unreadable))?;
-            self.taken.push(Taken { path, timeline: self.audit.present(), index: info.index, writes });
+            self.judge(
+                Backup::list(&files, &path)
+                    .and_then(label)
+                    .map_err(unreadable),
+            )?;
+            self.taken.push(Taken {
+                path,
+                timeline: self.audit.present(),
+                index: info.index,
+                writes,
+            });
         }
         Ok(())
     }
 
     fn open(&mut self, path: &Path) -> Step<Opened> {
         let first = |mut snapshot_store: FileSnapshotStore| {
-            snapshot_store.list().first().map_or(Ok(None), |info| snapshot_store.open(info.id))
+            snapshot_store
+                .list()
+                .first()
+                .map_or(Ok(None), |info| snapshot_store.open(info.id))
         };
-        let opened = FileSnapshotStore::inspect(&self.disk.files(), path).and_then(first).map_err(unreadable);
-        self.judge(opened.and_then(|opened| opened.ok_or_else(|| format!("the backup {} is missing", path.display()))))
+        let opened = FileSnapshotStore::inspect(&self.disk.files(), path)
+            .and_then(first)
+            .map_err(unreadable);
+        self.judge(opened.and_then(|opened| {
+            opened.ok_or_else(|| format!("the backup {} is missing", path.display()))
+        }))
     }
 
     /// Returns the backup that `cluster restore` takes from the directory. If the command refuses
@@ -558,19 +672,30 @@ impl Phase<'_> {
         let all = Backup::list(&self.disk.files(), Path::new(BACKUPS)).map_err(unreadable)?;
         let last = self.taken.last().expect("each episode takes a backup");
         // A deposed leader may have sent a backup that lacks only unacknowledged entries.
-        let is_ordered = self.taken.is_sorted_by_key(|taken| (taken.timeline, taken.index));
+        let is_ordered = self
+            .taken
+            .is_sorted_by_key(|taken| (taken.timeline, taken.index));
         let has_one_timeline = self.taken[0].timeline == last.timeline;
         let chosen = match choose(&all, false) {
-            Ok(_) if !has_one_timeline => return Err("`cluster restore` chooses among several timelines".to_owned()),
-            Err(_) if has_one_timeline && is_ordered => return Err("`cluster restore` refuses one timeline".to_owned()),
+            Ok(_) if !has_one_timeline => {
+                return Err("`cluster restore` chooses among several timelines".to_owned());
+            }
+            Err(_) if has_one_timeline && is_ordered => {
+                return Err("`cluster restore` refuses one timeline".to_owned());
+            }
             Ok(chosen) => Some(chosen),
-            Err(_) if self.rng.random() => return Ok(self.taken.choose(&mut self.rng).unwrap_or(last).clone()),
+            Err(_) if self.rng.random() => {
+                return Ok(self.taken.choose(&mut self.rng).unwrap_or(last).clone());
+            }
             Err(_) => choose(&all, true).ok(),
         };
         let chosen = chosen.map(|backup| &backup.path);
         match chosen == Some(&last.path) {
             true => Ok(last.clone()),
-            false => Err(format!("`cluster restore` takes {chosen:?}, but {} is the latest", last.path.display())),
+            false => Err(format!(
+                "`cluster restore` takes {chosen:?}, but {} is the latest",
+                last.path.display()
+            )),
         }
     }
 
@@ -580,7 +705,12 @@ impl Phase<'_> {
         let (lost, late) = self.lose_nodes(None);
         self.disk.lose_power(Loss::Random);
         let chosen = self.choose_backup();
-        let Taken { path, index, writes, .. } = self.judge(chosen)?;
+        let Taken {
+            path,
+            index,
+            writes,
+            ..
+        } = self.judge(chosen)?;
         self.world.cluster_mut().begin_restore(self.cluster, index);
         self.audit.restore(self.world.now(), writes);
         // Until they have a leader, the nodes cannot tell an earlier restore of their backup from
@@ -595,13 +725,23 @@ impl Phase<'_> {
         let all = *HOSTS.choose(&mut self.rng).expect("the list is not empty");
         // A single node of the lost cluster may be its majority, and the new one needs a majority
         // too.
-        let may_stay = |id: &u16| has_remnants && lost.len() > 1 && (all.len() > 1 || !all.contains(id));
-        let forgotten = lost.choose(&mut self.rng).copied().filter(|id| may_stay(id) && self.rng.random());
-        let mut restored: Vec<u16> = all.iter().copied().filter(|id| Some(*id) != forgotten).collect();
+        let may_stay =
+            |id: &u16| has_remnants && lost.len() > 1 && (all.len() > 1 || !all.contains(id));
+        let forgotten = lost
+            .choose(&mut self.rng)
+            .copied()
+            .filter(|id| may_stay(id) && self.rng.random());
+        let mut restored: Vec<u16> = all
+            .iter()
+            .copied()
+            .filter(|id| Some(*id) != forgotten)
+            .collect();
         for &id in &restored {
             self.restore_node(id, all, &path, lost.contains(&id))?;
         }
-        forgotten.into_iter().for_each(|id| self.return_with_old_data(id));
+        forgotten
+            .into_iter()
+            .for_each(|id| self.return_with_old_data(id));
         restored.shuffle(&mut self.rng);
         for id in restored {
             self.nodes.push(id);
@@ -626,16 +766,22 @@ impl Phase<'_> {
             let backup = self.open(path)?;
             let restoration = self.world.disk_mut(id).restore(all, backup, false);
             if restoration != Restoration::Refused {
-                return self.judge(Err(format!("`cluster restore` overwrites the data of n{id}: {restoration:?}")));
+                return self.judge(Err(format!(
+                    "`cluster restore` overwrites the data of n{id}: {restoration:?}"
+                )));
             }
         }
         loop {
             self.world.disk_mut(id).discard_data();
-            let (backup, may_crash) = (self.open(path)?, self.options.crashes && self.rng.random());
+            let backup = self.open(path)?;
+            let may_crash = self.options.crashes && self.rng.random();
             match self.world.disk_mut(id).restore(all, backup, may_crash) {
                 Restoration::Complete(..) => return Ok(()),
                 Restoration::Incomplete => {}
-                other => return self.judge(Err(format!("`cluster restore` of n{id} ends as {other:?}"))),
+                other => {
+                    return self
+                        .judge(Err(format!("`cluster restore` of n{id} ends as {other:?}")));
+                }
             }
         }
     }
@@ -663,10 +809,14 @@ impl Phase<'_> {
             self.return_with_old_data(lost[0]);
             self.bear_old_node()?;
         }
-        lost.iter().for_each(|id| self.world.disk_mut(*id).discard_data());
+        lost.iter()
+            .for_each(|id| self.world.disk_mut(*id).discard_data());
         for id in lost {
             self.nodes.push(id);
-            self.world.node_mut(id).start_with(Launch { join: true, ..Launch::default() });
+            self.world.node_mut(id).start_with(Launch {
+                join: true,
+                ..Launch::default()
+            });
             self.until("a node cannot join", |phase| phase.world.node(id).is_some())?;
             self.disturb(40)?;
         }
@@ -675,13 +825,25 @@ impl Phase<'_> {
 
     /// Runs `cluster recover` until it succeeds. The survivor may crash just after it has begun.
     fn continue_alone(&mut self, id: u16) -> Step {
-        let (mut terminal, mut crashes) = (Terminal::new(Purpose::Members), self.options.crashes && self.rng.random());
-        let has_begun = |world: &mut World| world.node(id).is_some_and(|node| node.counters().recoveries > 0);
+        let mut terminal = Terminal::new(Purpose::Members);
+        let mut crashes = self.options.crashes && self.rng.random();
+        let has_begun = |world: &mut World| {
+            world
+                .node(id)
+                .is_some_and(|node| node.counters().recoveries > 0)
+        };
         self.until("`cluster recover` does not succeed", |phase| {
             if !terminal.is_busy() {
                 terminal.start(phase.world, "recover", Some(id), async move |operator| {
-                    let is_steady = operator.steady_status(request_address(id), RECOVER_TIMEOUT).await?.is_some();
-                    Ok(is_steady && operator.recover(NodeId(id), request_address(id), RECOVER_TIMEOUT).await?.is_some())
+                    let is_steady = operator
+                        .steady_status(request_address(id), RECOVER_TIMEOUT)
+                        .await?
+                        .is_some();
+                    Ok(is_steady
+                        && operator
+                            .recover(NodeId(id), request_address(id), RECOVER_TIMEOUT)
+                            .await?
+                            .is_some())
                 });
             }
             let result: Option<Result<bool, OperatorError>> = terminal.poll(phase.world);
@@ -691,7 +853,9 @@ impl Phase<'_> {
                 && phase.world.run_until(LOOK_EVERY / 8, has_begun)
             {
                 crashes = false;
-                phase.world.run_for(Duration::from_micros(phase.rng.random_range(0..300)));
+                phase
+                    .world
+                    .run_for(Duration::from_micros(phase.rng.random_range(0..300)));
                 phase.world.node_mut(id).kill();
                 phase.repair();
             }
@@ -707,13 +871,20 @@ fn recorded(flight: &Flight<'_>) -> Option<Recorded> {
         // The ports of these datagrams do not follow from their parties.
         _ if flight.what == "protector" => return None,
         (Party::Node(from), Party::Node(to)) => (peer_address(from), peer_address(to)),
-        (Party::Node(from), Party::Client(to)) if to < CLIENTS => (request_address(from), client_address(to)),
-        (Party::Client(from), Party::Node(to)) if from < CLIENTS => (client_address(from), request_address(to)),
+        (Party::Node(from), Party::Client(to)) if to < CLIENTS => {
+            (request_address(from), client_address(to))
+        }
+        (Party::Client(from), Party::Node(to)) if from < CLIENTS => {
+            (client_address(from), request_address(to))
+        }
         _ => return None,
     };
     Some((from, to, flight.packet.clone(), flight.wire.clone()))
 }
 
 fn unreadable(error: StorageError) -> String {
-    format!("the directory of the backups cannot be used: {}", error.detail())
+    format!(
+        "the directory of the backups cannot be used: {}",
+        error.detail()
+    )
 }

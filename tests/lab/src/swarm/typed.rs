@@ -11,7 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::reasons::KEY_REUSED;
 use hovercraft_core::service::{
-    KEY_EXPIRY, Message, Migration, Needs, Parallel, ParallelService, Parts, Valuewise, decode, encode, with_key,
+    KEY_EXPIRY, Message, Migration, Needs, Parallel, ParallelService, Parts, Valuewise, decode,
+    encode, with_key,
 };
 use hovercraft_core::table::Table;
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
@@ -38,12 +39,14 @@ const ROWS: u64 = 5;
 pub(super) fn simulation(schemas: Schemas) -> Simulation {
     let first = check_of::<first::Counts>();
     match schemas {
-        Schemas::Extended => {
-            check_of::<extended::Counts>().upgrade_from_check(first).audit(|log| wrong_repetition(log, false)).into()
-        }
-        Schemas::Migrated => {
-            check_of::<migrated::Counts>().upgrade_from_check(first).audit(|log| wrong_repetition(log, true)).into()
-        }
+        Schemas::Extended => check_of::<extended::Counts>()
+            .upgrade_from_check(first)
+            .audit(|log| wrong_repetition(log, false))
+            .into(),
+        Schemas::Migrated => check_of::<migrated::Counts>()
+            .upgrade_from_check(first)
+            .audit(|log| wrong_repetition(log, true))
+            .into(),
     }
 }
 
@@ -58,20 +61,39 @@ fn check_of<V: Version>() -> Check<Parallel<Counter<V>>, Valuewise> {
 
 /// Draws a request. Different clients use the same idempotency keys, and mostly send the same write
 /// with the same key.
-fn request<V: Version>(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) -> Bytes {
-    let is_read = rng.random_range(0..=options.workload.mix.iter().sum()) <= options.workload.mix[0];
+fn request<V: Version>(
+    options: &Options,
+    rng: &mut SmallRng,
+    client: &mut SimulatedClient,
+) -> Bytes {
+    let is_read =
+        rng.random_range(0..=options.workload.mix.iter().sum()) <= options.workload.mix[0];
     let class = if is_read { Class::Read } else { Class::Write };
     // A sessionless client would get no reply if its key belongs to another request.
     if !is_read && client.has_session() && rng.random_bool(KEYED_SHARE) {
         let key = rng.random_range(0..=client.sent() / 4);
         // With seals, the clients with odd numbers have keys of their own, and share nothing.
-        let owner = if options.security.seals && client.number() % 2 == 1 { client.number() as u64 } else { 0 };
-        let target = Target { register: owner << 32 | key, tag: rng.random_bool(0.1).into() };
+        let owner = if options.security.seals && client.number() % 2 == 1 {
+            client.number() as u64
+        } else {
+            0
+        };
+        let target = Target {
+            register: owner << 32 | key,
+            tag: rng.random_bool(0.1).into(),
+        };
         return with_key(&encode(&V::request(class, target, false)), &key.to_string());
     }
     let tag = witness::unique(client) | witness::draw_bits(options, client.details());
-    let tag = if options.service.tables.is_some() { tag | WRITES_ROW } else { tag };
-    let target = Target { register: rng.random_range(0..options.workload.registers), tag };
+    let tag = if options.service.tables.is_some() {
+        tag | WRITES_ROW
+    } else {
+        tag
+    };
+    let target = Target {
+        register: rng.random_range(0..options.workload.registers),
+        tag,
+    };
     encode(&V::request(class, target, rng.random_bool(NEWER_SHARE)))
 }
 
@@ -82,21 +104,31 @@ fn request<V: Version>(options: &Options, rng: &mut SmallRng, client: &mut Simul
 /// version loses the cached replies of the old version.
 fn wrong_repetition(log: &Executed, migrates: bool) -> Option<String> {
     let mut known = BTreeMap::new();
-    let is_unknown = |answer: &CallResult| matches!(answer, CallResult::Refused(reason) if reason != KEY_REUSED);
+    let is_unknown =
+        |answer: &CallResult| matches!(answer, CallResult::Refused(reason) if reason != KEY_REUSED);
     for (request, context, answer) in log.writes().filter(|(.., answer)| !is_unknown(answer)) {
         // Each version encodes a request as the number of a variant and a target.
-        let Ok((_, target, key)) = decode::<(u32, Target, String)>(request) else { continue };
-        known.retain(|_, (_, first, _): &mut (_, QueryContext, _)| context.now().since(first.now()) < KEY_EXPIRY);
-        let (first_request, first, first_reply) = *known.entry(target.register).or_insert((request, context, answer));
+        let Ok((_, target, key)) = decode::<(u32, Target, String)>(request) else {
+            continue;
+        };
+        known.retain(|_, (_, first, _): &mut (_, QueryContext, _)| {
+            context.now().since(first.now()) < KEY_EXPIRY
+        });
+        let (first_request, first, first_reply) = *known
+            .entry(target.register)
+            .or_insert((request, context, answer));
         let is_right = match answer {
             _ if first == context => matches!(answer, CallResult::Reply(_)),
-            _ if migrates && first.version() != context.version() => matches!(answer, CallResult::Error(_)),
+            _ if migrates && first.version() != context.version() => {
+                matches!(answer, CallResult::Error(_))
+            }
             _ if first_request == request => answer == first_reply,
             _ => *answer == CallResult::Refused(KEY_REUSED.into()),
         };
         if !is_right {
             return Some(format!(
-                "the write with the idempotency key {key} gets {first_reply:?} at index {}, and {answer:?} at index {}",
+                "the write with the idempotency key {key} gets {first_reply:?} at index {}, and \
+                 {answer:?} at index {}",
                 first.index(),
                 context.index()
             ));
@@ -166,7 +198,11 @@ mod first {
         type Request = Request;
 
         fn request(class: Class, target: Target, _: bool) -> Request {
-            if class == Class::Read { Request::Read(target) } else { Request::Write(target) }
+            if class == Class::Read {
+                Request::Read(target)
+            } else {
+                Request::Write(target)
+            }
         }
 
         fn meaning(request: &Request) -> (Class, Target) {
@@ -180,12 +216,22 @@ mod first {
             self.writes += 1;
             if let Some(key) = row {
                 let row = self.rows.get(&key).unwrap_or_default();
-                self.rows.put(&key, &Row { writes: row.writes + 1 });
+                self.rows.put(
+                    &key,
+                    &Row {
+                        writes: row.writes + 1,
+                    },
+                );
             }
         }
 
         fn shown(&self, _: u32) -> u64 {
-            self.writes + self.rows.range(..).map(|(key, row)| key * row.writes).sum::<u64>()
+            self.writes
+                + self
+                    .rows
+                    .range(..)
+                    .map(|(key, row)| key * row.writes)
+                    .sum::<u64>()
         }
     }
 }
@@ -243,20 +289,38 @@ mod extended {
             self.newer_writes += 1;
             if let Some(key) = row {
                 let row = self.rows.get(&key).unwrap_or_default();
-                self.rows.put(&key, &Row { writes: row.writes + 1, newer_writes: row.newer_writes + 1 });
+                self.rows.put(
+                    &key,
+                    &Row {
+                        writes: row.writes + 1,
+                        newer_writes: row.newer_writes + 1,
+                    },
+                );
             }
         }
 
         fn shown(&self, version: u32) -> u64 {
-            let shown = |writes: u64, newer: u64| if version < Self::NUMBER { writes } else { writes | newer << 32 };
-            let rows = self.rows.range(..).map(|(key, row)| key * shown(row.writes, row.newer_writes));
+            let shown = |writes: u64, newer: u64| {
+                if version < Self::NUMBER {
+                    writes
+                } else {
+                    writes | newer << 32
+                }
+            };
+            let rows = self
+                .rows
+                .range(..)
+                .map(|(key, row)| key * shown(row.writes, row.newer_writes));
             shown(self.writes, self.newer_writes) + rows.sum::<u64>()
         }
     }
 }
 
 mod migrated {
-    use super::{Class, Counter, Deserialize, Migration, Parallel, QueryContext, Serialize, Target, Version, first};
+    use super::{
+        Class, Counter, Deserialize, Migration, Parallel, QueryContext, Serialize, Target, Version,
+        first,
+    };
 
     /// Twice the number of writes.
     #[derive(Clone, Default, Serialize, Deserialize)]
@@ -275,7 +339,11 @@ mod migrated {
         type Request = Request;
 
         fn request(class: Class, target: Target, _: bool) -> Request {
-            if class == Class::Read { Request::Read(target) } else { Request::Write(target) }
+            if class == Class::Read {
+                Request::Read(target)
+            } else {
+                Request::Write(target)
+            }
         }
 
         fn meaning(request: &Request) -> (Class, Target) {
@@ -298,7 +366,10 @@ mod migrated {
                 old.witness.upgrade(context);
                 old.map(|counts| Self(2 * counts.shown(1)))
             };
-            Some(Migration::by_partition_with_context(|_| Counter::default(), migrate))
+            Some(Migration::by_partition_with_context(
+                |_| Counter::default(),
+                migrate,
+            ))
         }
     }
 }
@@ -312,7 +383,10 @@ struct Counter<V> {
 
 impl<V: Version> Counter<V> {
     fn map<W>(self, convert: impl FnOnce(V) -> W) -> Counter<W> {
-        Counter { witness: self.witness, counts: convert(self.counts) }
+        Counter {
+            witness: self.witness,
+            counts: convert(self.counts),
+        }
     }
 
     fn witness(&mut self) -> &mut Witness {
@@ -340,7 +414,10 @@ impl<V: Version> Service for Counter<V> {
     }
 
     fn query(&self, _: V::Request, context: &QueryContext) -> (u64, u64) {
-        (self.counts.shown(context.version()), self.witness.read(context))
+        (
+            self.counts.shown(context.version()),
+            self.witness.read(context),
+        )
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
@@ -380,20 +457,39 @@ impl<V: Version> ParallelService for Counter<V> {
         (!self.witness.hash().is_multiple_of(3)).then(|| self.clone())
     }
 
-    fn apply_across(parts: &mut Parts<Self>, request: V::Request, context: &mut Context<'_>) -> (u64, u64) {
+    fn apply_across(
+        parts: &mut Parts<Self>,
+        request: V::Request,
+        context: &mut Context<'_>,
+    ) -> (u64, u64) {
         let (_, Target { register, tag }) = V::meaning(&request);
-        let hash = witness::across(parts, Self::witness, context, |first, context| first.write(tag, context));
+        let hash = witness::across(parts, Self::witness, context, |first, context| {
+            first.write(tag, context)
+        });
         parts[register].counts.count(row_of(tag));
         (parts[register].counts.shown(context.version()), hash)
     }
 
-    fn query_across(parts: &Parts<Self>, request: V::Request, context: &QueryContext) -> (u64, u64) {
-        let hash = parts.iter().fold(0, |hash, part| scramble(hash ^ part.witness.read(context)));
-        (parts[V::meaning(&request).1.register].counts.shown(context.version()), hash)
+    fn query_across(
+        parts: &Parts<Self>,
+        request: V::Request,
+        context: &QueryContext,
+    ) -> (u64, u64) {
+        let hash = parts
+            .iter()
+            .fold(0, |hash, part| scramble(hash ^ part.witness.read(context)));
+        (
+            parts[V::meaning(&request).1.register]
+                .counts
+                .shown(context.version()),
+            hash,
+        )
     }
 
     fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_>) {
-        witness::across(parts, Self::witness, context, |first, context| first.fire(id, context));
+        witness::across(parts, Self::witness, context, |first, context| {
+            first.fire(id, context)
+        });
     }
 
     fn partition_migration() -> Option<Migration<Parallel<Self>>> {

@@ -54,8 +54,14 @@ impl Witness {
     /// Only some states ask for the time, because a direct read that does takes another path.
     pub(super) fn read(&self, context: &QueryContext) -> u64 {
         if !self.hash.is_multiple_of(4) {
-            let inputs = [context.index(), context.version().into(), context.client().map_or(0, |client| client.0)];
-            return inputs.into_iter().fold(self.hash, |hash, input| scramble(hash ^ input));
+            let inputs = [
+                context.index(),
+                context.version().into(),
+                context.client().map_or(0, |client| client.0),
+            ];
+            return inputs
+                .into_iter()
+                .fold(self.hash, |hash, input| scramble(hash ^ input));
         }
         self.reminders.check(context);
         self.hash_after(0, context)
@@ -80,7 +86,12 @@ impl Witness {
     }
 
     /// Handles the start of `client`'s session if `end` is `None`, and otherwise its end.
-    pub(super) fn call_back(&mut self, client: ClientId, end: Option<SessionEnd>, context: &mut Context<'_>) {
+    pub(super) fn call_back(
+        &mut self,
+        client: ClientId,
+        end: Option<SessionEnd>,
+        context: &mut Context<'_>,
+    ) {
         self.record(client.0 << 2 | end.map_or(3, |end| end as u64), context);
         if self.callbacks_remind {
             self.reminders.act(client, self.hash, context);
@@ -95,8 +106,13 @@ impl Witness {
 
     /// Adds a call that can change the partition to the hash.
     fn record(&mut self, input: u64, context: &mut Context<'_>) {
-        let [first, second] = [context.new_id(), context.new_id()].map(|id| ((id >> 64) as u64, id as u64));
-        assert!(self.id < first && first < second, "the ids {first:?} and {second:?} follow {:?}", self.id);
+        let [first, second] =
+            [context.new_id(), context.new_id()].map(|id| ((id >> 64) as u64, id as u64));
+        assert!(
+            self.id < first && first < second,
+            "the ids {first:?} and {second:?} follow {:?}",
+            self.id
+        );
         assert_ne!(context.seed(), self.seed, "two calls share a seed");
         self.id = second;
         self.seed = context.seed();
@@ -106,7 +122,11 @@ impl Witness {
     }
 
     fn see_token(&mut self, token: u64) {
-        assert!(self.token < token && token < 1 << 53, "the token {token} follows {}", self.token);
+        assert!(
+            self.token < token && token < 1 << 53,
+            "the token {token} follows {}",
+            self.token
+        );
         self.token = token;
     }
 
@@ -119,10 +139,15 @@ impl Witness {
             context.version().into(),
             context.now().as_nanos(),
             context.wall_clock().as_nanos(),
-            context.timeline().earlier_leases_end(Duration::ZERO).as_nanos(),
+            context
+                .timeline()
+                .earlier_leases_end(Duration::ZERO)
+                .as_nanos(),
             context.client().map_or(0, |client| client.0),
         ];
-        inputs.into_iter().fold(self.hash, |hash, input| scramble(hash ^ input))
+        inputs
+            .into_iter()
+            .fold(self.hash, |hash, input| scramble(hash ^ input))
     }
 }
 
@@ -135,11 +160,19 @@ pub(super) fn across<S>(
     context: &mut Context<'_>,
     call: impl FnOnce(&mut Witness, &mut Context<'_>) -> Option<(u64, Instant)>,
 ) -> u64 {
-    let timer = parts.iter_mut().next().and_then(|first| call(witness(first), context));
+    let timer = parts
+        .iter_mut()
+        .next()
+        .and_then(|first| call(witness(first), context));
     if let Some((id, at)) = timer {
-        parts.set_timer(context, id, at).expect("there are few timers");
+        parts
+            .set_timer(context, id, at)
+            .expect("there are few timers");
     }
-    parts.iter_mut().skip(1).for_each(|other| witness(other).see_token(context.token()));
+    parts
+        .iter_mut()
+        .skip(1)
+        .for_each(|other| witness(other).see_token(context.token()));
     parts.iter_mut().map(witness).fold(0, |before, witness| {
         witness.hash = scramble(witness.hash ^ before);
         witness.hash
@@ -148,8 +181,11 @@ pub(super) fn across<S>(
 
 /// Draws the bits of a tag that concern a [`Witness`]. They are the upper two.
 pub(super) fn draw_bits(options: &Options, details: &mut SmallRng) -> u64 {
-    (if details.random_bool(options.workload.reminders) { REMINDS } else { 0 })
-        | if options.panics() { LOSES_TIMERS } else { 0 }
+    (if details.random_bool(options.workload.reminders) {
+        REMINDS
+    } else {
+        0
+    }) | if options.panics() { LOSES_TIMERS } else { 0 }
 }
 
 /// Returns a number that no other request of the run has. It is below 2^32.
@@ -165,7 +201,11 @@ pub(super) fn cost(tag: u64) -> Duration {
 /// Returns the partitions of a request: that of its register, and for some tags a second one.
 pub(super) fn needs(register: u64, tag: u64) -> Needs {
     let drawn = scramble(tag);
-    if drawn.is_multiple_of(5) { Needs::several([register, drawn]) } else { Needs::one(register) }
+    if drawn.is_multiple_of(5) {
+        Needs::several([register, drawn])
+    } else {
+        Needs::one(register)
+    }
 }
 
 /// Returns the partitions that are notified when `client`'s session opens or closes: none, one or

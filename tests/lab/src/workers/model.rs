@@ -5,7 +5,9 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Job, Part, Route, Step, Work, poll_time};
+use hovercraft_core::applier::{
+    Applier, ApplierConfig, Committed, Job, Part, Route, Step, Work, poll_time,
+};
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{BoxError, Bytewise, Needs, Parallel, ParallelMachine};
 use hovercraft_core::{Class, Context, NodeId, QueryContext, Reply, StateMachine};
@@ -87,7 +89,12 @@ pub struct Measured {
 impl Measured {
     /// The 99th percentile of the latency of the operations with this service time.
     pub fn p99(&self, cost: Duration) -> Option<Duration> {
-        let mut class: Vec<_> = self.latencies.iter().filter(|of| of.1 == cost).map(|of| of.0).collect();
+        let mut class: Vec<_> = self
+            .latencies
+            .iter()
+            .filter(|of| of.1 == cost)
+            .map(|of| of.0)
+            .collect();
         class.sort_unstable();
         class.get(class.len() * 99 / 100).copied()
     }
@@ -99,15 +106,25 @@ const IN_FLIGHT_MAX: u64 = 96;
 
 impl Model {
     /// Executes `count` operations.
-    pub fn run(self, seed: u64, load: Load, count: usize, draw: impl Fn(&mut SmallRng) -> Operation) -> Measured {
-        let (mut rng, mut at) = (stream(seed, "model", 0), Instant::ZERO);
+    pub fn run(
+        self,
+        seed: u64,
+        load: Load,
+        count: usize,
+        draw: impl Fn(&mut SmallRng) -> Operation,
+    ) -> Measured {
+        let mut rng = stream(seed, "model", 0);
+        let mut at = Instant::ZERO;
         let arrive = |_| {
             if let Load::Open(rate) = load {
                 at += Duration::from_secs_f64(-(1.0 - rng.random::<f64>()).ln() / rate);
             }
             (at, draw(&mut rng))
         };
-        let config = ApplierConfig { workers: self.workers, ..ApplierConfig::new(NodeId(1)) };
+        let config = ApplierConfig {
+            workers: self.workers,
+            ..ApplierConfig::new(NodeId(1))
+        };
         let mut run = Run {
             costs: self.costs,
             applier: Applier::new(Parallel::<Timed, Bytewise>::default(), config),
@@ -125,7 +142,10 @@ impl Model {
             let answered = run.answered.drain(..).map(|number| run.arrivals[number]);
             latencies.extend(answered.map(|(at, operation)| (run.now.since(at), operation.cost)));
         }
-        Measured { rate: count as f64 / run.now.since(Instant::ZERO).as_secs_f64(), latencies }
+        Measured {
+            rate: count as f64 / run.now.since(Instant::ZERO).as_secs_f64(),
+            latencies,
+        }
     }
 }
 
@@ -153,12 +173,20 @@ impl Run {
     /// Executes one step of the apply thread, with the same priorities as the real runtime.
     fn turn(&mut self) {
         while self.next_arrival().is_some_and(|at| at <= self.now) {
-            self.backlog.push_back(entry(FIRST + self.arrived as u64, Some(self.arrivals[self.arrived].1)));
+            self.backlog.push_back(entry(
+                FIRST + self.arrived as u64,
+                Some(self.arrivals[self.arrived].1),
+            ));
             self.arrived += 1;
         }
         let send = &mut |_, packet: Bytes| self.answered.extend(number_in(&packet));
         let route = self.applier.route(self.backlog.iter());
-        match (route, (route != Route::Wait).then(|| self.backlog.pop_front()).flatten()) {
+        match (
+            route,
+            (route != Route::Wait)
+                .then(|| self.backlog.pop_front())
+                .flatten(),
+        ) {
             (Route::Schedule(plan), Some(work)) => {
                 self.now += self.costs.entry + self.costs.dispatch;
                 self.applier.schedule(work, plan);
@@ -167,7 +195,9 @@ impl Run {
                 if let Work::Apply(committed) = &work {
                     self.now += self.costs.entry + Timed::cost(&committed.body);
                 }
-                self.applier.handle(work, send).expect("the service does not panic");
+                self.applier
+                    .handle(work, send)
+                    .expect("the service does not panic");
             }
             (_, None) => match self.applier.step(send).expect("the service does not panic") {
                 Some(Step::Dispatch(job)) => self.dispatch(job),
@@ -180,46 +210,79 @@ impl Run {
 
     fn next_arrival(&self) -> Option<Instant> {
         let has_room = FIRST + self.arrived as u64 <= self.applier.applied() + IN_FLIGHT_MAX;
-        self.arrivals.get(self.arrived).filter(|_| has_room).map(|(at, _)| *at)
+        self.arrivals
+            .get(self.arrived)
+            .filter(|_| has_room)
+            .map(|(at, _)| *at)
     }
 
     fn dispatch(&mut self, job: Box<Job>) {
         self.now += self.costs.queue;
-        let (now, poll) = (self.now, poll_time(self.free_at.len()));
+        let now = self.now;
+        let poll = poll_time(self.free_at.len());
         let is_asleep = |free_at: &Instant| *free_at + poll < now;
         let has_poller = self.free_at.iter().any(|at| *at <= now && !is_asleep(at));
-        if let Some(sleeper) = self.free_at.iter_mut().find(|at| is_asleep(at) && !has_poller) {
+        if let Some(sleeper) = self
+            .free_at
+            .iter_mut()
+            .find(|at| is_asleep(at) && !has_poller)
+        {
             *sleeper = now + self.costs.wake_delay;
             self.now += self.costs.wake_call;
         }
-        let awake = self.free_at.iter_mut().enumerate().filter(|(_, at)| !is_asleep(at));
-        let (worker, free_at) = awake.min_by_key(|(_, at)| **at).expect("a worker is awake now");
+        let awake = self
+            .free_at
+            .iter_mut()
+            .enumerate()
+            .filter(|(_, at)| !is_asleep(at));
+        let (worker, free_at) = awake
+            .min_by_key(|(_, at)| **at)
+            .expect("a worker is awake now");
         *free_at = now.max(*free_at) + self.costs.queue + job.cost();
-        let earlier = self.running.iter().rposition(|((end, _), _)| end <= free_at);
-        self.running.insert(earlier.map_or(0, |earlier| earlier + 1), ((*free_at, worker), job));
+        let earlier = self
+            .running
+            .iter()
+            .rposition(|((end, _), _)| end <= free_at);
+        self.running.insert(
+            earlier.map_or(0, |earlier| earlier + 1),
+            ((*free_at, worker), job),
+        );
     }
 
     /// Waits until there is work.
     fn wait(&mut self) {
-        let (end, worker) = self.running.front().map_or((Instant::FAR_FUTURE, 0), |(key, _)| *key);
+        let (end, worker) = self
+            .running
+            .front()
+            .map_or((Instant::FAR_FUTURE, 0), |(key, _)| *key);
         if end > self.now {
             let next = self.next_arrival().map_or(end, |at| at.min(end));
             let sleeps = self.running.is_empty() || next > self.now + poll_time(self.free_at.len());
             if sleeps && next == end {
                 self.free_at[worker] += self.costs.wake_call;
             }
-            self.now = next + if sleeps { self.costs.wake_delay } else { self.costs.queue };
+            self.now = next
+                + if sleeps {
+                    self.costs.wake_delay
+                } else {
+                    self.costs.queue
+                };
         }
         self.collect();
     }
 
     /// Completes the jobs that have ended.
     fn collect(&mut self) {
-        while self.running.front().is_some_and(|((end, _), _)| *end <= self.now)
+        while self
+            .running
+            .front()
+            .is_some_and(|((end, _), _)| *end <= self.now)
             && let Some((_, mut job)) = self.running.pop_front()
         {
             job.run();
-            self.applier.complete(job, &mut |_, packet| self.answered.extend(number_in(&packet)));
+            self.applier.complete(job, &mut |_, packet| {
+                self.answered.extend(number_in(&packet))
+            });
         }
     }
 }
@@ -227,29 +290,54 @@ impl Run {
 /// Returns the committed entry at `index` for `operation`. With `None`, returns the entry that
 /// opens the session.
 fn entry(index: u64, operation: Option<Operation>) -> Work {
-    let word = operation.map_or(0, |of| (of.cost.as_nanos() as u64) << 8 | u64::from(of.partition));
-    let session =
-        operation.map(|_| Session { client: 1, seq: index, first_unacked: index.saturating_sub(IN_FLIGHT_MAX) });
+    let word = operation.map_or(0, |of| {
+        (of.cost.as_nanos() as u64) << 8 | u64::from(of.partition)
+    });
+    let session = operation.map(|_| Session {
+        client: 1,
+        seq: index,
+        first_unacked: index.saturating_sub(IN_FLIGHT_MAX),
+    });
     let body = operation.map_or_else(Bytes::new, |_| Bytes::copy_from_slice(&word.to_be_bytes()));
     let body_len = body.len() as u32;
     let entry = Entry {
         mark: r2p2::wire::Mark::NONE,
-        kind: if operation.is_some() { EntryKind::Request } else { EntryKind::SessionOpen },
+        kind: if operation.is_some() {
+            EntryKind::Request
+        } else {
+            EntryKind::SessionOpen
+        },
         read_only: operation.is_some_and(|of| of.class == Class::Read),
         replier: NodeId(1),
-        request: RequestHead { client: Address::v4(Ipv4Addr::LOCALHOST, 1), session, body_len, ..RequestHead::NONE },
+        request: RequestHead {
+            client: Address::v4(Ipv4Addr::LOCALHOST, 1),
+            session,
+            body_len,
+            ..RequestHead::NONE
+        },
         time: Instant::ZERO,
     };
-    Work::Apply(Committed { index, entry, body, received: Instant::ZERO, replayed: false, part: Part::WHOLE })
+    Work::Apply(Committed {
+        index,
+        entry,
+        body,
+        received: Instant::ZERO,
+        replayed: false,
+        part: Part::WHOLE,
+    })
 }
 
 fn last_word(bytes: &[u8]) -> u64 {
-    bytes.last_chunk().map_or(0, |word| u64::from_be_bytes(*word))
+    bytes
+        .last_chunk()
+        .map_or(0, |word| u64::from_be_bytes(*word))
 }
 
 /// Number of the operation that a packet answers.
 fn number_in(packet: &[u8]) -> Option<usize> {
-    last_word(packet).checked_sub(FIRST).map(|number| number as usize)
+    last_word(packet)
+        .checked_sub(FIRST)
+        .map(|number| number as usize)
 }
 
 /// A service whose requests state their cost and partition, and take only virtual time.
@@ -314,25 +402,49 @@ mod tests {
                     partition: rng.random(),
                     cost: us(if rng.random_bool(share) { 1000 } else { 1 }),
                 };
-                Model { workers, costs: Costs::RECORDED }.run(1, Load::Open(5000.0), 10_000, draw).p99(us(1)).unwrap()
+                Model {
+                    workers,
+                    costs: Costs::RECORDED,
+                }
+                .run(1, Load::Open(5000.0), 10_000, draw)
+                .p99(us(1))
+                .unwrap()
             };
             let [alone, mixed, one_thread] = [p99(WORKERS, 0.0), p99(WORKERS, 0.01), p99(0, 0.01)];
-            assert!(mixed <= 3 * alone && one_thread > 10 * alone, "{class:?}: {alone:?}, {mixed:?}, {one_thread:?}");
+            assert!(
+                mixed <= 3 * alone && one_thread > 10 * alone,
+                "{class:?}: {alone:?}, {mixed:?}, {one_thread:?}"
+            );
         }
     }
 
     #[test]
     fn independent_writes_scale_and_dependent_ones_lose_nothing() {
-        for (cost, partitions, gain_min) in [(100, 64, 5.0), (10, 64, 5.0), (10, 1, 1.0), (1000, 1, 0.99), (1, 64, 1.0)]
-        {
+        for (cost, partitions, gain_min) in [
+            (100, 64, 5.0),
+            (10, 64, 5.0),
+            (10, 1, 1.0),
+            (1000, 1, 0.99),
+            (1, 64, 1.0),
+        ] {
             let draw = |rng: &mut SmallRng| Operation {
                 class: Class::Write,
                 partition: rng.random_range(0..partitions),
                 cost: us(cost),
             };
-            let rate = |workers| Model { workers, costs: Costs::RECORDED }.run(1, Load::Saturated, 10_000, draw).rate;
+            let rate = |workers| {
+                Model {
+                    workers,
+                    costs: Costs::RECORDED,
+                }
+                .run(1, Load::Saturated, 10_000, draw)
+                .rate
+            };
             let gain = rate(WORKERS) / rate(0);
-            assert!(gain >= gain_min, "{cost} µs on {partitions} partitions: {gain}");
+            assert!(
+                gain >= gain_min,
+                "{cost} µs on {partitions} partitions: {gain}"
+            );
         }
     }
 }

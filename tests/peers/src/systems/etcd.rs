@@ -18,8 +18,13 @@ pub fn version() -> Result<String> {
     let output = std::process::Command::new("etcd").arg("--version").output();
     let output = output.context("cannot run `etcd`; put a release from https://etcd.io on PATH")?;
     let text = String::from_utf8_lossy(&output.stdout);
-    let version = text.lines().find_map(|line| line.strip_prefix("etcd Version: "));
-    Ok(format!("etcd {}", version.context("`etcd --version` prints no version")?))
+    let version = text
+        .lines()
+        .find_map(|line| line.strip_prefix("etcd Version: "));
+    Ok(format!(
+        "etcd {}",
+        version.context("`etcd --version` prints no version")?
+    ))
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +35,10 @@ pub struct Timers {
 
 impl Timers {
     /// etcd's own defaults.
-    pub const DEFAULT: Self = Self { heartbeat_ms: 100, election_ms: 1000 };
+    pub const DEFAULT: Self = Self {
+        heartbeat_ms: 100,
+        election_ms: 1000,
+    };
 }
 
 pub struct Cluster {
@@ -47,7 +55,14 @@ impl Cluster {
         let mut client_ports = servers::free_ports(2 * NODES)?;
         let peer_ports = client_ports.split_off(NODES);
         let directory = servers::scratch()?;
-        let mut cluster = Self { members: Vec::new(), client_ports, peer_ports, durability, timers, directory };
+        let mut cluster = Self {
+            members: Vec::new(),
+            client_ports,
+            peer_ports,
+            durability,
+            timers,
+            directory,
+        };
 
         for member in 0..NODES {
             cluster.members.push(cluster.spawn(member)?);
@@ -63,7 +78,10 @@ impl Cluster {
                 let mut client = self.connect(member).await?;
                 client.put("ready", "", None).await?;
                 let status = client.status().await?;
-                if status.header().is_some_and(|header| header.member_id() == status.leader()) {
+                if status
+                    .header()
+                    .is_some_and(|header| header.member_id() == status.leader())
+                {
                     leader = Some(member);
                 }
             }
@@ -112,16 +130,36 @@ impl Cluster {
     }
 
     fn spawn(&self, member: usize) -> Result<Child> {
-        let all: Vec<_> = (0..NODES).map(|other| format!("m{other}={}", url(self.peer_ports[other]))).collect();
+        let all: Vec<_> = (0..NODES)
+            .map(|other| format!("m{other}={}", url(self.peer_ports[other])))
+            .collect();
         let client_url = url(self.client_ports[member]);
         let peer_url = url(self.peer_ports[member]);
 
         let mut command = Command::new("etcd");
         command
-            .args(["--name", &format!("m{member}"), "--initial-cluster", &all.join(",")])
-            .args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url])
-            .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
-            .args(["--heartbeat-interval", &self.timers.heartbeat_ms.to_string()])
+            .args([
+                "--name",
+                &format!("m{member}"),
+                "--initial-cluster",
+                &all.join(","),
+            ])
+            .args([
+                "--listen-client-urls",
+                &client_url,
+                "--advertise-client-urls",
+                &client_url,
+            ])
+            .args([
+                "--listen-peer-urls",
+                &peer_url,
+                "--initial-advertise-peer-urls",
+                &peer_url,
+            ])
+            .args([
+                "--heartbeat-interval",
+                &self.timers.heartbeat_ms.to_string(),
+            ])
             .args(["--election-timeout", &self.timers.election_ms.to_string()])
             .args(["--quota-backend-bytes", &QUOTA.to_string()])
             // At the default level, etcd would spend time on a warning for each slow request.

@@ -37,23 +37,41 @@ struct Latency {
 }
 
 pub fn version(binary: &Path) -> Result<String> {
-    let output = std::process::Command::new(binary).arg("--version").output().with_context(|| {
-        format!("cannot run {}; build it with `cargo build --release`, or set --hovercraft", binary.display())
-    })?;
+    let output = std::process::Command::new(binary)
+        .arg("--version")
+        .output()
+        .with_context(|| {
+            format!(
+                "cannot run {}; build it with `cargo build --release`, or set --hovercraft",
+                binary.display()
+            )
+        })?;
     let text = String::from_utf8_lossy(&output.stdout);
-    Ok(text.split(['(', '\n']).next().unwrap_or_default().trim().to_owned())
+    Ok(text
+        .split(['(', '\n'])
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_owned())
 }
 
 pub async fn measure(binary: &Path, case: Case, load: Load) -> Result<Measurement> {
     let directory = servers::scratch()?;
     let mut command = Command::new(binary);
-    command.args(arguments(case, load).split_whitespace()).env("TMPDIR", directory.path()).kill_on_drop(true);
+    command
+        .args(arguments(case, load).split_whitespace())
+        .env("TMPDIR", directory.path())
+        .kill_on_drop(true);
     let output = command.output().await?;
 
     // The exit code is 1 if the percentiles fail a statistical check. The other systems get no such
     // checks, so any run with a result counts.
     let document: Document = serde_json::from_slice(&output.stdout).with_context(|| {
-        format!("`hovercraft bench run` has no result ({}): {}", output.status, String::from_utf8_lossy(&output.stderr))
+        format!(
+            "`hovercraft bench run` has no result ({}): {}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr)
+        )
     })?;
     let run = document.results.run;
     Ok(Measurement {
@@ -73,11 +91,25 @@ fn arguments(case: Case, load: Load) -> String {
     };
 
     let mut arguments = vec![
-        format!("bench run --json --attempts 1 --nodes {NODES} --durability {}", case.durability.name()),
-        format!("--workload kv --reads {reads} --records {} --value-size {}", workload.records, workload.value_size),
+        format!(
+            "bench run --json --attempts 1 --nodes {NODES} --durability {}",
+            case.durability.name()
+        ),
+        format!(
+            "--workload kv --reads {reads} --records {} --value-size {}",
+            workload.records, workload.value_size
+        ),
         format!("--clients {clients} --window {}", load.in_flight / clients),
-        format!("--load-threads {} --timeout {}", workload.load_threads.min(clients), TIMEOUT.as_secs()),
-        format!("--warm-up {} --duration {}", workload.warm_up_ms as f64 / 1e3, workload.duration_ms as f64 / 1e3),
+        format!(
+            "--load-threads {} --timeout {}",
+            workload.load_threads.min(clients),
+            TIMEOUT.as_secs()
+        ),
+        format!(
+            "--warm-up {} --duration {}",
+            workload.warm_up_ms as f64 / 1e3,
+            workload.duration_ms as f64 / 1e3
+        ),
     ];
     if case.access == Access::Unbundled {
         arguments.push("--as-in-paper".to_owned());
@@ -93,14 +125,31 @@ mod tests {
 
     #[test]
     fn clients_and_window_give_the_number_in_flight() {
-        let workload =
-            Workload { connections: 4, load_threads: 2, records: 10, value_size: 24, warm_up_ms: 0, duration_ms: 1 };
+        let workload = Workload {
+            connections: 4,
+            load_threads: 2,
+            records: 10,
+            value_size: 24,
+            warm_up_ms: 0,
+            duration_ms: 1,
+        };
         let case = Case::all(System::Hovercraft, Durability::Sync)[0];
-        for (in_flight, expected) in
-            [(1, "--clients 1 --window 1 --load-threads 1 "), (1024, "--clients 4 --window 256 --load-threads 2 ")]
-        {
-            let arguments = arguments(case, Load { workload, operation: case.operation, in_flight });
-            assert!(arguments.contains(expected) && arguments.contains("--durability sync"), "{arguments}");
+        for (in_flight, expected) in [
+            (1, "--clients 1 --window 1 --load-threads 1 "),
+            (1024, "--clients 4 --window 256 --load-threads 2 "),
+        ] {
+            let arguments = arguments(
+                case,
+                Load {
+                    workload,
+                    operation: case.operation,
+                    in_flight,
+                },
+            );
+            assert!(
+                arguments.contains(expected) && arguments.contains("--durability sync"),
+                "{arguments}"
+            );
         }
     }
 }

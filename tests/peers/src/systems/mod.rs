@@ -76,7 +76,12 @@ impl Case {
 
         let mut cases = Vec::new();
         for operation in Operation::ALL {
-            cases.extend(accesses.iter().map(|&access| Self { system, durability, access, operation }));
+            cases.extend(accesses.iter().map(|&access| Self {
+                system,
+                durability,
+                access,
+                operation,
+            }));
         }
         // The option that turns bundles off also sends reads through the log, which no user would
         // do.
@@ -87,7 +92,8 @@ impl Case {
     /// Whether the operation is linearizable. hiqlite's cache reads a replica without asking a
     /// quorum.
     pub fn is_linearizable(&self) -> bool {
-        (self.system, self.durability, self.operation) != (System::Hiqlite, Durability::Memory, Operation::Read)
+        (self.system, self.durability, self.operation)
+            != (System::Hiqlite, Durability::Memory, Operation::Read)
     }
 
     pub fn name(&self) -> String {
@@ -103,7 +109,11 @@ impl Case {
             Access::Unbundled => ", no bundles",
             Access::InLeader => ", in the leader",
         };
-        let caveat = if self.is_linearizable() { "" } else { " (not linearizable)" };
+        let caveat = if self.is_linearizable() {
+            ""
+        } else {
+            " (not linearizable)"
+        };
         format!("{system}{access}{caveat}")
     }
 }

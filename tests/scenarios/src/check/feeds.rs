@@ -61,7 +61,11 @@ impl Change for Second {
     const VERSION: u32 = 2;
 
     fn new(item: u8, active_version: u32) -> Self {
-        if active_version < 2 { Self::Sold(item) } else { Self::SoldWithReceipt(item, "paid".to_owned()) }
+        if active_version < 2 {
+            Self::Sold(item)
+        } else {
+            Self::SoldWithReceipt(item, "paid".to_owned())
+        }
     }
 
     fn item(&self) -> u8 {
@@ -81,24 +85,38 @@ enum Request {
 
 impl<C: Change> Shop<C> {
     fn new() -> Self {
-        Self { sales: Table::new(), sold: 0, changes: Feed::new() }
+        Self {
+            sales: Table::new(),
+            sold: 0,
+            changes: Feed::new(),
+        }
     }
 
     /// Every fourth item fails after all its changes.
     fn sell(&mut self, item: u8, context: &mut Context<'_>) {
         let result = context.transaction(self, |shop, context| {
             shop.sales.put(&(shop.sold + 1), &item);
-            shop.changes.push(C::new(item, context.version()), context).expect("the event is small");
+            shop.changes
+                .push(C::new(item, context.version()), context)
+                .expect("the event is small");
             shop.changes.keep(FEED_BYTES);
-            if item.is_multiple_of(4) { Err(()) } else { Ok(()) }
+            if item.is_multiple_of(4) {
+                Err(())
+            } else {
+                Ok(())
+            }
         });
         self.sold += u64::from(result.is_ok());
     }
 
     fn has_one_event_for_each_sale(&self) -> bool {
         let oldest = self.changes.oldest();
-        let Page::Events { entries, head } = self.changes.read(oldest) else { return false };
-        let events = entries.iter().map(|entry| (entry.cursor.number(), entry.event.item()));
+        let Page::Events { entries, head } = self.changes.read(oldest) else {
+            return false;
+        };
+        let events = entries
+            .iter()
+            .map(|entry| (entry.cursor.number(), entry.event.item()));
         head.number() == self.sold && events.eq(self.sales.iter().after(oldest.number()))
     }
 }
@@ -111,14 +129,20 @@ impl<C: Change> Service for Shop<C> {
     const VERSION: u32 = C::VERSION;
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Events(_)) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Events(_)) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Self::Reply {
         match request {
             Request::Sell(item) => self.sell(item, context),
             Request::SellLater(item) => {
-                context.set_timer(item.into(), context.now() + Duration::from_millis(5)).expect("there are few timers");
+                context
+                    .set_timer(item.into(), context.now() + Duration::from_millis(5))
+                    .expect("there are few timers");
             }
             Request::Ack(cursor) => _ = self.changes.trim(cursor),
             Request::Events(_) => return self.query(request, context),
@@ -127,7 +151,9 @@ impl<C: Change> Service for Shop<C> {
     }
 
     fn query(&self, request: Request, _: &QueryContext) -> Self::Reply {
-        let Request::Events(after) = request else { return None };
+        let Request::Events(after) = request else {
+            return None;
+        };
         Some(self.changes.read(after))
     }
 
@@ -139,7 +165,9 @@ impl<C: Change> Service for Shop<C> {
 /// Generates the requests of a client that both sells and works on the outbox.
 fn request<C: Change>(rng: &mut SmallRng, client: &SimulatedClient) -> Request {
     match client.last_reply::<Option<Page<C>>>().flatten() {
-        Some(Page::Trimmed { oldest } | Page::Diverged { oldest }) if rng.random_ratio(3, 4) => Request::Events(oldest),
+        Some(Page::Trimmed { oldest } | Page::Diverged { oldest }) if rng.random_ratio(3, 4) => {
+            Request::Events(oldest)
+        }
         Some(Page::Events { entries, .. }) if !entries.is_empty() && rng.random() => {
             Request::Ack(entries[rng.random_range(0..entries.len())].cursor)
         }

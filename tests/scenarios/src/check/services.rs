@@ -81,8 +81,11 @@ static GLOBAL: AtomicU64 = AtomicU64::new(0);
 
 impl Book {
     fn place(&mut self, mut order: Order) -> Reply {
-        self.last +=
-            if self.mistake == Mistake::GlobalVariable { 1 + GLOBAL.fetch_add(1, Ordering::Relaxed) % 2 } else { 1 };
+        self.last += if self.mistake == Mistake::GlobalVariable {
+            1 + GLOBAL.fetch_add(1, Ordering::Relaxed) % 2
+        } else {
+            1
+        };
         self.ordered[order.side as usize] += order.shares;
         let mut fills = Vec::new();
         for number in self.counterparts(&order) {
@@ -105,7 +108,10 @@ impl Book {
         if order.shares > 0 {
             self.orders.insert(self.last, order);
         }
-        Reply::Placed { order: self.last, fills }
+        Reply::Placed {
+            order: self.last,
+            fills,
+        }
     }
 
     /// Numbers of the orders that an order can be filled with, the best price first.
@@ -114,21 +120,35 @@ impl Book {
             Side::Buy => other.side == Side::Sell && other.price <= order.price,
             Side::Sell => other.side == Side::Buy && other.price >= order.price,
         };
-        let waiting =
-            self.orders.iter().filter(|(_, other)| matches(other)).map(|(number, other)| (*number, other.price));
+        let waiting = self
+            .orders
+            .iter()
+            .filter(|(_, other)| matches(other))
+            .map(|(number, other)| (*number, other.price));
         let mut found: Vec<(u64, u32)> = if self.mistake == Mistake::HashMapInApply {
             waiting.collect::<HashMap<_, _>>().into_iter().collect()
         } else {
             waiting.collect()
         };
-        found.sort_by_key(|(_, price)| if order.side == Side::Buy { i64::from(*price) } else { -i64::from(*price) });
+        found.sort_by_key(|(_, price)| {
+            if order.side == Side::Buy {
+                i64::from(*price)
+            } else {
+                -i64::from(*price)
+            }
+        });
         found.into_iter().map(|(number, _)| number).collect()
     }
 
     /// Whether as many shares were bought as sold, and each share of an order was filled or waits.
     fn is_balanced(&self) -> bool {
         [Side::Buy, Side::Sell].into_iter().all(|side| {
-            let waiting: u64 = self.orders.values().filter(|order| order.side == side).map(|order| order.shares).sum();
+            let waiting: u64 = self
+                .orders
+                .values()
+                .filter(|order| order.side == side)
+                .map(|order| order.shares)
+                .sum();
             self.filled[side as usize] + waiting == self.ordered[side as usize]
         })
     }
@@ -140,7 +160,11 @@ impl Service for Book {
     type Event = ();
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Waiting) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Waiting) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, _: &mut Context<'_>) -> Reply {
@@ -150,16 +174,23 @@ impl Service for Book {
                 let reply = self.place(order);
                 match reply {
                     Reply::Placed { order, fills }
-                        if self.mistake == Mistake::SkippedField && self.skipped.is_multiple_of(5) =>
+                        if self.mistake == Mistake::SkippedField
+                            && self.skipped.is_multiple_of(5) =>
                     {
-                        Reply::Placed { order: order + 1000, fills }
+                        Reply::Placed {
+                            order: order + 1000,
+                            fills,
+                        }
                     }
                     reply => reply,
                 }
             }
             Request::Cancel(number) => {
                 let cancelled = self.orders.remove(&number);
-                assert!(self.mistake != Mistake::Panic || cancelled.is_some(), "order {number} does not exist");
+                assert!(
+                    self.mistake != Mistake::Panic || cancelled.is_some(),
+                    "order {number} does not exist"
+                );
                 if let Some(order) = cancelled {
                     self.ordered[order.side as usize] -= order.shares;
                 }
@@ -175,20 +206,23 @@ impl Service for Book {
 }
 
 fn book(mistake: Mistake) -> Check<Book, Valuewise> {
-    simulator::check(move || Book { mistake, ..Book::default() })
-        .requests(|rng, client| match rng.random_range(0..10) {
-            0 => Request::Waiting,
-            1 => Request::Cancel(match client.last_reply() {
-                Some(Reply::Placed { order, .. }) => order,
-                _ => rng.random_range(0..20),
-            }),
-            _ => Request::Place(Order {
-                side: if rng.random() { Side::Buy } else { Side::Sell },
-                price: rng.random_range(10..13),
-                shares: rng.random_range(1..5),
-            }),
-        })
-        .invariant(|book| book.is_balanced())
+    simulator::check(move || Book {
+        mistake,
+        ..Book::default()
+    })
+    .requests(|rng, client| match rng.random_range(0..10) {
+        0 => Request::Waiting,
+        1 => Request::Cancel(match client.last_reply() {
+            Some(Reply::Placed { order, .. }) => order,
+            _ => rng.random_range(0..20),
+        }),
+        _ => Request::Place(Order {
+            side: if rng.random() { Side::Buy } else { Side::Sell },
+            price: rng.random_range(10..13),
+            shares: rng.random_range(1..5),
+        }),
+    })
+    .invariant(|book| book.is_balanced())
 }
 
 /// Returns the failure that the mistake causes, after checking that its run became small.
@@ -199,9 +233,16 @@ fn failure(mistake: Mistake) -> Failure {
     let size = options.workload.operations * options.clients.count();
     assert!(size <= 40, "{size} operations are left");
     assert!(options.faults().len() <= 1, "{options}");
-    assert_eq!(failure.first.verdict.kind(), failure.shrunk.report.verdict.kind());
-    let page = std::fs::read_to_string(failure.page.as_ref().expect("the page was written")).expect("it can be read");
-    assert!(page.contains("Place(Order { side: "), "requests are readable in the page");
+    assert_eq!(
+        failure.first.verdict.kind(),
+        failure.shrunk.report.verdict.kind()
+    );
+    let page = std::fs::read_to_string(failure.page.as_ref().expect("the page was written"))
+        .expect("it can be read");
+    assert!(
+        page.contains("Place(Order { side: "),
+        "requests are readable in the page"
+    );
     failure
 }
 
@@ -216,23 +257,46 @@ fn difference(failure: &Failure) -> &str {
 #[test]
 #[ignore = "second tier"]
 fn a_correct_service_is_clean() {
-    assert_eq!(book(Mistake::None).find(60).map(|failure| failure.to_string()), None);
+    assert_eq!(
+        book(Mistake::None)
+            .find(60)
+            .map(|failure| failure.to_string()),
+        None
+    );
 }
 
 #[test]
 fn requests_are_drawn_if_the_test_draws_none() {
     let check = simulator::check(Book::default).invariant(Book::is_balanced);
-    assert_eq!(check.find(sample_size(20, 2)).map(|failure| failure.to_string()), None);
+    assert_eq!(
+        check
+            .find(sample_size(20, 2))
+            .map(|failure| failure.to_string()),
+        None
+    );
     // The mistake shows only if orders are placed and cancelled.
-    assert!(simulator::check(|| Book { mistake: Mistake::Panic, ..Book::default() }).find(20).is_some());
+    assert!(
+        simulator::check(|| Book {
+            mistake: Mistake::Panic,
+            ..Book::default()
+        })
+        .find(20)
+        .is_some()
+    );
 }
 
 #[test]
 fn the_order_of_a_hash_map_is_found_and_explained() {
     let failure = failure(Mistake::HashMapInApply);
     let what = difference(&failure);
-    assert!(what.contains("Place(Order {") && what.contains("of client"), "{what}");
-    assert!(what.contains(".fills") && what.contains("first difference"), "{what}");
+    assert!(
+        what.contains("Place(Order {") && what.contains("of client"),
+        "{what}"
+    );
+    assert!(
+        what.contains(".fills") && what.contains("first difference"),
+        "{what}"
+    );
     assert!(what.contains("HashMap"), "{what}");
 }
 
@@ -240,10 +304,24 @@ fn the_order_of_a_hash_map_is_found_and_explained() {
 fn an_order_that_is_filled_twice_is_found() {
     let failure = failure(Mistake::DoubleFill);
     let text = failure.to_string();
-    assert!(matches!(failure.first.verdict, Verdict::Safety(Violation::InvariantBroken { .. })), "{text}");
-    assert!(text.contains("services.rs") && text.contains("HOVERCRAFT_REPLAY='--seed "), "{text}");
+    assert!(
+        matches!(
+            failure.first.verdict,
+            Verdict::Safety(Violation::InvariantBroken { .. })
+        ),
+        "{text}"
+    );
+    assert!(
+        text.contains("services.rs") && text.contains("HOVERCRAFT_REPLAY='--seed "),
+        "{text}"
+    );
     // The log has the order that was filled, and the two that filled it.
-    let requests = failure.shrunk.report.log.iter().filter(|call| !call.contains("session of"));
+    let requests = failure
+        .shrunk
+        .report
+        .log
+        .iter()
+        .filter(|call| !call.contains("session of"));
     assert!((2..=6).contains(&requests.count()), "{text}");
 }
 
@@ -251,7 +329,10 @@ fn an_order_that_is_filled_twice_is_found() {
 #[ignore = "second tier"]
 fn a_global_variable_is_found() {
     let failure = failure(Mistake::GlobalVariable);
-    assert!(difference(&failure).contains("global variables"), "{failure}");
+    assert!(
+        difference(&failure).contains("global variables"),
+        "{failure}"
+    );
 }
 
 #[test]
@@ -264,8 +345,13 @@ fn a_field_that_is_missing_in_snapshots_is_found() {
 #[test]
 fn a_panic_is_reported_with_its_request() {
     let failure = failure(Mistake::Panic);
-    let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.first.verdict else { panic!("{failure}") };
-    assert!(what.contains("does not exist (") && what.contains("Cancel("), "{what}");
+    let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.first.verdict else {
+        panic!("{failure}")
+    };
+    assert!(
+        what.contains("does not exist (") && what.contains("Cancel("),
+        "{what}"
+    );
 }
 
 /// State in a `HashMap`, whose snapshots differ between replicas.
@@ -295,7 +381,9 @@ impl Service for Votes {
 #[test]
 #[ignore = "second tier"]
 fn a_hash_map_in_the_state_is_found() {
-    let failure = simulator::check(Votes::default).find(RUNS).expect("replicas write different snapshots");
+    let failure = simulator::check(Votes::default)
+        .find(RUNS)
+        .expect("replicas write different snapshots");
     assert!(difference(&failure).contains("use a BTreeMap"), "{failure}");
 }
 
@@ -344,10 +432,19 @@ impl Service for OrderedVotes {
 #[test]
 #[ignore = "second tier"]
 fn a_history_that_contradicts_the_model_is_found() {
-    let check = || simulator::check(OrderedVotes::default).requests(|rng, _| rng.random_range(0..2));
-    let failure = check().model_by_part::<Lossy, u8>(|vote| Some((vote, vote)), Some).find(RUNS);
+    let check =
+        || simulator::check(OrderedVotes::default).requests(|rng, _| rng.random_range(0..2));
+    let failure = check()
+        .model_by_part::<Lossy, u8>(|vote| Some((vote, vote)), Some)
+        .find(RUNS);
     let failure = failure.expect("some run has ten votes for one candidate");
-    assert!(matches!(failure.first.verdict, Verdict::Safety(Violation::NotLinearizable { .. })), "{failure}");
+    assert!(
+        matches!(
+            failure.first.verdict,
+            Verdict::Safety(Violation::NotLinearizable { .. })
+        ),
+        "{failure}"
+    );
 }
 
 /// A service whose timer panics, an hour after the last request. It counts its requests.
@@ -394,8 +491,12 @@ fn alarm_that_is_never_cleared() -> Check<Alarm, Valuewise> {
 
 #[test]
 fn a_panic_in_a_timer_of_an_hour_is_found() {
-    let failure = alarm_that_is_never_cleared().find(20).expect("a run fires the timer");
-    let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.first.verdict else { panic!("{failure}") };
+    let failure = alarm_that_is_never_cleared()
+        .find(20)
+        .expect("a run fires the timer");
+    let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.first.verdict else {
+        panic!("{failure}")
+    };
     assert!(what.contains("the alarm rings"), "{what}");
 }
 
@@ -403,12 +504,17 @@ fn a_panic_in_a_timer_of_an_hour_is_found() {
 fn the_summary_lists_a_request_variant_and_a_callback_that_never_ran() {
     let simulation = Simulation::from(alarm_that_is_never_cleared());
     // `all` includes the leaps in time, so the timer stays pending.
-    let case = simulation.parse("--seed 1 --mode hovercraft --without all --faults none").unwrap();
+    let case = simulation
+        .parse("--seed 1 --mode hovercraft --without all --faults none")
+        .unwrap();
     let report = simulation.run(&case);
     assert!(!report.has_failed(), "{}", report.verdict);
 
     let summary = report.exercised.to_string();
     assert!(report.exercised.has_gaps());
-    assert!(summary.starts_with("never ran: Clear, ") && summary.contains("timer"), "{summary}");
+    assert!(
+        summary.starts_with("never ran: Clear, ") && summary.contains("timer"),
+        "{summary}"
+    );
     assert!(!summary.contains("Set"), "{summary}");
 }

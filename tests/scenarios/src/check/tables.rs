@@ -90,24 +90,37 @@ bank!(
         self.accounts.migrate(context);
     },
     fn migration() -> Option<Migration<Self>> {
-        Some(Migration::new(first, |old| Self { accounts: MigratingTable::new(old.accounts) }))
+        Some(Migration::new(first, |old| Self {
+            accounts: MigratingTable::new(old.accounts),
+        }))
     }
 );
 
 fn first() -> First {
-    First { accounts: accounts() }
+    First {
+        accounts: accounts(),
+    }
 }
 
 /// Checks that runs with disks, checkpoints and an upgrade are clean.
 #[track_caller]
 fn assert_clean(simulation: impl Into<Simulation>) {
-    let (simulation, mut saved) = (simulation.into(), 0);
-    let is_wanted =
-        |options: Options| options.upgrades() && options.disks.is_durable() && options.service.tables.is_some();
-    let seeds = (0..).map(|number| seed_of(1, number)).filter(|seed| is_wanted(Options::draw(*seed)));
+    let simulation = simulation.into();
+    let mut saved = 0;
+    let is_wanted = |options: Options| {
+        options.upgrades() && options.disks.is_durable() && options.service.tables.is_some()
+    };
+    let seeds = (0..)
+        .map(|number| seed_of(1, number))
+        .filter(|seed| is_wanted(Options::draw(*seed)));
     for seed in sample(seeds.take(RUNS), 1) {
         let report = simulation.run(&Case::of(seed));
-        assert!(!report.has_failed(), "seed {seed}: {}\n{}", report.verdict, report.log.join("\n"));
+        assert!(
+            !report.has_failed(),
+            "seed {seed}: {}\n{}",
+            report.verdict,
+            report.log.join("\n")
+        );
         saved += report.tally["checkpoints_saved"];
     }
     if is_full_sweep() {
@@ -117,13 +130,21 @@ fn assert_clean(simulation: impl Into<Simulation>) {
 
 #[test]
 fn a_new_table_appears_in_a_rolling_upgrade() {
-    assert_clean(check(|| Extended { calls: Table::new(), accounts: accounts() }).upgrade_from(first));
+    assert_clean(
+        check(|| Extended {
+            calls: Table::new(),
+            accounts: accounts(),
+        })
+        .upgrade_from(first),
+    );
 }
 
 #[test]
 fn a_table_migrates_in_steps_while_nodes_crash() {
     let is_whole = |bank: &Migrated| bank.accounts.len() == u64::from(ACCOUNTS);
-    let new = || Migrated { accounts: MigratingTable::new(accounts()) };
+    let new = || Migrated {
+        accounts: MigratingTable::new(accounts()),
+    };
     assert_clean(check(new).invariant(is_whole).upgrade_from(first));
 }
 
@@ -167,7 +188,12 @@ struct Branch<A, const COUNTS: bool = false> {
 }
 
 fn branches<A: Account, const COUNTS: bool>() -> Parallel<Branch<A, COUNTS>> {
-    Parallel::new(|_| Branch { accounts: (0..ACCOUNTS / 4).map(|number| (number, A::default())).collect(), writes: 0 })
+    Parallel::new(|_| Branch {
+        accounts: (0..ACCOUNTS / 4)
+            .map(|number| (number, A::default()))
+            .collect(),
+        writes: 0,
+    })
 }
 
 impl<A: Account, const COUNTS: bool> Service for Branch<A, COUNTS> {
@@ -181,14 +207,24 @@ impl<A: Account, const COUNTS: bool> Service for Branch<A, COUNTS> {
         First::classify(request)
     }
 
-    fn apply(&mut self, request @ (number, amount): Request, context: &mut Context<'_>) -> Self::Reply {
+    fn apply(
+        &mut self,
+        request @ (number, amount): Request,
+        context: &mut Context<'_>,
+    ) -> Self::Reply {
         context.transaction(self, |branch, context| {
             let mut row = branch.accounts.get(&u16::from(number)).unwrap_or_default();
-            row.fields().into_iter().for_each(|field| *field += u32::from(amount.unwrap_or(0)));
+            row.fields()
+                .into_iter()
+                .for_each(|field| *field += u32::from(amount.unwrap_or(0)));
             branch.accounts.put(&u16::from(number), &row);
             branch.writes += u64::from(COUNTS);
-            context.set_timer(number.into(), context.now() + Duration::from_millis(5)).map_err(drop)?;
-            branch.query(request, context).and_then(|reply| amount.filter(|it| it % 2 == 0).map(|_| reply).ok_or(()))
+            context
+                .set_timer(number.into(), context.now() + Duration::from_millis(5))
+                .map_err(drop)?;
+            branch
+                .query(request, context)
+                .and_then(|reply| amount.filter(|it| it % 2 == 0).map(|_| reply).ok_or(()))
         })
     }
 
@@ -207,10 +243,18 @@ impl<A: Account, const COUNTS: bool> ParallelService for Branch<A, COUNTS> {
     }
 
     fn needs((number, _): &Request) -> Needs {
-        if number % 5 == 0 { Needs::ALL } else { Needs::one((*number).into()) }
+        if number % 5 == 0 {
+            Needs::ALL
+        } else {
+            Needs::one((*number).into())
+        }
     }
 
-    fn apply_across(parts: &mut Parts<Self>, request: Request, context: &mut Context<'_>) -> Self::Reply {
+    fn apply_across(
+        parts: &mut Parts<Self>,
+        request: Request,
+        context: &mut Context<'_>,
+    ) -> Self::Reply {
         context.transaction(parts, |parts, context| {
             parts[0].apply((request.0, Some(2)), context)?;
             parts[1].apply(request, context)
@@ -225,17 +269,39 @@ impl<A: Account, const COUNTS: bool> ParallelService for Branch<A, COUNTS> {
 #[test]
 fn rows_get_new_fields_while_workers_undo_writes() {
     let is_even = |bank: &Parallel<Branch<Limited>>| {
-        bank.iter().all(|branch| branch.accounts.iter().take(8).all(|(_, account)| account.balance % 2 == 0))
+        bank.iter().all(|branch| {
+            branch
+                .accounts
+                .iter()
+                .take(8)
+                .all(|(_, account)| account.balance % 2 == 0)
+        })
     };
-    assert_clean(check(branches::<Limited, false>).invariant(is_even).upgrade_from(branches::<Plain, false>));
+    assert_clean(
+        check(branches::<Limited, false>)
+            .invariant(is_even)
+            .upgrade_from(branches::<Plain, false>),
+    );
     assert_clean(check(branches::<Rated, false>).upgrade_from(branches::<Limited, false>));
 }
 
 #[test]
 fn a_failed_write_that_has_raised_a_counter_is_reported_with_one_call() {
     let simulation = Simulation::from(check(branches::<Plain, true>));
-    let report = simulation.run(&simulation.parse("--seed 1 --without all --faults none").unwrap());
+    let report = simulation.run(
+        &simulation
+            .parse("--seed 1 --without all --faults none")
+            .unwrap(),
+    );
     let text = report.verdict.to_string();
-    assert!(text.contains("a field that is not undone") && text.contains(".writes"), "{text}");
-    assert_eq!(text.split_once("this suffices:\n").map(|(_, calls)| calls.lines().count()), Some(1), "{text}");
+    assert!(
+        text.contains("a field that is not undone") && text.contains(".writes"),
+        "{text}"
+    );
+    assert_eq!(
+        text.split_once("this suffices:\n")
+            .map(|(_, calls)| calls.lines().count()),
+        Some(1),
+        "{text}"
+    );
 }

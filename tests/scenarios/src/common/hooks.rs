@@ -9,11 +9,23 @@ use simulator::Registers;
 pub(crate) trait Hooks: Send + 'static {
     const VERSION: u32 = 1;
 
-    fn apply(&self, registers: &mut Registers, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+    fn apply(
+        &self,
+        registers: &mut Registers,
+        request: &Bytes,
+        context: &mut Context<'_>,
+        reply: &mut Reply,
+    ) {
         registers.apply(request, context, reply);
     }
 
-    fn query(&self, registers: &Registers, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+    fn query(
+        &self,
+        registers: &Registers,
+        request: &Bytes,
+        context: &QueryContext,
+        reply: &mut Reply,
+    ) {
         registers.query(request, context, reply);
     }
 
@@ -31,7 +43,10 @@ pub(crate) struct Hooked<H> {
 
 impl<H> Hooked<H> {
     pub(crate) fn new(hooks: H) -> Self {
-        Self { registers: Registers::default(), hooks }
+        Self {
+            registers: Registers::default(),
+            hooks,
+        }
     }
 }
 
@@ -43,7 +58,8 @@ impl<H: Hooks> StateMachine for Hooked<H> {
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        self.hooks.apply(&mut self.registers, request, context, reply);
+        self.hooks
+            .apply(&mut self.registers, request, context, reply);
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {

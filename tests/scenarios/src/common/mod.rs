@@ -23,7 +23,10 @@ pub(crate) const SECOND: Duration = Duration::from_secs(1);
 /// virtual time.
 pub(crate) fn config_of(seed: u64, nodes: u16) -> WorldConfig {
     let mut config = WorldConfig::new(seed, nodes);
-    config.node.timing = Timing { tick: Duration::from_millis(1), ..Timing::default() };
+    config.node.timing = Timing {
+        tick: Duration::from_millis(1),
+        ..Timing::default()
+    };
     config
 }
 
@@ -48,7 +51,12 @@ pub(crate) fn durable(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfi
 /// Last index of a running node's log.
 #[track_caller]
 pub(crate) fn last(world: &Cluster, id: u16) -> LogIndex {
-    world.node(id).expect("the node runs").consensus().log().last()
+    world
+        .node(id)
+        .expect("the node runs")
+        .consensus()
+        .log()
+        .last()
 }
 
 /// Term of a running node.
@@ -69,12 +77,18 @@ pub(crate) fn jitter(micros: u64) -> Latency {
 }
 
 pub(crate) fn class_of(request: Request) -> Class {
-    if matches!(request, Request::Get(_)) { Class::Read } else { Class::Write }
+    if matches!(request, Request::Get(_)) {
+        Class::Read
+    } else {
+        Class::Write
+    }
 }
 
 /// Submits an operation without waiting for its result.
 pub(crate) fn begin(world: &mut Cluster, client: usize, request: Request) -> Ticket {
-    world.client_mut(client).submit(class_of(request), request.encode())
+    world
+        .client_mut(client)
+        .submit(class_of(request), request.encode())
 }
 
 /// Runs one operation to its end and returns the value in the reply.
@@ -103,8 +117,10 @@ pub(crate) fn begin_pair(world: &mut Cluster, client: usize, request: Request) -
 /// `request`.
 pub(crate) fn call_pair(world: &mut Cluster, client: usize, request: Request) -> u64 {
     let ticket = begin_pair(world, client, request);
-    let mut values: BTreeMap<Ticket, u64> =
-        drain(world, client, 2).iter().map(|completion| (completion.ticket, value(completion))).collect();
+    let mut values: BTreeMap<Ticket, u64> = drain(world, client, 2)
+        .iter()
+        .map(|completion| (completion.ticket, value(completion)))
+        .collect();
     values.remove(&ticket).expect("both operations have ended")
 }
 
@@ -112,7 +128,13 @@ pub(crate) fn call_pair(world: &mut Cluster, client: usize, request: Request) ->
 pub(crate) fn drain(world: &mut Cluster, client: usize, count: usize) -> Vec<Completion> {
     let mut done = Vec::new();
     let all = world.run_until(Duration::from_secs(2000), |world| {
-        done.extend(world.client_mut(client).take_completions().into_iter().map(|(_, completion)| completion));
+        done.extend(
+            world
+                .client_mut(client)
+                .take_completions()
+                .into_iter()
+                .map(|(_, completion)| completion),
+        );
         done.len() >= count
     });
     assert!(all, "{} of {count} operations ended; {world:?}", done.len());
@@ -133,7 +155,11 @@ pub(crate) fn converged(world: &mut Cluster) -> bool {
         let ids = world.running();
         let view = |id: &u16| {
             let node = world.node(*id).unwrap();
-            (node.consensus().log().last(), node.applied(), world.applier(*id).unwrap().state_hash())
+            (
+                node.consensus().log().last(),
+                node.applied(),
+                world.applier(*id).unwrap().state_hash(),
+            )
         };
         let first = view(&ids[0]);
         first.0 == first.1 && ids.iter().all(|id| view(id) == first)

@@ -37,7 +37,11 @@ impl Load {
     fn take(&mut self, s: &mut Scenario) {
         for client in 0..2 {
             for (_, completion) in s.client_mut(client).take_completions() {
-                assert!(matches!(completion.outcome, Outcome::Ok(_)), "{:?}", completion.outcome);
+                assert!(
+                    matches!(completion.outcome, Outcome::Ok(_)),
+                    "{:?}",
+                    completion.outcome
+                );
                 self.ended += 1;
             }
         }
@@ -45,7 +49,9 @@ impl Load {
 
     /// Waits until all operations have been answered. Then every client knows the current group.
     pub(super) fn rest(&mut self, s: &mut Scenario) {
-        s.until("all operations are answered", |world| (0..2).all(|client| world.client(client).outstanding() == 0));
+        s.until("all operations are answered", |world| {
+            (0..2).all(|client| world.client(client).outstanding() == 0)
+        });
         self.take(s);
     }
 
@@ -60,7 +66,9 @@ impl Load {
 /// Admits a node and starts it.
 #[track_caller]
 pub(super) fn admit(s: &mut Scenario, id: u16) -> MemberId {
-    s.repeat("the node is admitted", |world| world.cluster_mut().admit(id, true))
+    s.repeat("the node is admitted", |world| {
+        world.cluster_mut().admit(id, true)
+    })
 }
 
 /// Removes a node.
@@ -71,7 +79,10 @@ pub(super) fn remove(s: &mut Scenario, id: u16) {
 
 /// Tries once more to remove a node. Returns `Some` when the removal is complete.
 pub(super) fn removed(world: &mut World, id: u16) -> Result<Option<()>, CommandError> {
-    let is_member = world.nodes().members().is_some_and(|members| members.of_node(NodeId(id)).is_some());
+    let is_member = world
+        .nodes()
+        .members()
+        .is_some_and(|members| members.of_node(NodeId(id)).is_some());
     if is_member {
         world.cluster_mut().remove(id)?;
     }
@@ -90,14 +101,19 @@ pub(super) fn lead(s: &mut Scenario, id: u16) {
 /// Waits until no membership change is in progress and all future voters vote.
 #[track_caller]
 pub(super) fn settle(s: &mut Scenario) {
-    s.until("no membership change is in progress", |world| world.nodes().members_settled());
+    s.until("no membership change is in progress", |world| {
+        world.nodes().members_settled()
+    });
 }
 
 /// Same as [`settle`], for a node that was admitted but not started.
 #[track_caller]
 pub(super) fn settle_except(s: &mut Scenario, id: u16) {
     s.until("the node is a learner", |world| {
-        world.nodes().members().is_some_and(|members| members.of_node(NodeId(id)).is_some() && !members.is_joint())
+        world
+            .nodes()
+            .members()
+            .is_some_and(|members| members.of_node(NodeId(id)).is_some() && !members.is_joint())
     });
 }
 
@@ -110,7 +126,12 @@ pub(super) fn start_if_down(world: &mut World, id: u16) {
 
 /// The voters in the leader's committed membership.
 pub(super) fn voters(s: &Scenario) -> Vec<u16> {
-    s.nodes().members().expect("there is a leader").incoming().map(|id| id.node().0).collect()
+    s.nodes()
+        .members()
+        .expect("there is a leader")
+        .incoming()
+        .map(|id| id.node().0)
+        .collect()
 }
 
 /// Number of operations of the first client that are in flight.
@@ -121,7 +142,14 @@ pub(super) fn outstanding(s: &Scenario) -> usize {
 
 /// Whether an Append carries a joint membership.
 pub(super) fn carries_joint(flight: &Flight<'_>) -> bool {
-    let Some(Message::Append(Append { entries, .. })) = flight.message() else { return false };
-    let membership = |body: &bytes::Bytes| Membership::parse(body).is_some_and(|membership| membership.is_joint());
-    entries.0.iter().any(|item| item.body.as_ref().is_some_and(membership))
+    let Some(Message::Append(Append { entries, .. })) = flight.message() else {
+        return false;
+    };
+    let membership = |body: &bytes::Bytes| {
+        Membership::parse(body).is_some_and(|membership| membership.is_joint())
+    };
+    entries
+        .0
+        .iter()
+        .any(|item| item.body.as_ref().is_some_and(membership))
 }

@@ -38,39 +38,63 @@ fn record(rule: Rule) -> Rc<RefCell<Vec<Bytes>>> {
 /// A seal keeps an attacker from changing a packet. But request ids recur, so a long recording has
 /// a reply with each. This attacker writes the id instead.
 pub(super) fn recorded_replies(site: &mut Site) {
-    let (mut config, expiry) = (site.config(&[1, 3]), site.between(200 * MS..=400 * MS));
+    let mut config = site.config(&[1, 3]);
+    let expiry = site.between(200 * MS..=400 * MS);
     let has_sessions = site.rng().random_bool(0.5);
     (config.client.nonce_seed, config.node.timing.tick) = (Some(site.rng().random()), 2 * TICK);
-    (config.plain_clients, config.client.session_expiry) = if has_sessions { (0, Some(expiry)) } else { (2, None) };
-    let (s, client) = (&mut site.launch(config, true), Party::Client(CALLER));
+    (config.plain_clients, config.client.session_expiry) = if has_sessions {
+        (0, Some(expiry))
+    } else {
+        (2, None)
+    };
+    let s = &mut site.launch(config, true);
+    let client = Party::Client(CALLER);
     println!("an attacker repeats replies; the client has a session: {has_sessions}");
     let replies = record(s.watch("*").to(client));
     open(s);
     let operation = |s: &mut Scenario| s.pick(&[Add(1, 1), Get(1)]);
     for _ in 0..3 {
-        let (request, pause) = (operation(s), s.between(MS..=expiry / 2));
+        let request = operation(s);
+        let pause = s.between(MS..=expiry / 2);
         s.client(CALLER).value(request);
         s.run_for(pause);
     }
     let requests = record(s.lose("request").from(client));
     s.run_for(4 * TICK);
-    let (lease, request) = (World::client(s, CALLER).session_until(), operation(s));
+    let lease = World::client(s, CALLER).session_until();
+    let request = operation(s);
     s.client(CALLER).begin(request);
     s.run_for(expiry / 3);
-    let mut rids: Vec<Bytes> = requests.take().iter().map(|request| request.slice(RID)).collect();
+    let mut rids: Vec<Bytes> = requests
+        .take()
+        .iter()
+        .map(|request| request.slice(RID))
+        .collect();
     rids.sort_unstable();
     rids.dedup();
-    let (replies, leader) = (replies.take(), request_address(s.first_leader()));
-    for (rid, reply) in rids.iter().flat_map(|rid| replies.iter().map(move |reply| (rid, reply))) {
+    let replies = replies.take();
+    let leader = request_address(s.first_leader());
+    for (rid, reply) in rids
+        .iter()
+        .flat_map(|rid| replies.iter().map(move |reply| (rid, reply)))
+    {
         s.network_mut().send_raw(
             leader,
             client_address(CALLER),
-            [&reply[..RID.start], rid, &reply[RID.end..]].concat().into(),
+            [&reply[..RID.start], rid, &reply[RID.end..]]
+                .concat()
+                .into(),
         );
     }
     s.run_for(MS);
-    assert!(!s.clients().has_completions_of(CALLER), "a recorded packet ends an operation");
-    assert!(World::client(s, CALLER).session_until() <= lease, "a recorded packet extends a lease");
+    assert!(
+        !s.clients().has_completions_of(CALLER),
+        "a recorded packet ends an operation"
+    );
+    assert!(
+        World::client(s, CALLER).session_until() <= lease,
+        "a recorded packet extends a lease"
+    );
 }
 
 /// The [`Forger`] has captured the aggregator of a cluster with keys, and only a minority has the
@@ -84,10 +108,13 @@ pub(super) fn captured_aggregator(site: &mut Site) {
     burst(s, 2);
     tolerates(s, PROMPT);
     s.run_for(TICK);
-    let (followers, committed) = (s.followers(), s.last(s.first_leader()));
+    let followers = s.followers();
+    let committed = s.last(s.first_leader());
     let reached = s.rng().random_range(0..followers.len() / 2);
     println!("{reached} followers get the next entries");
-    followers[reached..].iter().for_each(|id| _ = s.lose("append").to(*id));
+    followers[reached..]
+        .iter()
+        .for_each(|id| _ = s.lose("append").to(*id));
     burst(s, 2);
     let mut rng = stream(s.config().seed, "forgeries", 0);
     for _ in 0..4 {
@@ -96,6 +123,14 @@ pub(super) fn captured_aggregator(site: &mut Site) {
         forger.forge(s, true, &mut rng);
     }
     s.run_for(MS);
-    let commit = s.all().into_iter().map(|id| s.commit(id)).max().unwrap_or(0);
-    assert!(commit <= committed, "a node commits entry {commit}, which only a minority has");
+    let commit = s
+        .all()
+        .into_iter()
+        .map(|id| s.commit(id))
+        .max()
+        .unwrap_or(0);
+    assert!(
+        commit <= committed,
+        "a node commits entry {commit}, which only a minority has"
+    );
 }

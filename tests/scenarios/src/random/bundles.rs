@@ -38,15 +38,25 @@ pub(super) fn own_fates(site: &mut Site) {
     let limit = site.pick(&[40, 100, PACKET, PACKET]);
     // A client that does not know the limit pays two timeouts for each bundle, and those keep
     // doubling.
-    let timeout = if limit < PACKET { TIMEOUT } else { site.between(200 * MS..=400 * MS) };
+    let timeout = if limit < PACKET {
+        TIMEOUT
+    } else {
+        site.between(200 * MS..=400 * MS)
+    };
     // The checkers of the clients see a missed deadline, and a copy of an operation that has ended.
     (config.checks, config.client.timeout) = (true, timeout);
-    (config.client.bundle_max, config.client.direct_reads) = (site.pick(&[2, 4, 32]), site.rng().random());
+    (config.client.bundle_max, config.client.direct_reads) =
+        (site.pick(&[2, 4, 32]), site.rng().random());
     config.node.limits.request_max = limit;
     if limit == PACKET && site.rng().random() {
         // Only a timer that is later than some deadlines shows whose deadline a bundle has.
-        let (client, late) = (&mut config.client, timeout * 9 / 10);
-        (client.retransmit_initial, client.retransmit_min, client.retransmit_max) = (late, late, late);
+        let client = &mut config.client;
+        let late = timeout * 9 / 10;
+        (
+            client.retransmit_initial,
+            client.retransmit_min,
+            client.retransmit_max,
+        ) = (late, late, late);
     }
     let s = &mut site.start(config);
     println!("requests of up to {limit} bytes");
@@ -55,7 +65,10 @@ pub(super) fn own_fates(site: &mut Site) {
     for _ in 0..3 {
         let writes = submit_turn(s, &mut next, Duration::ZERO);
         for (register, outcome) in outcomes(s, writes) {
-            assert!(is_first_effect(&outcome), "the write to {register} ends as {outcome:?}");
+            assert!(
+                is_first_effect(&outcome),
+                "the write to {register} ends as {outcome:?}"
+            );
         }
     }
 
@@ -66,9 +79,12 @@ pub(super) fn own_fates(site: &mut Site) {
     // A caller may have waited for a part of the time, which must not be before the start of its
     // clock.
     s.run_for(timeout / 2);
-    let (lost, outage) = (s.pick(&["request", "response"]), s.between(timeout / 8..=timeout * 5 / 4));
+    let lost = s.pick(&["request", "response"]);
+    let outage = s.between(timeout / 8..=timeout * 5 / 4);
     println!("each {lost} is lost for {outage:?}, and operations end after {timeout:?}");
-    let rule = s.lose(lost).which(|flight| [flight.from, flight.to].contains(&Party::Client(LOADER)));
+    let rule = s
+        .lose(lost)
+        .which(|flight| [flight.from, flight.to].contains(&Party::Client(LOADER)));
     let writes = submit_turn(s, &mut next, timeout * 2 / 5);
     for &ticket in writes.keys() {
         if s.chance(0.15) {
@@ -84,7 +100,10 @@ pub(super) fn own_fates(site: &mut Site) {
             Outcome::NotExecuted(_) => effects == 0,
             answered => is_first_effect(answered) && effects == 1,
         };
-        assert!(is_right, "the write to {register} has {effects} effects, and ends as {outcome:?}");
+        assert!(
+            is_right,
+            "the write to {register} has {effects} effects, and ends as {outcome:?}"
+        );
     }
 }
 
@@ -95,9 +114,18 @@ fn submit_turn(s: &mut Scenario, next: &mut u64, waited_max: Duration) -> BTreeM
     *next = registers.end;
     let mut writes = BTreeMap::new();
     for register in registers {
-        let waited = if s.chance(0.3) { s.between(Duration::ZERO..=waited_max) } else { Duration::ZERO };
-        let ticket = s.client_mut(LOADER).hand_in(waited, Class::Write, Add(register, 1).encode());
-        writes.insert(ticket.expect("the client has no other operations"), register);
+        let waited = if s.chance(0.3) {
+            s.between(Duration::ZERO..=waited_max)
+        } else {
+            Duration::ZERO
+        };
+        let ticket = s
+            .client_mut(LOADER)
+            .hand_in(waited, Class::Write, Add(register, 1).encode());
+        writes.insert(
+            ticket.expect("the client has no other operations"),
+            register,
+        );
     }
     s.client_mut(LOADER).drive();
     writes
@@ -106,8 +134,14 @@ fn submit_turn(s: &mut Scenario, next: &mut u64, waited_max: Duration) -> BTreeM
 /// Waits for the end of these writes, and returns the outcome for each register.
 fn outcomes(s: &mut Scenario, writes: BTreeMap<Ticket, u64>) -> Vec<(u64, Outcome)> {
     let timeout = s.config().client.timeout;
-    s.within(timeout + MS, "a burst has ended", |world| world.client(LOADER).outstanding() == 0);
-    s.client_mut(LOADER).take_completions().into_iter().map(|(_, end)| (writes[&end.ticket], end.outcome)).collect()
+    s.within(timeout + MS, "a burst has ended", |world| {
+        world.client(LOADER).outstanding() == 0
+    });
+    s.client_mut(LOADER)
+        .take_completions()
+        .into_iter()
+        .map(|(_, end)| (writes[&end.ticket], end.outcome))
+        .collect()
 }
 
 fn is_first_effect(outcome: &Outcome) -> bool {

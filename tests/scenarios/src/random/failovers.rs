@@ -20,7 +20,8 @@ fn is_replaced(world: &World, old: u16) -> bool {
 /// The leader's process ends, and its last heartbeat may arrive after the news of that. No timeout
 /// is part of the failover.
 pub(super) fn leader_exits(site: &mut Site) {
-    let (mut config, hop) = (site.send_once_config(&[3, 3, 5]), site.between(MS / 50..=MS));
+    let mut config = site.send_once_config(&[3, 3, 5]);
+    let hop = site.between(MS / 50..=MS);
     config.network.latency = Latency::jittered(hop, Duration::ZERO);
     let s = &mut site.start(config);
     let leader = s.first_leader();
@@ -28,7 +29,9 @@ pub(super) fn leader_exits(site: &mut Site) {
     let late = s.hold("heartbeat");
     if s.chance(0.5) {
         println!("a heartbeat is late");
-        s.within(3 * TICK, "the leader sends a heartbeat", |_| late.hits() > 0);
+        s.within(3 * TICK, "the leader sends a heartbeat", |_| {
+            late.hits() > 0
+        });
     }
     println!("the leader exits, and a hop takes {hop:?}");
     s.node_mut(leader).kill();
@@ -37,7 +40,8 @@ pub(super) fn leader_exits(site: &mut Site) {
     s.release(&late);
     // The turns of the candidates take less than a tick, and so do all syncs. Pre-vote, vote, the
     // first entry and the operation each take up to four hops.
-    s.client(CALLER).value_within(2 * TICK + 16 * hop, Add(1, 1));
+    s.client(CALLER)
+        .value_within(2 * TICK + 16 * hop, Add(1, 1));
     s.assert_elections_at_most(1);
 }
 
@@ -45,14 +49,21 @@ pub(super) fn leader_exits(site: &mut Site) {
 /// of 7 ticks. A client whose operations have timed out meanwhile does not pause afterwards.
 pub(super) fn leader_falls_silent(site: &mut Site) {
     let retransmits = site.rng().random_bool(0.6);
-    let config = if retransmits { site.config(&[3, 5]) } else { site.send_once_config(&[3, 5]) };
+    let config = if retransmits {
+        site.config(&[3, 5])
+    } else {
+        site.send_once_config(&[3, 5])
+    };
     let s = &mut site.start_busy(config);
-    let (leader, count) = (s.first_leader(), s.rng().random_range(16..=32));
+    let leader = s.first_leader();
+    let count = s.rng().random_range(16..=32);
     s.run_for(2 * MS);
     println!("the leader is cut off from {count} operations; clients retransmit: {retransmits}");
     s.network_mut().isolate(leader, &[]);
     burst(s, count);
-    s.within(12 * TICK, "another node leads", |world| is_replaced(world, leader));
+    s.within(12 * TICK, "another node leads", |world| {
+        is_replaced(world, leader)
+    });
     answers_within(s, if retransmits { SECOND } else { 14 * TICK });
     burst(s, count);
     answers_within(s, 4 * TICK);
@@ -62,31 +73,41 @@ pub(super) fn leader_falls_silent(site: &mut Site) {
 /// Requests reach only followers, whichever node leads. The first leader hands over, and the next
 /// one waits for 16 windows.
 pub(super) fn deaf_leaders(site: &mut Site) {
-    let (mut config, window) = (site.send_once_config(&[3]), site.between(80 * MS..=100 * MS));
+    let mut config = site.send_once_config(&[3]);
+    let window = site.between(80 * MS..=100 * MS);
     (config.node.timing.deaf_window, config.node.durable) = (window, false);
     let s = &mut site.start_busy(config);
     let first = s.first_leader();
     println!("each leader is deaf, with windows of {window:?}");
     let mut leader = Party::Node(first);
     s.network_mut().lose_when(move |flight| {
-        leader = if flight.what == "heartbeat" { flight.from } else { leader };
+        leader = if flight.what == "heartbeat" {
+            flight.from
+        } else {
+            leader
+        };
         flight.from == Party::Client(LOADER) && flight.to == leader
     });
     // The first window has packets of clients, and the ForwardIds messages begin late in it.
     let has_handed_over = load_until(s, BUSY, 5 * window, |world| is_replaced(world, first));
-    assert!(has_handed_over, "the deaf leader is in office after 5 windows");
+    assert!(
+        has_handed_over,
+        "the deaf leader is in office after 5 windows"
+    );
     load(s, BUSY, 3 * window);
     s.assert_elections_at_most(1);
 }
 
 /// The leader's disk alone is slow, or hangs.
 pub(super) fn slow_leader(site: &mut Site) {
-    let (mut config, timeout) = (site.send_once_config(&[3]), site.between(400 * MS..=500 * MS));
+    let mut config = site.send_once_config(&[3]);
+    let timeout = site.between(400 * MS..=500 * MS);
     (config.node.durable, config.node.timing.stuck_after) = (true, timeout);
     config.node.limits.window_entries_max = site.pick(&[1, 1, 2]);
     let s = &mut site.start(config);
     // A sync counts as slow if it takes longer than an election timeout.
-    let (leader, slow) = (s.first_leader(), s.between(30 * TICK..=50 * TICK));
+    let leader = s.first_leader();
+    let slow = s.between(30 * TICK..=50 * TICK);
     let sync = s.pick(&[slow, slow, slow, 60 * SECOND]);
     println!("the leader's syncs take {sync:?}, a hang {timeout:?}");
     s.set_sync_time(leader, sync);

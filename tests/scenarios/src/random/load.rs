@@ -32,7 +32,12 @@ pub(super) fn load(s: &mut Scenario, every: Duration, time: Duration) {
 }
 
 /// Sends a [`load`] until `is_done`, for `limit` at most. Returns whether it is done.
-pub(super) fn load_until(s: &mut Scenario, every: Duration, limit: Duration, is_done: impl Fn(&World) -> bool) -> bool {
+pub(super) fn load_until(
+    s: &mut Scenario,
+    every: Duration,
+    limit: Duration,
+    is_done: impl Fn(&World) -> bool,
+) -> bool {
     let end = s.now() + limit;
     while s.now() < end && !is_done(s) {
         burst(s, 1);
@@ -45,12 +50,21 @@ pub(super) fn load_until(s: &mut Scenario, every: Duration, limit: Duration, is_
 /// Checks that each operation of the [`LOADER`] since the last call is answered within `limit`.
 #[track_caller]
 pub(super) fn answers_within(s: &mut Scenario, limit: Duration) {
-    s.within(limit, "the load is answered", |world| world.client(LOADER).outstanding() == 0);
-    let (now, local) = (s.now(), s.local_now(Party::Client(LOADER)));
+    s.within(limit, "the load is answered", |world| {
+        world.client(LOADER).outstanding() == 0
+    });
+    let now = s.now();
+    let local = s.local_now(Party::Client(LOADER));
     for (at, completion) in s.client_mut(LOADER).take_completions() {
-        let (took, outcome) = (local.since(completion.submitted).saturating_sub(now.since(at)), completion.outcome);
+        let took = local
+            .since(completion.submitted)
+            .saturating_sub(now.since(at));
+        let outcome = completion.outcome;
         let is_in_time = matches!(outcome, Outcome::Ok(_)) && took <= limit;
-        assert!(is_in_time, "an operation ends as {outcome:?} after {took:?}, but may take {limit:?}");
+        assert!(
+            is_in_time,
+            "an operation ends as {outcome:?} after {took:?}, but may take {limit:?}"
+        );
     }
 }
 
@@ -59,18 +73,25 @@ pub(super) fn answers_within(s: &mut Scenario, limit: Duration) {
 pub(super) fn tolerates(s: &mut Scenario, limit: Duration) {
     s.assert_elections_at_most(0);
     answers_within(s, limit);
-    assert_eq!(s.leader(), Some(s.first_leader()), "the leader has resigned");
+    assert_eq!(
+        s.leader(),
+        Some(s.first_leader()),
+        "the leader has resigned"
+    );
 }
 
 /// Returns a rule that counts the replies to operations, without those to admin requests.
 pub(super) fn watch_replies(s: &mut Scenario) -> Rule {
     s.watch("response").which(|flight| {
-        let header = Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet));
+        let header =
+            Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet));
         header.is_ok_and(|header| !header.extensions.admin)
     })
 }
 
 /// Returns the status of a node, if it runs.
 pub(super) fn status(world: &World, id: u16) -> Option<StatusReport> {
-    world.node(id).map(|node| node.status(world.local_now(Party::Node(id))))
+    world
+        .node(id)
+        .map(|node| node.status(world.local_now(Party::Node(id))))
 }

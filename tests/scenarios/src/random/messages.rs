@@ -29,14 +29,18 @@ fn watched(site: &mut Site) -> Scenario {
 
 /// Checks that the watcher takes the first `count` messages in order and within `limit`.
 fn takes_all(s: &mut Scenario, count: usize, limit: Duration) {
-    let (end, mut taken) = (s.now() + limit, 0);
+    let end = s.now() + limit;
+    let mut taken = 0;
     while taken < count as u64 {
         assert!(s.now() < end, "{taken} messages arrive within {limit:?}");
         s.run_for(TICK);
         for (_, event) in s.client_mut(CALLER).take_events() {
             taken += 1;
             let is_next = matches!(event, Event::Message { number, .. } if number == taken);
-            assert!(is_next, "the watcher takes {event:?} in place of message {taken}");
+            assert!(
+                is_next,
+                "the watcher takes {event:?} in place of message {taken}"
+            );
         }
     }
 }
@@ -58,7 +62,8 @@ pub(super) fn lost_message(site: &mut Site) {
 pub(super) fn absent_watcher(site: &mut Site) {
     let s = &mut watched(site);
     let (count, len) = s.pick(&[(1_200, 20), (500, 1_000), (50, 12_000)]);
-    let (count, silence) = (s.rng().random_range(count..count * 5 / 4), s.between(100 * MS..=300 * MS));
+    let count = s.rng().random_range(count..count * 5 / 4);
+    let silence = s.between(100 * MS..=300 * MS);
     println!("the watcher misses {count} messages of {len} B, and is silent for {silence:?}");
     let bytes = Rc::new(Cell::new(0));
     let sent = Rc::clone(&bytes);
@@ -73,12 +78,20 @@ pub(super) fn absent_watcher(site: &mut Site) {
     s.run_for(silence);
     let probes = bytes.replace(0);
     assert!(probes <= 1_000, "the silent watcher is sent {probes} B");
-    let narrow = NetworkConfig { bandwidth: Some(50_000_000), queue_max: 128 << 10, ..s.config().network };
+    let narrow = NetworkConfig {
+        bandwidth: Some(50_000_000),
+        queue_max: 128 << 10,
+        ..s.config().network
+    };
     s.network_mut().set_config(narrow);
     s.stop(&outage);
     takes_all(s, count, 3 * SECOND);
     let backlog = count * (len + MESSAGE_COST);
-    assert!(bytes.get() <= backlog * 3 / 2, "the leader sends {} B for a backlog of {backlog} B", bytes.get());
+    assert!(
+        bytes.get() <= backlog * 3 / 2,
+        "the leader sends {} B for a backlog of {backlog} B",
+        bytes.get()
+    );
 }
 
 /// A reply needs a narrow link for more than 150 ms. The operations of another client wait only for
@@ -87,12 +100,18 @@ pub(super) fn long_reply(site: &mut Site) {
     let mut config = site.config(&[1]);
     config.node.limits.reply_max = 1 << 20;
     let s = &mut site.start(config);
-    let (len, bits) = (s.rng().random_range(400_000..600_000_u64), 20_000_000);
+    let len = s.rng().random_range(400_000..600_000_u64);
+    let bits = 20_000_000;
     println!("a reply has {len} B");
-    let narrow = NetworkConfig { bandwidth: Some(bits), ..s.config().network };
+    let narrow = NetworkConfig {
+        bandwidth: Some(bits),
+        ..s.config().network
+    };
     s.network_mut().set_config(narrow);
     s.client(CALLER).begin(Get(len << 32));
-    load_until(s, 2 * TICK, 2 * SECOND, |world| world.clients().has_completions_of(CALLER));
+    load_until(s, 2 * TICK, 2 * SECOND, |world| {
+        world.clients().has_completions_of(CALLER)
+    });
     s.client(CALLER).answer_within(MS);
     let unasked = Duration::from_micros(u64::from(UNASKED_PACKETS) * 1_500 * 8 * 1_000_000 / bits);
     tolerates(s, 5 * unasked);

@@ -27,7 +27,10 @@ use site::Site;
 const SEEDS: u64 = 12;
 
 /// Runs a scenario with each seed. Unless its service has a bug, no node may log an error.
-#[expect(clippy::disallowed_methods, reason = "the variable only says how many seeds to try")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the variable only says how many seeds to try"
+)]
 fn check(scenario: fn(&mut Site), has_bug: bool) {
     let seeds = match std::env::var("SCENARIO_SEEDS") {
         Ok(count) => count.parse().expect("a number of seeds"),
@@ -37,7 +40,11 @@ fn check(scenario: fn(&mut Site), has_bug: bool) {
         println!("seed {seed}");
         let watch = ErrorWatch::default();
         watch.over(|| scenario(&mut Site::new(seed)));
-        assert_eq!(watch.first().filter(|_| !has_bug), None, "a node logs an error");
+        assert_eq!(
+            watch.first().filter(|_| !has_bug),
+            None,
+            "a node logs an error"
+        );
     }
 }
 

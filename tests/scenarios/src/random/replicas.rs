@@ -26,13 +26,16 @@ const AGREED_WITHIN: Duration = Duration::from_secs(25);
 
 /// Starts a cluster whose replicas may differ, with or without a state hash.
 fn start(site: &mut Site, sizes: &[u16], is_durable: bool) -> Scenario {
-    let (mut config, has_hash) = (site.config(sizes), site.rng().random_bool(0.4));
+    let mut config = site.config(sizes);
+    let has_hash = site.rng().random_bool(0.4);
     (config.node.durable, config.node.timing.tick) = (is_durable, 4 * TICK);
     config.node.limits.window_entries_max = site.pick(&[2, 4]);
     config.node.limits.snapshots.retry_after = 100 * MS;
     let mut s = site.launch(config, has_hash);
     println!("the service has a state hash: {has_hash}");
-    s.all().into_iter().for_each(|id| s.node_mut(id).exempt_state());
+    s.all()
+        .into_iter()
+        .for_each(|id| s.node_mut(id).exempt_state());
     open(&mut s);
     s
 }
@@ -41,10 +44,16 @@ fn start(site: &mut Site, sizes: &[u16], is_durable: bool) -> Scenario {
 fn agree(s: &mut Scenario) {
     let end = s.now() + AGREED_WITHIN;
     let is_sound = |s: &Scenario, id| {
-        status(s, id).is_some_and(|of| of.unready().is_none() && of.disputed_at.is_none() && of.confirmed == of.last)
+        status(s, id).is_some_and(|of| {
+            of.unready().is_none() && of.disputed_at.is_none() && of.confirmed == of.last
+        })
     };
     while let Some(id) = s.all().into_iter().find(|id| !is_sound(s, *id)) {
-        assert!(s.node(id).is_some(), "n{id} does not run; it has stopped for {:?}", s.host(id).stopped());
+        assert!(
+            s.node(id).is_some(),
+            "n{id} does not run; it has stopped for {:?}",
+            s.host(id).stopped()
+        );
         assert!(s.now() < end, "n{id} is not sound after {AGREED_WITHIN:?}");
         s.run_for(100 * MS);
     }
@@ -75,12 +84,18 @@ fn restart(s: &mut Scenario, bugs: &Bugs, build: Build, accepted: &[LogIndex]) {
 /// Checks that all nodes stop for changed replies, and that no client gets a response until then.
 /// Meanwhile an operator asks for snapshots. Returns the index that each node names.
 fn stop(s: &mut Scenario) -> Vec<LogIndex> {
-    let (end, replies) = (s.now() + 10 * SECOND, watch_replies(s));
+    let end = s.now() + 10 * SECOND;
+    let replies = watch_replies(s);
     while !s.running().is_empty() {
         assert!(s.now() < end, "nodes {:?} keep running", s.running());
         s.run_for(100 * MS);
-        s.running().into_iter().for_each(|id| _ = s.node_mut(id).take_snapshot());
-        assert!(replies.hits() == 0, "a node replies from a state that it has not verified");
+        s.running()
+            .into_iter()
+            .for_each(|id| _ = s.node_mut(id).take_snapshot());
+        assert!(
+            replies.hits() == 0,
+            "a node replies from a state that it has not verified"
+        );
     }
     let named = |id| match s.host(id).stopped() {
         Some(StopReason::ChangedReplies(changed)) if changed.is_by_upgrade() => changed.index(),
@@ -94,7 +109,8 @@ fn stop(s: &mut Scenario) -> Vec<LogIndex> {
 /// operator accepts the change, which ends with equal states, lasts, and hides no later change.
 pub(super) fn changed_program(site: &mut Site) {
     let s = &mut start(site, &[1, 3, 3, 3], true);
-    let (goes_back, mut value) = (s.chance(0.5), 0);
+    let goes_back = s.chance(0.5);
+    let mut value = 0;
     // Nodes that replay from different snapshots get different states.
     for id in s.all() {
         if s.chance(0.9) {
@@ -110,23 +126,46 @@ pub(super) fn changed_program(site: &mut Site) {
         s.client(LOADER).begin(Add(FRAGILE, 1));
         s.run_for(TICK);
         // The replay lasts until the nodes have a leader.
-        let (count, delay) = (s.rng().random_range(16..=32), s.between(100 * MS..=200 * MS));
+        let count = s.rng().random_range(16..=32);
+        let delay = s.between(100 * MS..=200 * MS);
         (0..count).for_each(|_| _ = s.client(CALLER).value(Add(1, 1)));
         s.run_for(STORED_WITHIN);
-        s.all().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_delay = delay);
+        s.all()
+            .into_iter()
+            .for_each(|id| s.host_mut(id).settings_mut().service_delay = delay);
     } else {
         s.run_for(STORED_WITHIN);
     }
-    let changed = Build { program: usize::from(goes_back && s.chance(0.7)), surplus: 1 };
+    let changed = Build {
+        program: usize::from(goes_back && s.chance(0.7)),
+        surplus: 1,
+    };
     restart(s, site.bugs(), changed, &[]);
     s.stop(&lost);
     let indices = stop(s);
-    s.all().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_delay = Duration::ZERO);
+    s.all()
+        .into_iter()
+        .for_each(|id| s.host_mut(id).settings_mut().service_delay = Duration::ZERO);
     if goes_back {
-        restart(s, site.bugs(), Build { program: 0, surplus: 0 }, &[]);
+        restart(
+            s,
+            site.bugs(),
+            Build {
+                program: 0,
+                surplus: 0,
+            },
+            &[],
+        );
         agree(s);
-        let got = [s.client(LOADER).answer_within(10 * SECOND), s.client(CALLER).value(Get(FRAGILE))];
-        assert!(got == [value + 1; 2], "a register with {} is reported as {got:?}", value + 1);
+        let got = [
+            s.client(LOADER).answer_within(10 * SECOND),
+            s.client(CALLER).value(Get(FRAGILE)),
+        ];
+        assert!(
+            got == [value + 1; 2],
+            "a register with {} is reported as {got:?}",
+            value + 1
+        );
         return;
     }
     restart(s, site.bugs(), changed, &indices);
@@ -136,9 +175,20 @@ pub(super) fn changed_program(site: &mut Site) {
     restart(s, site.bugs(), changed, &[]);
     agree(s);
     let kept = s.client(CALLER).value(Add(FRAGILE, 1)) - 2;
-    assert!(kept == accepted, "a register has {kept} instead of {accepted}");
+    assert!(
+        kept == accepted,
+        "a register has {kept} instead of {accepted}"
+    );
     s.run_for(STORED_WITHIN);
-    restart(s, site.bugs(), Build { surplus: 2, ..changed }, &indices);
+    restart(
+        s,
+        site.bugs(),
+        Build {
+            surplus: 2,
+            ..changed
+        },
+        &indices,
+    );
     stop(s);
 }
 
@@ -148,13 +198,23 @@ fn hold(s: &mut Scenario, held: u16, sound: u16) {
     println!("n{sound} takes over while the repair of n{held} is held");
     _ = s.cluster_mut().request_transfer(Some(sound));
     load(s, 10 * MS, 2 * SECOND);
-    assert!(s.counters(held).states_repaired == 0, "another program has overwritten a state");
+    assert!(
+        s.counters(held).states_repaired == 0,
+        "another program has overwritten a state"
+    );
     let members = s.node(sound).map(|node| node.members_report());
     let statuses = s.all().into_iter().filter_map(|id| status(s, id)).collect();
     let overview = members.map(|members| Overview::new(members, statuses));
-    let may_stop = |id: &u16| overview.as_ref().is_some_and(|all| all.without(NodeId(*id)).reasons.is_empty());
+    let may_stop = |id: &u16| {
+        overview
+            .as_ref()
+            .is_some_and(|all| all.without(NodeId(*id)).reasons.is_empty())
+    };
     let stoppable = s.all().into_iter().find(may_stop);
-    assert!(stoppable.is_none(), "node {stoppable:?} may stop while a repair is held");
+    assert!(
+        stoppable.is_none(),
+        "node {stoppable:?} may stop while a repair is held"
+    );
     if s.chance(0.5) {
         s.node_mut(held).accept_state_of_leader();
     } else {
@@ -185,19 +245,30 @@ pub(super) fn diverged_replicas(site: &mut Site) {
     let hashes = s.lose("state_hash");
     damaged.iter().for_each(|id| site.bugs().damage(*id));
     // The last write removes the wrong reply from the caches.
-    [1, FRAGILE, 1].into_iter().for_each(|register| _ = s.client(CALLER).value(Add(register, 0)));
+    [1, FRAGILE, 1]
+        .into_iter()
+        .for_each(|register| _ = s.client(CALLER).value(Add(register, 0)));
     s.run_for(12 * TICK);
     s.node_mut(damaged[0]).take_snapshot();
     s.run_for(4 * TICK);
 
-    let (transfers, fetches) = (s.lose("timeout_now"), s.lose("snapshot_fetch"));
+    let transfers = s.lose("timeout_now");
+    let fetches = s.lose("snapshot_fetch");
     s.stop(&hashes);
-    let knows = |world: &World, id: &u16| world.node(*id).is_some_and(|node| node.diverged_at().is_some());
-    s.within(2 * SECOND, "the replicas notice their damage", |world| damaged.iter().all(|id| knows(world, id)));
+    let knows = |world: &World, id: &u16| {
+        world
+            .node(*id)
+            .is_some_and(|node| node.diverged_at().is_some())
+    };
+    s.within(2 * SECOND, "the replicas notice their damage", |world| {
+        damaged.iter().all(|id| knows(world, id))
+    });
     [unanswered, fetches].iter().for_each(|rule| s.stop(rule));
     let mut delays = vec![transfers];
     delays.extend(sound.iter().map(|id| s.lose("snapshot_fetch").to(*id)));
-    let replies = sound.iter().fold(watch_replies(s), |rule, id| rule.not_from(*id));
+    let replies = sound
+        .iter()
+        .fold(watch_replies(s), |rule, id| rule.not_from(*id));
     let chunks = s.watch("snapshot_chunk");
     s.run_for(SECOND);
     assert!(replies.hits() == 0, "a diverged replica answers a client");
@@ -208,7 +279,10 @@ pub(super) fn diverged_replicas(site: &mut Site) {
     }
     agree(s);
     let wronged = sound.iter().find(|id| s.counters(**id).states_diverged > 0);
-    assert!(wronged.is_none(), "the sound replica {wronged:?} gives up its state");
+    assert!(
+        wronged.is_none(),
+        "the sound replica {wronged:?} gives up its state"
+    );
     let value = s.client(CALLER).value(Add(FRAGILE, 0));
     assert!(value == 0, "a register has {value} after the repair");
 }

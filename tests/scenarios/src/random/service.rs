@@ -89,17 +89,25 @@ impl<const VERSION: u32> StateMachine for Service<VERSION> {
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         let me = 1 << self.id;
         if self.doomed.fetch_and(!me, Relaxed) & me != 0 {
-            self.registers.apply(&Add(FRAGILE, self.id.into()).encode(), context, &mut Reply::new(8));
+            self.registers.apply(
+                &Add(FRAGILE, self.id.into()).encode(),
+                context,
+                &mut Reply::new(8),
+            );
         }
         let executed = match Request::decode(request) {
             Some(Add(FRAGILE, amount)) => Add(FRAGILE, amount + self.surplus).encode(),
-            Some(Set(WATCHER, _)) => Set(WATCHER, context.client().map_or(0, |client| client.0)).encode(),
+            Some(Set(WATCHER, _)) => {
+                Set(WATCHER, context.client().map_or(0, |client| client.0)).encode()
+            }
             Some(Set(DATE, _)) => {
                 reply.write(&context.wall_clock().as_nanos().to_be_bytes());
                 return;
             }
             Some(Set(ALARM, millis)) => {
-                context.set_timer(0, context.now() + Duration::from_millis(millis)).expect("there is one timer");
+                context
+                    .set_timer(0, context.now() + Duration::from_millis(millis))
+                    .expect("there is one timer");
                 request.clone()
             }
             Some(Set(PUBLISH, amount)) => {

@@ -31,46 +31,80 @@ const FORGOTTEN_AFTER: Duration = Duration::from_millis(200);
 
 /// Returns the numbers in the replies that have arrived at an address.
 fn answers(s: &mut Scenario, at: Address) -> Vec<Option<u64>> {
-    s.network_mut().mailbox(at).iter().map(|packet| decode_reply(packet.get(r2p2::wire::HEADER_LEN..)?)).collect()
+    s.network_mut()
+        .mailbox(at)
+        .iter()
+        .map(|packet| decode_reply(packet.get(r2p2::wire::HEADER_LEN..)?))
+        .collect()
 }
 
 /// A client has one counter for all its ports, which wraps, or begins anew after a restart. Each id
 /// always has the same request. A read gets one reply. So does a write, unless the nodes must still
 /// remember it.
 pub(super) fn reused_ids(site: &mut Site) {
-    let (mut config, remembered) = (site.config(&[3, 3, 5]), site.pick(&[4, 6, 8]));
+    let mut config = site.config(&[3, 3, 5]);
+    let remembered = site.pick(&[4, 6, 8]);
     (config.node.limits.plain.newer_max, config.node.timing.tick) = (remembered, 4 * TICK);
     config.node.limits.plain.age_max = 100 * SECOND;
     let s = &mut site.start(config);
-    let (ports, ids) = (s.pick(&[1, 4, 4]), 2 * remembered as u16);
-    let draw =
-        |s: &mut Scenario| s.pick(&[(Add(COUNTER, 1), 0), (Get(COUNTER), 0), (Get(COUNTER), 0), (Get(COUNTER), LONG)]);
+    let ports = s.pick(&[1, 4, 4]);
+    let ids = 2 * remembered as u16;
+    let draw = |s: &mut Scenario| {
+        s.pick(&[
+            (Add(COUNTER, 1), 0),
+            (Get(COUNTER), 0),
+            (Get(COUNTER), 0),
+            (Get(COUNTER), LONG),
+        ])
+    };
     let requests: Vec<_> = (0..ids).map(|_| draw(s)).collect();
     println!("nodes remember a write for {remembered} requests; {ports} ports and {ids} ids");
     // The number of each write among the ordered requests.
     let mut writes: BTreeMap<u16, u64> = BTreeMap::new();
-    let (mut rid, mut ordered, mut value) = (0, 0_u64, 0);
+    let mut rid = 0;
+    let mut ordered = 0_u64;
+    let mut value = 0;
     for _ in 0..3 * ids {
-        let (from, (request, len)) = (port(rid % ports), requests[usize::from(rid)]);
+        let from = port(rid % ports);
+        let (request, len) = requests[usize::from(rid)];
         let way = send(s, from, rid, packets(Policy::Replicated, rid, request, len));
-        let (got, is_write) = (answers(s, from), request != Get(COUNTER));
+        let got = answers(s, from);
+        let is_write = request != Get(COUNTER);
         let newer = writes.get(&rid).map(|number| ordered - number);
-        let what = || format!("{request:?} with id {rid}, sent {way} after {newer:?} newer requests, gets {got:?}");
-        assert!(!got.is_empty() || newer.is_some_and(|newer| newer <= remembered), "{}", what());
+        let what = || {
+            format!(
+                "{request:?} with id {rid}, sent {way} after {newer:?} newer requests, gets \
+                 {got:?}"
+            )
+        };
+        assert!(
+            !got.is_empty() || newer.is_some_and(|newer| newer <= remembered),
+            "{}",
+            what()
+        );
         if !got.is_empty() {
             (ordered, value) = (ordered + 1, value + u64::from(is_write));
-            assert!(got == [Some(value)] && newer.is_none_or(|newer| newer + 1 >= remembered), "{}", what());
+            assert!(
+                got == [Some(value)] && newer.is_none_or(|newer| newer + 1 >= remembered),
+                "{}",
+                what()
+            );
             writes.extend(is_write.then_some((rid, ordered)));
         }
         // A restart takes so long that the client has completed two requests before it.
-        rid = if rid > 0 && s.chance(0.05) { 0 } else { (rid + 1) % ids };
+        rid = if rid > 0 && s.chance(0.05) {
+            0
+        } else {
+            (rid + 1) % ids
+        };
     }
     s.assert_elections_at_most(0);
 }
 
 /// Sends a request on a random way, and waits for its effects. Returns a description of the way.
 fn send(s: &mut Scenario, from: Address, rid: u16, mut packets: Vec<Bytes>) -> &'static str {
-    let (leader, first) = (request_address(s.first_leader()), packets.remove(0));
+    let leader = request_address(s.first_leader());
+    let first = packets.remove(0);
     let follower = request_address(s.pick(&s.followers()));
     let (way, wait) = match s.rng().random_range(0..16) {
         _ if !packets.is_empty() => {
@@ -78,8 +112,13 @@ fn send(s: &mut Scenario, from: Address, rid: u16, mut packets: Vec<Bytes>) -> &
             s.run_for(MS / 4);
             // A second ACK aborts the C client.
             let acks = s.network_mut().mailbox(from);
-            assert!(acks == [write_ack(rid)], "the first packet with id {rid} gets {acks:?}");
-            packets.into_iter().for_each(|packet| s.network_mut().send_raw(from, leader, packet));
+            assert!(
+                acks == [write_ack(rid)],
+                "the first packet with id {rid} gets {acks:?}"
+            );
+            packets
+                .into_iter()
+                .for_each(|packet| s.network_mut().send_raw(from, leader, packet));
             // The followers ask each other for the body in vain, before they ask the leader.
             ("in several packets", 2 * PROMPT)
         }
@@ -106,11 +145,16 @@ fn send(s: &mut Scenario, from: Address, rid: u16, mut packets: Vec<Bytes>) -> &
 /// A client tries a long request again with the same id, while a gateway has no credit. Each
 /// attempt gets a DROP, and the first one with a credit gets an ACK.
 pub(super) fn full_gateway(site: &mut Site) {
-    let (mut config, credits) = (site.config(&[1, 3]), site.pick(&[1, 2, 3]));
-    config.gateway = Some(GatewayConfig { in_flight_max: credits, ..GatewayConfig::default() });
+    let mut config = site.config(&[1, 3]);
+    let credits = site.pick(&[1, 2, 3]);
+    config.gateway = Some(GatewayConfig {
+        in_flight_max: credits,
+        ..GatewayConfig::default()
+    });
     let s = &mut site.start(config);
     s.run_for(2 * TICK);
-    let (rid, refusals) = (s.rng().random(), s.rng().random_range(1..=3));
+    let rid = s.rng().random();
+    let refusals = s.rng().random_range(1..=3);
     println!("a request is tried {refusals} times while all {credits} credits are in use");
     let feedback = s.hold("feedback");
     for other in 0..credits as u16 {
@@ -131,8 +175,12 @@ pub(super) fn full_gateway(site: &mut Site) {
             packets(Policy::Replicated, rid, Get(COUNTER), LONG).remove(0),
         );
         s.run_for(MS);
-        let (got, expected) =
-            (s.network_mut().mailbox(port(0)), if attempt < refusals { write_drop(rid) } else { write_ack(rid) });
+        let got = s.network_mut().mailbox(port(0));
+        let expected = if attempt < refusals {
+            write_drop(rid)
+        } else {
+            write_ack(rid)
+        };
         assert!(got == [expected], "attempt {attempt} gets {got:?}");
     }
 }

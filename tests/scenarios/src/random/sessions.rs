@@ -29,49 +29,79 @@ enum Trouble {
 
 /// Returns the greatest number of sessions that have expired on any node.
 fn expired(world: &World) -> u64 {
-    let appliers = world.running().into_iter().filter_map(|id| world.applier(id));
-    appliers.map(|applier| applier.sessions().counters().expired).max().unwrap_or(0)
+    let appliers = world
+        .running()
+        .into_iter()
+        .filter_map(|id| world.applier(id));
+    appliers
+        .map(|applier| applier.sessions().counters().expired)
+        .max()
+        .unwrap_or(0)
 }
 
 /// A client keeps its session through a disturbance, as long as its keep-alives reach some node.
 pub(super) fn living_client(site: &mut Site) {
     use Trouble::{DeafLeader, DeafToGateway, PausedServices};
     let trouble = site.in_turn(&[DeafLeader, DeafToGateway, PausedServices]);
-    let (mut config, expiry) = (site.config(&[3]), site.between(300 * MS..=400 * MS));
-    (config.node.timing.tick, config.node.limits.replier_queue_max) = (4 * TICK, 1);
+    let mut config = site.config(&[3]);
+    let expiry = site.between(300 * MS..=400 * MS);
+    (
+        config.node.timing.tick,
+        config.node.limits.replier_queue_max,
+    ) = (4 * TICK, 1);
     (config.client.session_expiry, config.client.timeout) = (Some(expiry), 3 * expiry);
     match trouble {
         // A client has such timeouts after replies that took this long.
-        DeafLeader => (config.client.retransmit_min, config.client.retransmit_max) = (expiry, 2 * expiry),
+        DeafLeader => {
+            (config.client.retransmit_min, config.client.retransmit_max) = (expiry, 2 * expiry)
+        }
         DeafToGateway => {
-            (config.gateway, config.client.unicast_after) = (Some(GatewayConfig::default()), AROUND_GATEWAY_AFTER);
+            (config.gateway, config.client.unicast_after) =
+                (Some(GatewayConfig::default()), AROUND_GATEWAY_AFTER);
         }
         PausedServices => {}
     }
     let s = &mut site.start(config);
-    let (leader, time) = (s.first_leader(), s.between(2 * expiry..=5 * expiry / 2));
+    let leader = s.first_leader();
+    let time = s.between(2 * expiry..=5 * expiry / 2);
     println!("{trouble:?} for {time:?}, and sessions last {expiry:?}");
     match trouble {
         DeafLeader => _ = s.lose("request").to(leader),
         DeafToGateway => {
             s.lose("request").to(leader);
-            s.lose("request").not_from(Party::Gateway).not_to(Party::Gateway);
+            s.lose("request")
+                .not_from(Party::Gateway)
+                .not_to(Party::Gateway);
         }
-        PausedServices => s.all().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_delay = time),
+        PausedServices => s
+            .all()
+            .into_iter()
+            .for_each(|id| s.host_mut(id).settings_mut().service_delay = time),
     }
     s.run_for(time);
     s.network_mut().heal();
-    s.all().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_delay = Duration::ZERO);
+    s.all()
+        .into_iter()
+        .for_each(|id| s.host_mut(id).settings_mut().service_delay = Duration::ZERO);
     s.run_for(expiry);
-    let opened: u64 = s.clients().iter().map(|client| client.core().counters().sessions_opened).sum();
-    assert!(expired(s) == 0 && opened == 2, "two clients open {opened} sessions, and {} expire", expired(s));
+    let opened: u64 = s
+        .clients()
+        .iter()
+        .map(|client| client.core().counters().sessions_opened)
+        .sum();
+    assert!(
+        expired(s) == 0 && opened == 2,
+        "two clients open {opened} sessions, and {} expire",
+        expired(s)
+    );
     s.assert_elections_at_most(0);
 }
 
 /// A client is cut off. Its session outlasts the time for which the client relies on it, but not by
 /// much, and the application learns of the silence.
 pub(super) fn dead_client(site: &mut Site) {
-    let (mut config, expiry) = (site.config(&[1, 3]), site.between(200 * MS..=500 * MS));
+    let mut config = site.config(&[1, 3]);
+    let expiry = site.between(200 * MS..=500 * MS);
     (config.node.timing.tick, config.client.session_expiry) = (2 * TICK, Some(expiry));
     let s = &mut site.start(config);
     let idle = s.between(Duration::ZERO..=expiry);
@@ -80,35 +110,51 @@ pub(super) fn dead_client(site: &mut Site) {
     s.lose("*").from(Party::Client(CALLER));
     s.run_for(TICK);
     let until = World::client(s, CALLER).session_until();
-    let relied_on = until.map_or(Duration::ZERO, |until| until.since(s.local_now(Party::Client(CALLER))));
+    let relied_on = until.map_or(Duration::ZERO, |until| {
+        until.since(s.local_now(Party::Client(CALLER)))
+    });
     s.run_for(relied_on);
-    assert!(expired(s) == 0, "the session expires while its client relies on it");
+    assert!(
+        expired(s) == 0,
+        "the session expires while its client relies on it"
+    );
     s.within(expiry, "the session expires", |world| expired(world) > 0);
     s.run_for(expiry / 2);
-    let is_told =
-        s.client_mut(CALLER).take_events().iter().any(|(_, event)| matches!(event, Event::ContactLost { .. }));
-    assert!(is_told, "the application does not learn that the nodes are silent");
+    let is_told = s
+        .client_mut(CALLER)
+        .take_events()
+        .iter()
+        .any(|(_, event)| matches!(event, Event::ContactLost { .. }));
+    assert!(
+        is_told,
+        "the application does not learn that the nodes are silent"
+    );
 }
 
 /// Clients give up their operations before the leader can order them: its window is full, or it has
 /// missed them. No node works for these operations afterwards.
 pub(super) fn deadlines(site: &mut Site) {
     // A follower sends its first ForwardIds message after 25 ms.
-    let (mut config, timeout) = (site.config(&[3, 5]), site.between(5 * MS..=20 * MS));
+    let mut config = site.config(&[3, 5]);
+    let timeout = site.between(5 * MS..=20 * MS);
     (config.client.timeout, config.node.limits.window_entries_max) = (timeout, site.pick(&[1, 2]));
     let s = &mut site.start(config);
-    let (leader, count) = (s.first_leader(), s.rng().random_range(4..=8));
+    let leader = s.first_leader();
+    let count = s.rng().random_range(4..=8);
     s.run_for(2 * TICK);
     if s.chance(0.5) {
         println!("the leader misses {count} operations of {timeout:?}");
         s.lose("request").to(leader);
     } else {
         println!("slow services delay {count} operations of {timeout:?}");
-        s.all().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_time = 3 * timeout);
+        s.all()
+            .into_iter()
+            .for_each(|id| s.host_mut(id).settings_mut().service_time = 3 * timeout);
     }
     burst(s, count);
     s.run_for(timeout + MS);
-    let (ordered, forward_ids) = (s.counters(leader).requests_ordered, s.watch("forward_ids"));
+    let ordered = s.counters(leader).requests_ordered;
+    let forward_ids = s.watch("forward_ids");
     s.run_for(30 * TICK);
     let late = s.counters(leader).requests_ordered - ordered;
     assert!(
@@ -122,16 +168,23 @@ pub(super) fn deadlines(site: &mut Site) {
 /// meanwhile add no work.
 pub(super) fn slow_reads(site: &mut Site) {
     let mut config = site.config(&[1]);
-    (config.node.mode, config.node.durable, config.client.fan_out) = (Mode::Unreplicated, false, Route::Sticky);
+    (config.node.mode, config.node.durable, config.client.fan_out) =
+        (Mode::Unreplicated, false, Route::Sticky);
     let s = &mut site.start(config);
-    let (time, count) = (s.between(30 * MS..=100 * MS), s.rng().random_range(1..=4));
+    let time = s.between(30 * MS..=100 * MS);
+    let count = s.rng().random_range(1..=4);
     println!("{count} reads take {time:?} each");
     s.host_mut(1).settings_mut().service_time = time;
     s.client(LOADER).begin_many(count, Get(1));
     s.run_for(SECOND);
     // One copy of each read may be on its way when the reply leaves.
-    let executed = s.applier(1).map_or(0, |applier| applier.counters().reads_executed);
-    assert!(executed <= 2 * count as u64, "the node executes {executed} reads");
+    let executed = s
+        .applier(1)
+        .map_or(0, |applier| applier.counters().reads_executed);
+    assert!(
+        executed <= 2 * count as u64,
+        "the node executes {executed} reads"
+    );
 }
 
 /// All nodes restart and execute their logs again. They answer none of these requests again. Then
@@ -140,22 +193,39 @@ pub(super) fn quiet_restart(site: &mut Site) {
     let mut config = site.send_once_config(&[1, 3]);
     (config.node.durable, config.node.timing.scrub_pause) = (true, 50 * TICK);
     let s = &mut site.start_busy(config);
-    let (before, down) = (s.client(CALLER).value(Add(1, 0)), s.between(Duration::ZERO..=SECOND));
+    let before = s.client(CALLER).value(Add(1, 0));
+    let down = s.between(Duration::ZERO..=SECOND);
     s.run_for(TICK);
     println!("all nodes are down for {down:?}");
     let replies = watch_replies(s);
     s.restart_all(down);
     s.elect();
     s.run_for(2 * TICK);
-    assert!(replies.hits() == 0, "the nodes repeat {} answers", replies.hits());
+    assert!(
+        replies.hits() == 0,
+        "the nodes repeat {} answers",
+        replies.hits()
+    );
     let after = s.client(CALLER).value(Add(1, 0));
-    assert!(after == before, "a register has {after} instead of {before}");
-    let (all, bit) = (s.all(), s.rng().random());
+    assert!(
+        after == before,
+        "a register has {after} instead of {before}"
+    );
+    let all = s.all();
+    let bit = s.rng().random();
     let id = s.pick(&all);
-    s.within(SECOND, "a node has executed an entry", |world| world.node(id).is_some_and(|node| node.applied() > 0));
+    s.within(SECOND, "a node has executed an entry", |world| {
+        world.node(id).is_some_and(|node| node.applied() > 0)
+    });
     s.node_mut(id).take_snapshot();
-    s.within(SECOND, "a snapshot is taken", |world| world.node(id).is_some_and(|node| node.snapshots().count() > 0));
+    s.within(SECOND, "a snapshot is taken", |world| {
+        world
+            .node(id)
+            .is_some_and(|node| node.snapshots().count() > 0)
+    });
     s.host_mut(id).volume_mut().damage_snapshot(bit);
     println!("a bit flips in the snapshot of n{id}");
-    s.within(SECOND, "the snapshot is replaced", |world| !world.host(id).volume().is_damaged());
+    s.within(SECOND, "the snapshot is replaced", |world| {
+        !world.host(id).volume().is_damaged()
+    });
 }

@@ -27,7 +27,11 @@ pub(super) struct Site {
 
 impl Site {
     pub(super) fn new(seed: u64) -> Self {
-        Self { seed, rng: stream(seed, "scenario", 1), bugs: Bugs::default() }
+        Self {
+            seed,
+            rng: stream(seed, "scenario", 1),
+            bugs: Bugs::default(),
+        }
     }
 
     /// Returns the bugs of the services that this site starts.
@@ -66,9 +70,18 @@ impl Site {
     /// no retransmission hides a mistake of the nodes.
     pub(super) fn send_once_config(&mut self, sizes: &[u16]) -> WorldConfig {
         let mut config = self.config(sizes);
-        let (client, never) = (&mut config.client, 3_600 * SECOND);
-        (client.retransmit_initial, client.retransmit_min, client.retransmit_max) = (never, never, never);
-        (client.timeout, client.session_idle, client.congestion_control) = (4 * never, 4 * never, false);
+        let client = &mut config.client;
+        let never = 3_600 * SECOND;
+        (
+            client.retransmit_initial,
+            client.retransmit_min,
+            client.retransmit_max,
+        ) = (never, never, never);
+        (
+            client.timeout,
+            client.session_idle,
+            client.congestion_control,
+        ) = (4 * never, 4 * never, false);
         config
     }
 
@@ -76,16 +89,28 @@ impl Site {
     /// requests of a burst together, because only an Append of several entries uses the aggregator.
     pub(super) fn aggregated_config(&mut self) -> WorldConfig {
         let mut config = self.send_once_config(&[5, 5, 7]);
-        (config.node.mode, config.aggregators, config.node.durable) = (Mode::HovercraftPlusPlus, 1, false);
-        config.network.latency = Latency::jittered(self.between(MS / 100..=MS / 50), Duration::ZERO);
+        (config.node.mode, config.aggregators, config.node.durable) =
+            (Mode::HovercraftPlusPlus, 1, false);
+        config.network.latency =
+            Latency::jittered(self.between(MS / 100..=MS / 50), Duration::ZERO);
         (config.network.processing, config.read_at_once) = (US, 64);
         config
     }
 
     /// Starts the nodes of a cluster, with or without a state hash.
     pub(super) fn launch(&self, config: WorldConfig, has_hash: bool) -> Scenario {
-        println!("{} nodes {}", config.nodes, if config.node.durable { "with disks" } else { "in memory" });
-        Scenario::cluster(config.nodes).with(|all| *all = config).of_programs(self.bugs.programs(has_hash))
+        println!(
+            "{} nodes {}",
+            config.nodes,
+            if config.node.durable {
+                "with disks"
+            } else {
+                "in memory"
+            }
+        );
+        Scenario::cluster(config.nodes)
+            .with(|all| *all = config)
+            .of_programs(self.bugs.programs(has_hash))
     }
 
     /// Starts a cluster, and returns it when it has a leader and both clients have had a reply.

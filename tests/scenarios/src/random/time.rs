@@ -18,7 +18,8 @@ const HEARD_WITHIN: Duration = Duration::from_millis(50);
 /// An idle cluster has a timer, and loses its leader or restarts. The timer is never early. It is
 /// late by the time without a leader, and after a restart by up to a second more.
 pub(super) fn timer(site: &mut Site) {
-    let (mut config, restarts) = (site.config(&[3]), site.rng().random_bool(0.5));
+    let mut config = site.config(&[3]);
+    let restarts = site.rng().random_bool(0.5);
     config.node.durable |= restarts;
     config.node.timing.tick = 4 * TICK;
     let s = &mut site.start(config);
@@ -28,8 +29,16 @@ pub(super) fn timer(site: &mut Site) {
     let set = s.now();
     s.client(CALLER).value(Set(ALARM, after.as_millis() as u64));
     s.run_for(idle);
-    println!("a timer of {after:?}; after {idle:?} {}", if restarts { "all restart" } else { "the leader dies" });
-    let (lost, leader) = (s.now(), s.first_leader());
+    println!(
+        "a timer of {after:?}; after {idle:?} {}",
+        if restarts {
+            "all restart"
+        } else {
+            "the leader dies"
+        }
+    );
+    let lost = s.now();
+    let leader = s.first_leader();
     if restarts {
         let down = s.between(Duration::ZERO..=60 * SECOND);
         s.restart_all(down);
@@ -37,10 +46,15 @@ pub(super) fn timer(site: &mut Site) {
         s.node_mut(leader).kill();
     }
     s.elect();
-    let latest = after + s.now().since(lost) + if restarts { SECOND } else { Duration::ZERO } + 100 * MS;
+    let latest =
+        after + s.now().since(lost) + if restarts { SECOND } else { Duration::ZERO } + 100 * MS;
     loop {
         if let Some((at, _)) = s.client_mut(CALLER).take_events().first() {
-            assert!(at.since(set) >= after, "the timer fires after {:?}", at.since(set));
+            assert!(
+                at.since(set) >= after,
+                "the timer fires after {:?}",
+                at.since(set)
+            );
             return;
         }
         assert!(s.now() < set + latest, "the timer takes over {latest:?}");
@@ -90,7 +104,10 @@ impl Dates {
 
     /// Lets each node accept a jump that ends at the agreed time.
     fn repair(&mut self) {
-        let repaired = self.clocks.iter_mut().filter(|clock| clock.shows_late == self.is_late);
+        let repaired = self
+            .clocks
+            .iter_mut()
+            .filter(|clock| clock.shows_late == self.is_late);
         repaired.for_each(|clock| clock.trusts_late = clock.shows_late);
     }
 
@@ -101,29 +118,56 @@ impl Dates {
     /// Checks the agreed time and the refusals after a step. The clocks were `before` until then.
     fn check(&mut self, s: &mut Scenario, before: [Clock; 3]) {
         s.run_for(HEARD_WITHIN);
-        let (first, began) = (s.client(CALLER).value(Set(DATE, 0)), s.now());
+        let first = s.client(CALLER).value(Set(DATE, 0));
+        let began = s.now();
         let error = i128::from(first) - i128::from(s.true_time_of_day().as_nanos());
         let is_late = 2 * error > i128::from(self.errors[0] + self.errors[1]);
         // The leader learns of the changes one by one, and may act on any mix of old and new
         // clocks.
         let both = || before.into_iter().zip(self.clocks);
-        let may_jump = both().filter(|(old, new)| old.trusts_late || new.trusts_late).count() >= 2
+        let may_jump = both()
+            .filter(|(old, new)| old.trusts_late || new.trusts_late)
+            .count()
+            >= 2
             && !both().any(|(old, new)| old.objects() && new.objects());
         let must_jump = self.is_median_late() && !self.clocks.iter().any(|clock| clock.objects());
-        let is_right = if is_late { self.is_late || may_jump } else { !self.is_late && !must_jump };
-        assert!(is_right, "the agreed time is late: {is_late}, with {:?}", self.clocks);
+        let is_right = if is_late {
+            self.is_late || may_jump
+        } else {
+            !self.is_late && !must_jump
+        };
+        assert!(
+            is_right,
+            "the agreed time is late: {is_late}, with {:?}",
+            self.clocks
+        );
         self.is_late = is_late;
         self.repair();
-        let off = Duration::from_nanos((error - i128::from(self.errors[usize::from(is_late)])).unsigned_abs() as u64);
-        assert!(self.is_median_late() != is_late || off <= 200 * MS, "the agreed time is {off:?} off");
+        let off = Duration::from_nanos(
+            (error - i128::from(self.errors[usize::from(is_late)])).unsigned_abs() as u64,
+        );
+        assert!(
+            self.is_median_late() != is_late || off <= 200 * MS,
+            "the agreed time is {off:?} off"
+        );
 
         s.run_for(HEARD_WITHIN);
-        let passed = Duration::from_nanos(s.client(CALLER).value(Set(DATE, 0)).saturating_sub(first));
-        assert!(passed >= s.now().since(began) / 2, "the agreed time stands still");
+        let passed =
+            Duration::from_nanos(s.client(CALLER).value(Set(DATE, 0)).saturating_sub(first));
+        assert!(
+            passed >= s.now().since(began) / 2,
+            "the agreed time stands still"
+        );
         // The leader also reports a median that it refuses.
-        for (id, clock) in (1..).zip(self.clocks).filter(|(id, _)| s.leader() != Some(*id)) {
+        for (id, clock) in (1..)
+            .zip(self.clocks)
+            .filter(|(id, _)| s.leader() != Some(*id))
+        {
             let refuses = status(s, id).is_some_and(|status| status.refuses_clock());
-            assert!(refuses == (clock.shows_late != clock.trusts_late), "n{id} refuses: {refuses}, {clock:?}");
+            assert!(
+                refuses == (clock.shows_late != clock.trusts_late),
+                "n{id} refuses: {refuses}, {clock:?}"
+            );
         }
     }
 }
@@ -135,29 +179,53 @@ pub(super) fn wrong_dates(site: &mut Site) {
     (config.node.durable, config.node.timing.tick) = (true, 2 * TICK);
     let s = &mut site.launch(config, true);
     let far = s.pick(&[300, 3_600, 365 * 86_400]) * 1_000_000_000;
-    let (errors, is_late) = (s.pick(&[[0, far], [-far, 0]]), s.chance(0.4));
-    let mut dates = Dates { errors, clocks: [Clock { shows_late: is_late, trusts_late: is_late }; 3], is_late };
+    let errors = s.pick(&[[0, far], [-far, 0]]);
+    let is_late = s.chance(0.4);
+    let mut dates = Dates {
+        errors,
+        clocks: [Clock {
+            shows_late: is_late,
+            trusts_late: is_late,
+        }; 3],
+        is_late,
+    };
     println!("clocks are off by one of {errors:?} ns, and begin late: {is_late}");
     s.all().into_iter().for_each(|id| dates.set(s, id, is_late));
     // The first processes have read their clocks already.
     s.restart_all(Duration::ZERO);
     open(s);
     for round in 0..2 {
-        let some = |s: &mut Scenario| s.pick(&[&[1, 2][..], &[2, 3], &[3, 1], &[2, 1], &[1], &[3], &[3, 2, 1]]);
+        let some = |s: &mut Scenario| {
+            s.pick(&[
+                &[1, 2][..],
+                &[2, 3],
+                &[3, 1],
+                &[2, 1],
+                &[1],
+                &[3],
+                &[3, 2, 1],
+            ])
+        };
         let jumping = if s.chance(0.6) { &[1, 2, 3] } else { some(s) };
-        let (to_late, before) = (is_late == (round == 1), dates.clocks);
+        let to_late = is_late == (round == 1);
+        let before = dates.clocks;
         println!("the clocks of {jumping:?} become late: {to_late}");
         jumping.iter().for_each(|id| dates.set(s, *id, to_late));
         dates.check(s, before);
         if s.chance(if dates.is_late { 0.6 } else { 0.2 }) {
-            let (before, delay) = (dates.clocks, s.pick(&[Duration::ZERO, 500 * MS, 500 * MS]));
+            let before = dates.clocks;
+            let delay = s.pick(&[Duration::ZERO, 500 * MS, 500 * MS]);
             println!("all restart, with services that need {delay:?}");
-            s.all().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_delay = delay);
+            s.all()
+                .into_iter()
+                .for_each(|id| s.host_mut(id).settings_mut().service_delay = delay);
             s.all().into_iter().for_each(|id| dates.trust(id));
             s.restart_all(Duration::ZERO);
             // The next leader has a request before it has executed its log.
             s.client(CALLER).value(Set(DATE, 0));
-            s.all().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_delay = Duration::ZERO);
+            s.all()
+                .into_iter()
+                .for_each(|id| s.host_mut(id).settings_mut().service_delay = Duration::ZERO);
             s.run_for(delay);
             dates.check(s, before);
         } else if round == 0 {

@@ -59,11 +59,22 @@ fn stall(s: &mut Scenario, nodes: &[u16], time: Duration) {
 pub(super) fn lost_multicast(site: &mut Site) {
     let config = site.send_once_config(&[3, 3, 5]);
     let s = &mut site.start_busy(config);
-    let (leader, is_total, time) = (s.first_leader(), s.chance(0.5), s.between(30 * TICK..=40 * TICK));
-    println!("{} lost for {time:?}", if is_total { "multicast is" } else { "heartbeats are" });
+    let leader = s.first_leader();
+    let is_total = s.chance(0.5);
+    let time = s.between(30 * TICK..=40 * TICK);
+    println!(
+        "{} lost for {time:?}",
+        if is_total {
+            "multicast is"
+        } else {
+            "heartbeats are"
+        }
+    );
     let copies = s.watch("append").which(|flight| flight.via == Via::Unicast);
     if is_total {
-        s.lose("*").from(leader).which(|flight| flight.via == Via::Group);
+        s.lose("*")
+            .from(leader)
+            .which(|flight| flight.via == Via::Group);
     } else {
         s.lose("heartbeat");
     }
@@ -72,8 +83,15 @@ pub(super) fn lost_multicast(site: &mut Site) {
     tolerates(s, 16 * TICK + RETRANSMITTED_WITHIN);
     burst(s, 1);
     tolerates(s, PROMPT);
-    assert!(s.total(|counters| counters.leader_suspected_silent) == 0, "a follower suspects the leader");
-    assert!(is_total || copies.hits() == 0, "the leader sends {} copies of Appends", copies.hits());
+    assert!(
+        s.total(|counters| counters.leader_suspected_silent) == 0,
+        "a follower suspects the leader"
+    );
+    assert!(
+        is_total || copies.hits() == 0,
+        "the leader sends {} copies of Appends",
+        copies.hits()
+    );
 }
 
 /// The leader's link drops one packet of each long request. The leader gets them all by ForwardIds
@@ -82,12 +100,17 @@ pub(super) fn lost_multicast(site: &mut Site) {
 /// The leader counts packets from the first ForwardIds message of a window on. So the requests are
 /// so far apart that a ForwardIds message names at most three of the 16 that make a verdict.
 pub(super) fn torn_requests(site: &mut Site) {
-    let (mut config, window) = (site.send_once_config(&[3]), site.between(280 * MS..=300 * MS));
+    let mut config = site.send_once_config(&[3]);
+    let window = site.between(280 * MS..=300 * MS);
     (config.node.timing.deaf_window, config.node.durable) = (window, false);
     let s = &mut site.start(config);
-    let (leader, mut body) = (s.first_leader(), Add(1, 1).encode().to_vec());
+    let leader = s.first_leader();
+    let mut body = Add(1, 1).encode().to_vec();
     body.resize(s.rng().random_range(4_500..4_900), 0);
-    println!("the leader loses one of four packets of requests of {} B", body.len());
+    println!(
+        "the leader loses one of four packets of requests of {} B",
+        body.len()
+    );
     s.lose("request").to(leader).every(4);
     s.lose("ack");
     for _ in 0..50 {
@@ -101,13 +124,18 @@ pub(super) fn torn_requests(site: &mut Site) {
 /// All services, or all disks in turn, take longer than a leader may hang. No other node would do
 /// better than the leader, which is the last to finish.
 pub(super) fn equally_slow(site: &mut Site) {
-    let (mut config, timeout) = (site.send_once_config(&[3]), site.between(150 * MS..=250 * MS));
+    let mut config = site.send_once_config(&[3]);
+    let timeout = site.between(150 * MS..=250 * MS);
     let has_slow_disks = site.rng().random_bool(0.5);
     config.node.durable |= has_slow_disks;
     config.node.timing.stuck_after = timeout;
     let s = &mut site.start_busy(config);
-    let (leader, time) = (s.first_leader(), s.between(timeout * 5 / 4..=timeout * 3 / 2));
-    println!("{} need {time:?}, a hang {timeout:?}", if has_slow_disks { "disks" } else { "services" });
+    let leader = s.first_leader();
+    let time = s.between(timeout * 5 / 4..=timeout * 3 / 2);
+    println!(
+        "{} need {time:?}, a hang {timeout:?}",
+        if has_slow_disks { "disks" } else { "services" }
+    );
     if has_slow_disks {
         for id in s.followers().into_iter().chain([leader]) {
             s.set_sync_time(id, time);
@@ -118,7 +146,8 @@ pub(super) fn equally_slow(site: &mut Site) {
     } else {
         let lag = s.between(Duration::ZERO..=timeout / 2);
         for id in s.all() {
-            s.host_mut(id).settings_mut().service_delay = if id == leader { time + lag } else { time };
+            s.host_mut(id).settings_mut().service_delay =
+                if id == leader { time + lag } else { time };
         }
         load(s, 2 * time, 2 * time);
     }
@@ -142,7 +171,9 @@ pub(super) fn lost_aggregator(site: &mut Site) {
         return (0..4).for_each(|_| work(s));
     }
     println!("multicast does not reach the aggregator");
-    s.lose("*").to(Party::Aggregator(0)).which(|flight| flight.via == Via::Group);
+    s.lose("*")
+        .to(Party::Aggregator(0))
+        .which(|flight| flight.via == Via::Group);
     let before = s.total(|counters| counters.agg_commits_received);
     // Three armings fail, with pauses that double from 10 ms.
     for _ in 0..50 {
@@ -158,10 +189,13 @@ pub(super) fn lost_aggregator(site: &mut Site) {
 pub(super) fn tunnel(site: &mut Site) {
     let config = site.send_once_config(&[3]);
     let s = &mut site.start_busy(config);
-    let (follower, len_max) = (s.pick(&s.followers()), s.rng().random_range(600..1_200));
+    let follower = s.pick(&s.followers());
+    let len_max = s.rng().random_range(600..1_200);
     println!("the path to n{follower} carries {len_max} B");
     s.cluster_mut().set_packet_limit(1_472);
-    s.lose("*").to(follower).which(move |flight| flight.packet.len() > len_max);
+    s.lose("*")
+        .to(follower)
+        .which(move |flight| flight.packet.len() > len_max);
     let missed = s.lose("append").to(follower);
     burst(s, 40);
     s.run_for(2 * TICK);
@@ -169,7 +203,9 @@ pub(super) fn tunnel(site: &mut Site) {
     let goal = s.last(s.first_leader());
     // A length counts for three rounds of 250 ms.
     s.within(2 * SECOND, "the follower has caught up", |world| {
-        world.node(follower).is_some_and(|node| node.applied() >= goal)
+        world
+            .node(follower)
+            .is_some_and(|node| node.applied() >= goal)
     });
     tolerates(s, 2 * SECOND);
 }
@@ -179,13 +215,18 @@ pub(super) fn distant_follower(site: &mut Site) {
     let mut config = site.send_once_config(&[3]);
     config.node.timing.tick = 4 * TICK;
     let s = &mut site.start(config);
-    let (follower, distance) = (s.pick(&s.followers()), s.between(40 * MS..=80 * MS));
+    let follower = s.pick(&s.followers());
+    let distance = s.between(40 * MS..=80 * MS);
     println!("n{follower} is {distance:?} away");
-    s.network_mut().set_distance(Party::Node(follower), distance);
+    s.network_mut()
+        .set_distance(Party::Node(follower), distance);
     load(s, 3 * distance, 30 * distance);
     let before = s.total(|counters| counters.appends_retransmitted);
     load(s, 3 * distance, 12 * distance);
     let retransmitted = s.total(|counters| counters.appends_retransmitted) - before;
-    assert!(retransmitted == 0, "the leader repeats {retransmitted} Appends, although none is lost");
+    assert!(
+        retransmitted == 0,
+        "the leader repeats {retransmitted} Appends, although none is lost"
+    );
     tolerates(s, 4 * distance);
 }

@@ -4,7 +4,8 @@ use hovercraft_core::config::Mode;
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message};
 use hovercraft_core::{
-    Destination, GroupId, Incarnation, MemberId, Membership, Node, NodeConfig, NodeId, Output, StateMachine,
+    Destination, GroupId, Incarnation, MemberId, Membership, Node, NodeConfig, NodeId, Output,
+    StateMachine,
 };
 use r2p2::message::write_packets;
 use r2p2::wire::{Extensions, MessageType, Policy};
@@ -15,7 +16,10 @@ use simulator::world::{addresses, aggregator_address, peer_address};
 /// Configuration of node 1 in a group of three.
 fn first_of_three() -> NodeConfig {
     let voter = |id: u16| MemberId::new(NodeId(id), Incarnation(1));
-    NodeConfig::new(voter(1), Membership::of_voters((1..=3).map(|id| (voter(id), addresses(id)))))
+    NodeConfig::new(
+        voter(1),
+        Membership::of_voters((1..=3).map(|id| (voter(id), addresses(id)))),
+    )
 }
 
 /// A follower whose service is slower than the group must not accumulate entries and work without
@@ -27,7 +31,9 @@ fn a_follower_with_a_slow_service_stops_accepting_entries() {
     config.limits.retention.entries_max = 100;
     config.limits.window_entries_max = 64;
     let mut node = Node::new(Instant::ZERO, config, Registers::classify_in);
-    let (mut work, mut rid, mut prev) = (0, 0, 0);
+    let mut work = 0;
+    let mut rid = 0;
+    let mut prev = 0;
     for round in 0..2000 {
         let now = Instant::from_nanos(round * 100_000);
         let entries: Vec<AppendEntry> = (0..16)
@@ -35,7 +41,10 @@ fn a_follower_with_a_slow_service_stops_accepting_entries() {
                 let entry = if prev == 0 {
                     Entry::term_start()
                 } else {
-                    Entry { kind: EntryKind::Request, ..Entry::term_start() }
+                    Entry {
+                        kind: EntryKind::Request,
+                        ..Entry::term_start()
+                    }
                 };
                 AppendEntry { entry, body: None }
             })
@@ -64,7 +73,8 @@ fn a_follower_with_a_slow_service_stops_accepting_entries() {
     let len = node.consensus().log().len();
     assert!(
         len < 10_000 && work < 10_000,
-        "nothing was applied, but {len} entries are in the log and {work} batches of work were handed out"
+        "nothing was applied, but {len} entries are in the log and {work} batches of work were \
+         handed out"
     );
 }
 
@@ -72,11 +82,20 @@ fn a_follower_with_a_slow_service_stops_accepting_entries() {
 fn receive_append(node: &mut Node, now: Instant, rid: u16, append: Append) {
     let from = MemberId::new(NodeId(2), Incarnation(1));
     let envelope = Envelope::new(GroupId(1), from, 1, 1);
-    let head =
-        MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid, extensions: Extensions::default() };
-    write_packets(&head, &Message::Append(append).emit(&envelope), 1472, &mut |packet| {
-        node.handle_peer_packet(now, peer_address(2), &packet);
-    })
+    let head = MessageHead {
+        kind: MessageType::RaftMessage,
+        policy: Policy::Fixed,
+        rid,
+        extensions: Extensions::default(),
+    };
+    write_packets(
+        &head,
+        &Message::Append(append).emit(&envelope),
+        1472,
+        &mut |packet| {
+            node.handle_peer_packet(now, peer_address(2), &packet);
+        },
+    )
     .unwrap();
 }
 
@@ -90,8 +109,15 @@ fn a_late_copy_with_an_arm_id_does_not_change_where_acknowledgements_go() {
     config.aggregator = Some(aggregator_address());
     let mut node = Node::new(Instant::ZERO, config, Registers::classify_in);
     let append = |prev: u64, arm: u64| {
-        let kind = if prev == 0 { EntryKind::TermStart } else { EntryKind::Request };
-        let entry = Entry { kind, ..Entry::term_start() };
+        let kind = if prev == 0 {
+            EntryKind::TermStart
+        } else {
+            EntryKind::Request
+        };
+        let entry = Entry {
+            kind,
+            ..Entry::term_start()
+        };
         Append {
             prev,
             prev_term: u64::from(prev > 0),
@@ -113,5 +139,11 @@ fn a_late_copy_with_an_arm_id_does_not_change_where_acknowledgements_go() {
             _ => {}
         }
     }
-    assert_eq!(receivers, [Destination::Peer { node: NodeId(2), at: peer_address(2) }]);
+    assert_eq!(
+        receivers,
+        [Destination::Peer {
+            node: NodeId(2),
+            at: peer_address(2)
+        }]
+    );
 }

@@ -6,7 +6,9 @@ mod follower;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use crate::common::{MS, SECOND, US, begin, call, cluster_of, converge, converged, counters, drain, jitter};
+use crate::common::{
+    MS, SECOND, US, begin, call, cluster_of, converge, converged, counters, drain, jitter,
+};
 use bytes::Bytes;
 use hovercraft_core::config::Mode;
 use hovercraft_core::service::BoxError;
@@ -84,10 +86,17 @@ fn lost_bodies_do_not_block_the_fetching_of_others() {
     world.client_mut(0).take_completions();
     // From now on the followers get bodies only by fetching them.
     let leader = world.elect();
-    world.network_mut().lose_when(move |flight| flight.what == "request" && flight.to != Party::Node(leader));
+    world
+        .network_mut()
+        .lose_when(move |flight| flight.what == "request" && flight.to != Party::Node(leader));
     begin(&mut world, 1, Add(1, 1));
-    let done = world.run_until(2 * SECOND, |world| !world.client_mut(1).take_completions().is_empty());
-    assert!(done, "the body of the last request is never fetched; {world:?}");
+    let done = world.run_until(2 * SECOND, |world| {
+        !world.client_mut(1).take_completions().is_empty()
+    });
+    assert!(
+        done,
+        "the body of the last request is never fetched; {world:?}"
+    );
 }
 
 /// A follower whose unordered set is full of requests that are never ordered must still accept the
@@ -109,7 +118,9 @@ fn followers_with_a_full_unordered_set_accept_bodies_that_the_log_needs() {
             let from = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1000 + (rid >> 12) as u16);
             let packet = sessionless_request(rid as u16, &Add(1_000 + junk, 1).encode());
             for _ in 0..1 {
-                world.network_mut().send_raw(from, request_address(id), packet.clone());
+                world
+                    .network_mut()
+                    .send_raw(from, request_address(id), packet.clone());
             }
         }
         if world.client(0).outstanding() == 0 {
@@ -117,10 +128,20 @@ fn followers_with_a_full_unordered_set_accept_bodies_that_the_log_needs() {
         }
         world.run_for(500 * US);
         let completions = world.client_mut(0).take_completions();
-        done += completions.iter().filter(|(_, completion)| matches!(completion.outcome, Outcome::Ok(_))).count();
+        done += completions
+            .iter()
+            .filter(|(_, completion)| matches!(completion.outcome, Outcome::Ok(_)))
+            .count();
     }
-    let full: u64 = world.running().iter().map(|id| counters(&world, *id).requests_refused_full).sum();
-    assert!(done > 100, "{done} operations in one second, {full} requests refused for lack of room; {world:?}");
+    let full: u64 = world
+        .running()
+        .iter()
+        .map(|id| counters(&world, *id).requests_refused_full)
+        .sum();
+    assert!(
+        done > 100,
+        "{done} operations in one second, {full} requests refused for lack of room; {world:?}"
+    );
 }
 
 /// A request that is too old to be ordered must not block its own retransmission.
@@ -149,7 +170,10 @@ fn a_request_that_is_too_old_is_ordered_when_it_is_retransmitted() {
     let healed = world.now();
     drain(&mut world, 0, 1);
     let took = world.now().since(healed);
-    assert!(took < 300 * MS, "there is a leader and the client retransmits every 100 ms, but the reply took {took:?}");
+    assert!(
+        took < 300 * MS,
+        "there is a leader and the client retransmits every 100 ms, but the reply took {took:?}"
+    );
 }
 
 /// A sessionless request was executed, but its reply is too long to be sent. The client must not be
@@ -223,16 +247,22 @@ fn a_sessionless_request_dropped_by_a_full_leader_is_not_executed_later() {
         // Each operation adds 1 to a key of its own, so the sum is the number of executed
         // operations.
         let id = world.leader().unwrap();
-        let executed: u64 = (0..40).map(|key| world.service::<Registers>(id).value(key)).sum();
+        let executed: u64 = (0..40)
+            .map(|key| world.service::<Registers>(id).value(key))
+            .sum();
         if executed + dropped.len() as u64 > 40 {
             eprintln!(
-                "seed {seed}: of 40 requests {executed} were executed and {} reported as not executed",
+                "seed {seed}: of 40 requests {executed} were executed and {} reported as not \
+                 executed",
                 dropped.len()
             );
             consistent = false;
         }
     }
-    assert!(consistent, "some executed requests were reported as not executed");
+    assert!(
+        consistent,
+        "some executed requests were reported as not executed"
+    );
 }
 
 /// A client can open a session although the first reply was lost and its entry has left the log.
@@ -244,7 +274,9 @@ fn a_session_opens_although_its_first_reply_was_lost_and_its_entry_is_gone() {
     });
     world.elect();
     call(&mut world, 0, Add(1, 1));
-    world.network_mut().lose_when(|flight| flight.what == "response" && flight.to == Party::Client(1));
+    world
+        .network_mut()
+        .lose_when(|flight| flight.what == "response" && flight.to == Party::Client(1));
     begin(&mut world, 1, Add(2, 1));
     world.run_for(500 * US);
     for _ in 0..30 {
@@ -289,7 +321,9 @@ fn a_new_leader_does_not_execute_a_late_copy_of_a_sessionless_request() {
     let from = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1000);
     let packet = sessionless_request(7, &Add(5, 1).encode());
     for id in 1..=3 {
-        world.network_mut().send_raw(from, request_address(id), packet.clone());
+        world
+            .network_mut()
+            .send_raw(from, request_address(id), packet.clone());
     }
     world.run_for(5 * MS);
     assert_eq!(world.service::<Registers>(leader).value(5), 1);
@@ -298,19 +332,29 @@ fn a_new_leader_does_not_execute_a_late_copy_of_a_sessionless_request() {
     }
     // The network delivers a late copy to all nodes.
     for id in 1..=3 {
-        world.network_mut().send_raw(from, request_address(id), packet.clone());
+        world
+            .network_mut()
+            .send_raw(from, request_address(id), packet.clone());
     }
     world.run_for(MS);
     world.node_mut(leader).kill();
     world.elect();
     world.run_for(SECOND);
     let id = world.running()[0];
-    assert_eq!(world.service::<Registers>(id).value(5), 1, "the late copy must not be executed");
+    assert_eq!(
+        world.service::<Registers>(id).value(5),
+        1,
+        "the late copy must not be executed"
+    );
 }
 
 fn sessionless_request(rid: u16, body: &[u8]) -> Bytes {
-    let head =
-        MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid, extensions: Extensions::default() };
+    let head = MessageHead {
+        kind: MessageType::Request,
+        policy: Policy::Replicated,
+        rid,
+        extensions: Extensions::default(),
+    };
     head.packets(body, 1472).unwrap().remove(0)
 }
 
@@ -320,16 +364,41 @@ fn arbitrary_client_packets_do_not_stop_the_group() {
     for seed in sample(0..20, 2) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut world = cluster_of(seed, 3, |config| {
-            config.node.mode = if seed % 4 == 0 { Mode::Raft } else { Mode::Hovercraft };
+            config.node.mode = if seed % 4 == 0 {
+                Mode::Raft
+            } else {
+                Mode::Hovercraft
+            };
             config.network.latency = jitter(100);
         });
         world.elect();
         for round in 0..600 {
-            let numbers = [0, 1, 2, 7, 40, 1023, 1024, 1025, (1 << 62) - 1, 1 << 62, u64::MAX];
+            let numbers = [
+                0,
+                1,
+                2,
+                7,
+                40,
+                1023,
+                1024,
+                1025,
+                (1 << 62) - 1,
+                1 << 62,
+                u64::MAX,
+            ];
             let mut number = || numbers[rng.random_range(0..numbers.len())];
-            let session = Session { client: number(), seq: number(), first_unacked: number() };
+            let session = Session {
+                client: number(),
+                seq: number(),
+                first_unacked: number(),
+            };
             let digest = r2p2::Digest(u128::from(number()));
-            let kinds = [MessageType::Request, MessageType::Request, MessageType::Feedback, MessageType::Response];
+            let kinds = [
+                MessageType::Request,
+                MessageType::Request,
+                MessageType::Feedback,
+                MessageType::Response,
+            ];
             let header = Header {
                 kind: kinds[rng.random_range(0..4)],
                 policy: Policy::Replicated,
@@ -356,14 +425,21 @@ fn arbitrary_client_packets_do_not_stop_the_group() {
                 let at = rng.random_range(0..packet.len());
                 packet[at] = rng.random();
             }
-            let from = Address::v4(Ipv4Addr::new(10, 9, 0, rng.random_range(0..3)), rng.random_range(0..3));
+            let from = Address::v4(
+                Ipv4Addr::new(10, 9, 0, rng.random_range(0..3)),
+                rng.random_range(0..3),
+            );
             let packet = Bytes::from(packet);
             for id in 1..=3 {
                 if rng.random_bool(0.7) {
-                    world.network_mut().send_raw(from, request_address(id), packet.clone());
+                    world
+                        .network_mut()
+                        .send_raw(from, request_address(id), packet.clone());
                 }
                 if rng.random_bool(0.1) {
-                    world.network_mut().send_raw(from, peer_address(id), packet.clone());
+                    world
+                        .network_mut()
+                        .send_raw(from, peer_address(id), packet.clone());
                 }
             }
             world.run_for(Duration::from_micros(rng.random_range(1..300)));

@@ -32,8 +32,9 @@ use system_tests::{program, signal};
 #[derive(Parser, Debug)]
 #[command(
     args_override_self = true,
-    after_help = "Exit codes: 0 the run passed, 1 a check failed (the directory with logs and histories is kept and printed), \
-    2 invalid arguments, 77 namespaces, tools or the permissions for xdp are missing."
+    after_help = "Exit codes: 0 the run passed, 1 a check failed (the directory with logs and \
+                  histories is kept and printed), 2 invalid arguments, 77 namespaces, tools or \
+                  the permissions for xdp are missing."
 )]
 struct Args {
     /// Seed for the schedule of faults and for every cluster option that is not given.
@@ -115,7 +116,9 @@ fn fan_out(text: &str) -> Result<FanOut, String> {
 
 fn durability(text: &str) -> Result<Durability, String> {
     let all = [Durability::Memory, Durability::Os, Durability::Sync];
-    all.into_iter().find(|durability| durability.name() == text).ok_or_else(|| "expected memory, os or sync".to_owned())
+    all.into_iter()
+        .find(|durability| durability.name() == text)
+        .ok_or_else(|| "expected memory, os or sync".to_owned())
 }
 
 fn main() -> ExitCode {
@@ -127,10 +130,17 @@ fn main() -> ExitCode {
     if let (Some(network), Some(datapaths)) = (args.network, args.datapaths)
         && !network.supports(datapaths)
     {
-        eprintln!("chaos: xdp needs native XDP, which a VXLAN device does not have; choose another --network");
+        eprintln!(
+            "chaos: xdp needs native XDP, which a VXLAN device does not have; choose another \
+             --network"
+        );
         return ExitCode::from(2);
     }
-    let done = if args.in_namespaces { inside(args) } else { outside(&args) };
+    let done = if args.in_namespaces {
+        inside(args)
+    } else {
+        outside(&args)
+    };
     done.unwrap_or_else(|error| {
         eprintln!("chaos: {error}");
         ExitCode::FAILURE
@@ -165,7 +175,10 @@ fn outside(args: &Args) -> io::Result<ExitCode> {
     let is_fresh = args.dir.as_ref().is_none_or(|wanted| !wanted.exists());
     let directory = run::make_directory(args.dir.as_deref())?;
     let mut command = Command::new(&words[0]);
-    command.args(&words[1..]).arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
+    command
+        .args(&words[1..])
+        .arg(std::env::current_exe()?)
+        .args(std::env::args_os().skip(1));
     command.arg("--in-namespaces").args([
         "--dir".into(),
         OsString::from(&directory),
@@ -193,9 +206,14 @@ fn outside(args: &Args) -> io::Result<ExitCode> {
             fs::remove_dir_all(&directory)?;
         }
     } else {
-        eprintln!("chaos: logs, histories and data are in {}", directory.display());
+        eprintln!(
+            "chaos: logs, histories and data are in {}",
+            directory.display()
+        );
     }
-    Ok(status.code().map_or(ExitCode::FAILURE, |code| ExitCode::from(code as u8)))
+    Ok(status
+        .code()
+        .map_or(ExitCode::FAILURE, |code| ExitCode::from(code as u8)))
 }
 
 fn wait_a_moment() {
@@ -205,7 +223,9 @@ fn wait_a_moment() {
 
 fn children(pid: u32) -> Vec<u32> {
     let text = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
-    text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
+    text.split_whitespace()
+        .filter_map(|pid| pid.parse().ok())
+        .collect()
 }
 
 /// Executes the run. This is the first process of a PID namespace.
@@ -216,17 +236,45 @@ fn inside(args: Args) -> io::Result<ExitCode> {
         signal_hook::flag::register_conditional_shutdown(number, 130, Arc::clone(&stop))?;
         signal_hook::flag::register(number, Arc::clone(&stop))?;
     }
-    let Args { seed, nodes, mode, fan_out, network, datapaths, gateway, durability, clients, in_flight, .. } = args;
+    let Args {
+        seed,
+        nodes,
+        mode,
+        fan_out,
+        network,
+        datapaths,
+        gateway,
+        durability,
+        clients,
+        in_flight,
+        ..
+    } = args;
     let setup = Setup::draw(
         seed,
-        Overrides { nodes, mode, fan_out, network, datapaths, gateway, durability, clients, in_flight },
+        Overrides {
+            nodes,
+            mode,
+            fan_out,
+            network,
+            datapaths,
+            gateway,
+            durability,
+            clients,
+            in_flight,
+        },
     );
     let always = !args.only.is_empty();
-    let wanted = if always { args.only } else { Kind::ALL.to_vec() };
+    let wanted = if always {
+        args.only
+    } else {
+        Kind::ALL.to_vec()
+    };
     let is_left = |kind: &Kind| !args.without.contains(kind) && kind.happens_to(&setup);
     let kinds: Vec<Kind> = wanted.into_iter().filter(is_left).collect();
     if kinds.is_empty() {
-        return Err(io::Error::other(format!("none of the selected faults applies to this cluster: {setup}")));
+        return Err(io::Error::other(format!(
+            "none of the selected faults applies to this cluster: {setup}"
+        )));
     }
     let of = |seconds: f64| Duration::try_from_secs_f64(seconds).map_err(io::Error::other);
     let plan = Plan {
@@ -244,5 +292,9 @@ fn inside(args: Args) -> io::Result<ExitCode> {
         true => println!("{}", report.to_json()),
         false => println!("{report}"),
     }
-    Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report.passed() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }

@@ -23,7 +23,8 @@ const LATE: &str = "00000000-0000-0000-0000-000000000003";
 #[test]
 fn a_bad_write_to_the_ledger_is_undone_as_the_runbook_says() {
     let statement = |account: &str| json!({ "Statement": { "account": account, "after": null } });
-    let untouched = |balance: u64| json!({ "Ok": { "Statement": { "balance": balance, "transfers": [] } } });
+    let untouched =
+        |balance: u64| json!({ "Ok": { "Statement": { "balance": balance, "transfers": [] } } });
     let done = json!({ "Ok": "Done" });
     let mut site = Site::start(Build::Ledger, 3);
     site.start_archiver();
@@ -37,13 +38,20 @@ fn a_bad_write_to_the_ledger_is_undone_as_the_runbook_says() {
     site.start_archiver();
     site.nodes.cluster(&["wait"]).good();
 
-    assert_eq!(site.call(json!({ "Capture": { "hold": hold, "to": EVE } })), done);
+    assert_eq!(
+        site.call(json!({ "Capture": { "hold": hold, "to": EVE } })),
+        done
+    );
     assert_eq!(site.call(json!({ "Open": [LATE, 5] })), done);
     let revoked = site.revoke("mallory")[0];
     site.flush();
 
     let since = site.writes(ADA)[0]["time"].as_str().unwrap().to_owned();
-    let mut incident = Incident { since, revoked, ..Incident::default() };
+    let mut incident = Incident {
+        since,
+        revoked,
+        ..Incident::default()
+    };
     let found = parse_writes(&site.follow(&incident.block("Find the write", 0)));
     assert_eq!(found.len(), 1, "{found:?}");
     assert_eq!(found[0]["request"]["Capture"]["to"], EVE);
@@ -51,9 +59,15 @@ fn a_bad_write_to_the_ledger_is_undone_as_the_runbook_says() {
     incident.bad_entry = entry(&found[0]);
 
     let replayed = site.follow(&incident.block("Replay to just before it", 0));
-    assert!(has_number(&replayed, revoked), "the later revocation is not named: {replayed}");
+    assert!(
+        has_number(&replayed, revoked),
+        "the later revocation is not named: {replayed}"
+    );
     let fetched = site.follow(&incident.block("Fetch what was lost", 0));
-    assert_eq!(serde_json::from_str::<Value>(&fetched).unwrap(), untouched(70));
+    assert_eq!(
+        serde_json::from_str::<Value>(&fetched).unwrap(),
+        untouched(70)
+    );
     assert_eq!(site.call(statement(EVE))["Ok"]["Statement"]["balance"], 30);
 
     let lost = site.roll_back(&incident);
@@ -64,12 +78,27 @@ fn a_bad_write_to_the_ledger_is_undone_as_the_runbook_says() {
     assert!(site.revoke("another").contains(&revoked));
 
     // The hold is back, and the archive follows the new cluster.
-    assert_eq!(site.call(json!({ "Capture": { "hold": hold, "to": ADA } })), done);
+    assert_eq!(
+        site.call(json!({ "Capture": { "hold": hold, "to": ADA } })),
+        done
+    );
     site.stop_archiver();
-    assert!(site.replay("end", "ambiguous", &[]).stderr.contains("--cluster"));
+    assert!(
+        site.replay("end", "ambiguous", &[])
+            .stderr
+            .contains("--cluster")
+    );
     site.replay("end", "new", &["--latest"]).good();
-    assert_eq!(site.read("new", statement(ADA))["Ok"]["Statement"]["balance"], 100);
-    site.replay("end", "old", &["--cluster", found[0]["cluster"].as_str().unwrap()]).good();
+    assert_eq!(
+        site.read("new", statement(ADA))["Ok"]["Statement"]["balance"],
+        100
+    );
+    site.replay(
+        "end",
+        "old",
+        &["--cluster", found[0]["cluster"].as_str().unwrap()],
+    )
+    .good();
     assert_eq!(site.read("old", statement(LATE)), untouched(5));
 }
 
@@ -91,7 +120,10 @@ fn the_loss_of_all_nodes_loses_no_archived_write() {
     let archived = site.writes("visits").len();
     assert!((3..=4).contains(&archived), "{archived}");
     let replayed = site.follow(&block("undo.md", "All nodes are lost", 0));
-    assert!(has_number(&replayed, site.ranges()[0]["last"].as_u64().unwrap()), "{replayed}");
+    assert!(
+        has_number(&replayed, site.ranges()[0]["last"].as_u64().unwrap()),
+        "{replayed}"
+    );
     site.follow_on_each_node(&block("undo.md", "All nodes are lost", 1));
     site.follow_on_each_node(&block("undo.md", "3. Start the nodes", 0));
     site.follow(&block("undo.md", "5. Start the archiver", 0));
@@ -123,7 +155,10 @@ fn bad_input_is_named_and_leaves_no_backup() {
         fs::write(&middle, content).unwrap();
         for options in [&[][..], &["--trust"]] {
             let error = failed_replay(&site, "end", options);
-            assert!(error.contains(name(&middle)) && has_number(&error, reachable), "{error}");
+            assert!(
+                error.contains(name(&middle)) && has_number(&error, reachable),
+                "{error}"
+            );
         }
     }
     fs::remove_file(&middle).unwrap();
@@ -143,9 +178,18 @@ fn bad_input_is_named_and_leaves_no_backup() {
     site.stop_archiver();
     let forged = &segments(&site)[signed];
     let error = failed_replay(&site, "end", &[]);
-    assert!(error.contains(name(forged)) && has_number(&error, first_entry(forged) - 1), "{error}");
+    assert!(
+        error.contains(name(forged)) && has_number(&error, first_entry(forged) - 1),
+        "{error}"
+    );
     site.replay("end", "trusted", &["--trust"]).good();
-    let visits = site.run(&["call", "--backup", "trusted", "--trust", &get("visits").to_string()]);
+    let visits = site.run(&[
+        "call",
+        "--backup",
+        "trusted",
+        "--trust",
+        &get("visits").to_string(),
+    ]);
     assert_eq!(visits.json(), json!({ "Value": "4" }));
 }
 
@@ -161,19 +205,29 @@ fn an_existing_backup_is_continued_by_one_archiver_only() {
     site.start_archiver();
     for options in [&["--follow"][..], &[]] {
         let refused = site.run(&[&["cluster", "backup", "archive"], options].concat());
-        assert!(refused.bad(1).contains("another process is using"), "{refused:?}");
+        assert!(
+            refused.bad(1).contains("another process is using"),
+            "{refused:?}"
+        );
     }
     let files = segments(&site).len();
     increment(&site);
-    until("a file is written without a signal", || segments(&site).len() > files);
+    until("a file is written without a signal", || {
+        segments(&site).len() > files
+    });
     site.stop_archiver();
     assert!(!site.archiver_log().contains("base backup written"));
 
     let writes = site.writes("visits");
     assert_eq!(writes.len(), 3, "{writes:?}");
-    site.replay(&entry(&writes[0]).to_string(), "by-entry", &[]).good();
-    assert_eq!(site.read("by-entry", get("visits")), json!({ "Value": "2" }));
-    site.replay(writes[1]["time"].as_str().unwrap(), "by-time", &[]).good();
+    site.replay(&entry(&writes[0]).to_string(), "by-entry", &[])
+        .good();
+    assert_eq!(
+        site.read("by-entry", get("visits")),
+        json!({ "Value": "2" })
+    );
+    site.replay(writes[1]["time"].as_str().unwrap(), "by-time", &[])
+        .good();
     assert_eq!(site.read("by-time", get("visits")), json!({ "Value": "3" }));
 }
 
@@ -186,9 +240,16 @@ fn an_archiver_that_finds_an_unusable_file_takes_a_new_base() {
         increment(&site);
         site.stop_archiver();
     }
-    let is_base = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "snapshot");
-    let bases =
-        |site: &Site| fs::read_dir(site.path("archive")).unwrap().map(|file| file.unwrap().path()).filter(is_base);
+    let is_base = |path: &PathBuf| {
+        path.extension()
+            .is_some_and(|extension| extension == "snapshot")
+    };
+    let bases = |site: &Site| {
+        fs::read_dir(site.path("archive"))
+            .unwrap()
+            .map(|file| file.unwrap().path())
+            .filter(is_base)
+    };
 
     fs::write(&segments(&site)[0], b"").unwrap();
     for out in ["after-segment", "after-signature"] {
@@ -199,7 +260,13 @@ fn an_archiver_that_finds_an_unusable_file_takes_a_new_base() {
 
         site.replay("end", out, &[]).good();
         assert_eq!(site.read(out, get("visits")), json!({ "Value": "2" }));
-        fs::remove_file(bases(&site).max().unwrap().with_extension("snapshot.signature")).unwrap();
+        fs::remove_file(
+            bases(&site)
+                .max()
+                .unwrap()
+                .with_extension("snapshot.signature"),
+        )
+        .unwrap();
     }
 }
 
@@ -216,8 +283,13 @@ fn a_gap_is_reported_and_followed_by_a_new_base() {
     // 144 MB: more than a segment of the WAL, and the 64 MiB that a node keeps before its snapshot.
     increment(&site);
     site.nodes.write_bulk(24);
-    let oldest = site.nodes.directory().join("data/node-1/segment-0000000001");
-    until("the node has deleted its oldest entries", || !oldest.exists());
+    let oldest = site
+        .nodes
+        .directory()
+        .join("data/node-1/segment-0000000001");
+    until("the node has deleted its oldest entries", || {
+        !oldest.exists()
+    });
 
     site.start_archiver();
     site.await_archiver("gap in the archive", 1);
@@ -235,7 +307,14 @@ fn a_gap_is_reported_and_followed_by_a_new_base() {
 
     let error = failed_replay(&site, &(last_before + 1).to_string(), &[]);
     assert!(has_number(&error, last_before), "{error}");
-    site.run(&["cluster", "log", "archive", "--since", &last_before.to_string()]).bad(1);
+    site.run(&[
+        "cluster",
+        "log",
+        "archive",
+        "--since",
+        &last_before.to_string(),
+    ])
+    .bad(1);
 }
 
 #[test]
@@ -260,7 +339,10 @@ fn a_replay_of_kv_under_load_reaches_the_hashes_of_the_cluster() {
 
     assert_eq!(site.ranges().len(), 1);
     let replayed = site.replay("end", "end", &["--json"]).json();
-    assert!(!replayed["verified"].is_null(), "no hash was compared: {replayed}");
+    assert!(
+        !replayed["verified"].is_null(),
+        "no hash was compared: {replayed}"
+    );
     let before = site.run(&["kv", "scan", "--timeout=30"]).good().to_owned();
     assert!(!before.is_empty());
 
@@ -274,10 +356,17 @@ fn a_replay_of_kv_under_load_reaches_the_hashes_of_the_cluster() {
 #[test]
 #[ignore = "second tier"]
 fn a_parallel_service_is_replayed_to_each_of_its_writes() {
-    let mut site = Site::with_config(Build::Jobs("bank"), ClusterConfig { workers: Some(2), ..unicast_config(3) });
+    let mut site = Site::with_config(
+        Build::Jobs("bank"),
+        ClusterConfig {
+            workers: Some(2),
+            ..unicast_config(3)
+        },
+    );
     site.start_archiver();
-    let balances: Vec<Value> =
-        (1..=3).map(|from| site.call(json!({ "Transfer": { "from": from, "to": 0, "amount": from } }))).collect();
+    let balances: Vec<Value> = (1..=3)
+        .map(|from| site.call(json!({ "Transfer": { "from": from, "to": 0, "amount": from } })))
+        .collect();
     site.stop_archiver();
     assert!((1..=3).any(|id| site.nodes.counter(id, "applier.requests_on_workers") > 0));
 
@@ -300,7 +389,9 @@ fn the_archiver_follows_a_membership_change_and_an_upgrade() {
     site.call(json!({ "Add": ["1", "old members"] }));
 
     site.start_node(4);
-    until("node 4 votes", || site.nodes.role(4).as_deref() == Some("voter"));
+    until("node 4 votes", || {
+        site.nodes.role(4).as_deref() == Some("voter")
+    });
     site.nodes.cluster(&["wait", "4"]).good();
     site.nodes.cluster(&["transfer", "4"]).good();
     site.nodes.remove(1);
@@ -315,7 +406,10 @@ fn the_archiver_follows_a_membership_change_and_an_upgrade() {
     // The archiver, which still runs the old build, takes a base of the new version.
     site.await_archiver("base backup written", 2);
     let jobs = site.call(json!({ "Add": { "priority": 1, "id": "3", "text": "new version" } }));
-    assert_eq!(jobs, json!(["1 new version", "5 old members", "5 new members"]));
+    assert_eq!(
+        jobs,
+        json!(["1 new version", "5 old members", "5 new members"])
+    );
     site.stop_archiver();
 
     assert_eq!(site.ranges().len(), 1);
@@ -328,8 +422,12 @@ fn the_archiver_follows_a_membership_change_and_an_upgrade() {
     let writes = parse_writes(log.good());
     assert_eq!(writes.len(), 3, "{writes:?}");
     site.build = Build::Jobs("first");
-    site.replay(&entry(&writes[1]).to_string(), "old", &[]).good();
-    assert_eq!(site.read("old", json!("List")), json!(["old members", "new members"]));
+    site.replay(&entry(&writes[1]).to_string(), "old", &[])
+        .good();
+    assert_eq!(
+        site.read("old", json!("List")),
+        json!(["old members", "new members"])
+    );
 }
 
 #[test]
@@ -340,26 +438,43 @@ fn the_age_of_the_archive_grows_while_the_cluster_is_unreachable() {
     site.start_archiver_with(&site.nodes.path(), &["--metrics", &address.to_string()]);
     let metric = |name: &str| -> f64 {
         let text = try_metrics(address).unwrap();
-        let sample = text.lines().find(|line| line.starts_with(&format!("hovercraft_archive_{name}{{")));
-        sample.expect(&text).rsplit(' ').next().unwrap().parse().unwrap()
+        let sample = text
+            .lines()
+            .find(|line| line.starts_with(&format!("hovercraft_archive_{name}{{")));
+        sample
+            .expect(&text)
+            .rsplit(' ')
+            .next()
+            .unwrap()
+            .parse()
+            .unwrap()
     };
 
-    until("the metrics show the first base", || metric("has_caught_up") > 0.0 && metric("bases_total") > 0.0);
+    until("the metrics show the first base", || {
+        metric("has_caught_up") > 0.0 && metric("bases_total") > 0.0
+    });
     check("archiver", &try_metrics(address).unwrap());
     let before = metric("last_index");
     increment(&site);
-    until("the write is archived", || metric("last_index") > before && metric("age_seconds") < 2.0);
+    until("the write is archived", || {
+        metric("last_index") > before && metric("age_seconds") < 2.0
+    });
 
     site.nodes.kill_all();
     until("the age has grown", || metric("age_seconds") > 3.0);
     site.start_node(1);
-    until("the archive has caught up again", || metric("age_seconds") < 2.0);
+    until("the archive has caught up again", || {
+        metric("age_seconds") < 2.0
+    });
 }
 
 /// Increments the `visits` counter of `kv`, and returns its new value.
 #[track_caller]
 fn increment(site: &Site) -> usize {
-    site.run(&["kv", "incr", "visits", "--timeout=30"]).good().parse().unwrap()
+    site.run(&["kv", "incr", "visits", "--timeout=30"])
+        .good()
+        .parse()
+        .unwrap()
 }
 
 fn get(key: &str) -> Value {
@@ -370,7 +485,10 @@ fn get(key: &str) -> Value {
 #[track_caller]
 fn failed_replay(site: &Site, until: &str, options: &[&str]) -> String {
     let error = site.replay(until, "failed", options).bad(1).to_owned();
-    let left: Vec<_> = fs::read_dir(site.path("failed")).into_iter().flatten().collect();
+    let left: Vec<_> = fs::read_dir(site.path("failed"))
+        .into_iter()
+        .flatten()
+        .collect();
     assert!(left.is_empty(), "{left:?} remain after: {error}");
     error
 }
@@ -378,17 +496,47 @@ fn failed_replay(site: &Site, until: &str, options: &[&str]) -> String {
 /// Returns a configuration with an operator's key in place of the cluster's.
 fn operator_config(site: &Site) -> PathBuf {
     let key = site.path("operator.key");
-    let cluster_key = site.nodes.config.key_file.as_ref().unwrap().to_str().unwrap();
-    run(["key", "client", "operator", "--operate", "--cluster", cluster_key, "--out", key.to_str().unwrap()]).good();
+    let cluster_key = site
+        .nodes
+        .config
+        .key_file
+        .as_ref()
+        .unwrap()
+        .to_str()
+        .unwrap();
+    run([
+        "key",
+        "client",
+        "operator",
+        "--operate",
+        "--cluster",
+        cluster_key,
+        "--out",
+        key.to_str().unwrap(),
+    ])
+    .good();
 
     let path = site.path("operator.toml");
-    fs::write(&path, ClusterConfig { key_file: Some(key), ..site.nodes.config.clone() }.to_toml()).unwrap();
+    fs::write(
+        &path,
+        ClusterConfig {
+            key_file: Some(key),
+            ..site.nodes.config.clone()
+        }
+        .to_toml(),
+    )
+    .unwrap();
     path
 }
 
 /// Returns the files of entries in an archive of one cluster, oldest first.
 fn segments(site: &Site) -> Vec<PathBuf> {
-    let list = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let list = |directory: PathBuf| {
+        fs::read_dir(directory)
+            .into_iter()
+            .flatten()
+            .map(|entry| entry.unwrap().path())
+    };
     let mut files: Vec<PathBuf> = list(site.path("archive")).flat_map(list).collect();
     files.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
     files.sort();
@@ -405,5 +553,6 @@ fn first_entry(segment: &Path) -> u64 {
 
 /// Whether `text` has the number as a word, so that the padded numbers in file names do not count.
 fn has_number(text: &str, number: u64) -> bool {
-    text.split(|letter: char| !letter.is_ascii_alphanumeric()).any(|word| word == number.to_string())
+    text.split(|letter: char| !letter.is_ascii_alphanumeric())
+        .any(|word| word == number.to_string())
 }

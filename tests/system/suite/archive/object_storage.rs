@@ -36,10 +36,17 @@ fn an_archive_is_recovered_from_s3() {
     let oldest = segments(&site).remove(0);
     fs::write(oldest.with_file_name(".part"), "unfinished").unwrap();
     fs::create_dir_all(site.path("archive/.staging")).unwrap();
-    fs::write(site.path("archive/.staging/unfinished.snapshot"), "unfinished").unwrap();
+    fs::write(
+        site.path("archive/.staging/unfinished.snapshot"),
+        "unfinished",
+    )
+    .unwrap();
     s3.run(&site, &recipe("Upload"));
     let uploaded = objects(&site);
-    assert!(!uploaded.contains(".part") && !uploaded.contains(".staging"), "{uploaded}");
+    assert!(
+        !uploaded.contains(".part") && !uploaded.contains(".staging"),
+        "{uploaded}"
+    );
     assert!(uploaded.contains(name(&oldest)), "{uploaded}");
 
     // An empty disk does not empty the bucket, and the copy is enough to recover.
@@ -54,7 +61,8 @@ fn an_archive_is_recovered_from_s3() {
     // Old objects expire once `--keep` has deleted their files, and no others do.
     until("`--keep` has deleted the oldest entries", || {
         increment(&site);
-        site.run(&["cluster", "backup", "archive", "--keep", "1ms"]).good();
+        site.run(&["cluster", "backup", "archive", "--keep", "1ms"])
+            .good();
         !oldest.exists()
     });
     site.start_archiver();
@@ -69,7 +77,10 @@ fn an_archive_is_recovered_from_s3() {
     fs::remove_dir_all(site.path("archive")).unwrap();
     s3.run(&site, &recipe("Download"));
     site.replay("end", "second", &[]).good();
-    assert_eq!(site.read("second", get("visits")), json!({ "Value": visits.to_string() }));
+    assert_eq!(
+        site.read("second", get("visits")),
+        json!({ "Value": visits.to_string() })
+    );
 }
 
 /// A SeaweedFS server with its S3 gateway.
@@ -87,16 +98,40 @@ impl S3 {
         let directory = Scratch::new();
 
         let mut command = Command::new("weed");
-        command.args(["server", "-s3", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3.port.iceberg=0"]);
-        command.args(["-master.telemetry=false", "-master.volumeSizeLimitMB=64", "-volume.max=32"]);
-        for (part, ports) in ["s3", "master", "volume", "filer"].into_iter().zip(ports.chunks(2)) {
-            command.arg(format!("-{part}.port={}", ports[0])).arg(format!("-{part}.port.grpc={}", ports[1]));
+        command.args([
+            "server",
+            "-s3",
+            "-dir=.",
+            "-ip=127.0.0.1",
+            "-ip.bind=127.0.0.1",
+            "-s3.port.iceberg=0",
+        ]);
+        command.args([
+            "-master.telemetry=false",
+            "-master.volumeSizeLimitMB=64",
+            "-volume.max=32",
+        ]);
+        for (part, ports) in ["s3", "master", "volume", "filer"]
+            .into_iter()
+            .zip(ports.chunks(2))
+        {
+            command
+                .arg(format!("-{part}.port={}", ports[0]))
+                .arg(format!("-{part}.port.grpc={}", ports[1]));
         }
-        command.env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", SECRET_KEY);
-        command.current_dir(directory.path("")).stdout(Stdio::null());
+        command
+            .env("AWS_ACCESS_KEY_ID", ACCESS_KEY)
+            .env("AWS_SECRET_ACCESS_KEY", SECRET_KEY);
+        command
+            .current_dir(directory.path(""))
+            .stdout(Stdio::null());
         command.stderr(File::create(directory.path("log")).unwrap());
 
-        let mut s3 = Self { process: Process::spawn(&mut command).unwrap(), ports, directory };
+        let mut s3 = Self {
+            process: Process::spawn(&mut command).unwrap(),
+            ports,
+            directory,
+        };
         until("the S3 server listens", || {
             assert_eq!(s3.process.status(), None, "the S3 server has exited");
             TcpStream::connect((Ipv4Addr::LOCALHOST, ports[0])).is_ok()
@@ -124,11 +159,21 @@ impl Drop for S3 {
     fn drop(&mut self) {
         self.process.kill();
         if std::thread::panicking() {
-            eprintln!("log of the S3 server:\n{}", fs::read_to_string(self.directory.path("log")).unwrap_or_default());
+            eprintln!(
+                "log of the S3 server:\n{}",
+                fs::read_to_string(self.directory.path("log")).unwrap_or_default()
+            );
         }
 
         // SeaweedFS creates Unix sockets at fixed paths, and leaves them behind.
-        for part in ["s3", "s3-grpc", "master-grpc", "volume-grpc", "filer", "filer-grpc"] {
+        for part in [
+            "s3",
+            "s3-grpc",
+            "master-grpc",
+            "volume-grpc",
+            "filer",
+            "filer-grpc",
+        ] {
             for port in self.ports {
                 _ = fs::remove_file(format!("/tmp/seaweedfs-{part}-{port}.sock"));
             }

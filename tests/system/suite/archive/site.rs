@@ -7,7 +7,9 @@ use std::process::{Command, Stdio};
 use hovercraft_config::{ClusterConfig, Durability};
 use serde_json::Value;
 use system_tests::nodes::Nodes;
-use system_tests::{Finished, Process, Scratch, finish, items, program, root, unicast_config, until};
+use system_tests::{
+    Finished, Process, Scratch, finish, items, program, root, unicast_config, until,
+};
 
 /// The binary and service that a site runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,9 +38,22 @@ impl Site {
     }
 
     pub(super) fn with_config(build: Build, config: ClusterConfig) -> Self {
-        let first: Vec<u16> = config.nodes.iter().filter(|entry| !entry.join).map(|entry| entry.id).collect();
-        let nodes = Nodes::new(ClusterConfig { durability: Some(Durability::Os), ..config });
-        let mut site = Self { archiver: None, nodes, build, work: Scratch::new() };
+        let first: Vec<u16> = config
+            .nodes
+            .iter()
+            .filter(|entry| !entry.join)
+            .map(|entry| entry.id)
+            .collect();
+        let nodes = Nodes::new(ClusterConfig {
+            durability: Some(Durability::Os),
+            ..config
+        });
+        let mut site = Self {
+            archiver: None,
+            nodes,
+            build,
+            work: Scratch::new(),
+        };
 
         for id in first {
             site.start_node(id);
@@ -48,7 +63,11 @@ impl Site {
     }
 
     pub(crate) fn start_node(&mut self, id: u16) {
-        let options: &[&str] = if self.build == Build::Redis { &["--app", "redis"] } else { &[] };
+        let options: &[&str] = if self.build == Build::Redis {
+            &["--app", "redis"]
+        } else {
+            &[]
+        };
         let command = self.command(&self.binary());
         self.nodes.start_program(id, command, options);
     }
@@ -85,24 +104,37 @@ impl Site {
     /// Runs the binary with the cluster's configuration.
     pub(super) fn run(&self, arguments: &[&str]) -> Finished {
         let mut command = self.command(&self.binary());
-        command.args(arguments).arg("--config").arg(self.nodes.path());
+        command
+            .args(arguments)
+            .arg("--config")
+            .arg(self.nodes.path());
         finish(command, b"")
     }
 
     /// Sends a request to the cluster, and returns the reply.
     #[track_caller]
     pub(super) fn call(&self, request: Value) -> Value {
-        self.run(&["call", "--timeout=30", &request.to_string()]).json()
+        self.run(&["call", "--timeout=30", &request.to_string()])
+            .json()
     }
 
     /// Sends a read to a backup, and returns the reply.
     #[track_caller]
     pub(super) fn read(&self, backup: &str, request: Value) -> Value {
-        self.run(&["call", "--backup", backup, &request.to_string()]).json()
+        self.run(&["call", "--backup", backup, &request.to_string()])
+            .json()
     }
 
     pub(super) fn replay(&self, until: &str, out: &str, options: &[&str]) -> Finished {
-        self.run(&[&["cluster", "replay", "archive", "--until", until, "--out", out], options].concat())
+        self.run(
+            &[
+                &[
+                    "cluster", "replay", "archive", "--until", until, "--out", out,
+                ],
+                options,
+            ]
+            .concat(),
+        )
     }
 
     /// Returns the ranges that can be recovered.
@@ -115,7 +147,10 @@ impl Site {
     #[track_caller]
     pub(crate) fn writes(&self, text: &str) -> Vec<Value> {
         let since = self.ranges()[0]["first"].as_u64().unwrap() + 1;
-        let mut writes = parse_writes(self.run(&["cluster", "log", "archive", "--since", &since.to_string()]).good());
+        let mut writes = parse_writes(
+            self.run(&["cluster", "log", "archive", "--since", &since.to_string()])
+                .good(),
+        );
         writes.retain(|write| write["request"].to_string().contains(text));
         writes
     }
@@ -130,8 +165,14 @@ impl Site {
     pub(super) fn start_archiver_with(&mut self, config: &Path, options: &[&str]) {
         assert!(self.archiver.is_none(), "the archiver is already running");
         let mut command = self.command(&self.binary());
-        command.args(["cluster", "backup", "archive", "--follow", "--config"]).arg(config).args(options);
-        command.env("RUST_LOG", "info").stdout(Stdio::null()).stderr(File::create(self.path("archiver.log")).unwrap());
+        command
+            .args(["cluster", "backup", "archive", "--follow", "--config"])
+            .arg(config)
+            .args(options);
+        command
+            .env("RUST_LOG", "info")
+            .stdout(Stdio::null())
+            .stderr(File::create(self.path("archiver.log")).unwrap());
 
         self.archiver = Some(Process::spawn(&mut command).unwrap());
         self.await_archiver("the archive is up to date", 1);
@@ -141,7 +182,11 @@ impl Site {
     #[track_caller]
     pub(super) fn await_archiver(&mut self, text: &str, times: usize) {
         until(text, || {
-            assert_eq!(self.archiver.as_mut().unwrap().status(), None, "the archiver has exited");
+            assert_eq!(
+                self.archiver.as_mut().unwrap().status(),
+                None,
+                "the archiver has exited"
+            );
             self.archiver_log().matches(text).count() >= times
         });
     }
@@ -169,7 +214,10 @@ impl Site {
     }
 
     pub(crate) fn kill_archiver(&mut self) {
-        self.archiver.take().expect("the archiver is running").kill();
+        self.archiver
+            .take()
+            .expect("the archiver is running")
+            .kill();
     }
 
     /// Runs a block of the documentation, and returns its output. `systemctl` acts on the processes
@@ -218,20 +266,33 @@ impl Site {
     #[track_caller]
     pub(crate) fn revoke(&self, name: &str) -> Vec<u64> {
         let revoked = self.nodes.cluster(&["revoke", name, "--json"]).json();
-        items(&revoked["revoked"]).iter().map(|number| number.as_u64().unwrap()).collect()
+        items(&revoked["revoked"])
+            .iter()
+            .map(|number| number.as_u64().unwrap())
+            .collect()
     }
 
     pub(super) fn bash(&self, script: &str, variables: &[(&str, &str)]) -> Finished {
         let script = format!("hc() {{ \"$BINARY\" \"$@\" --config \"$CONFIG\"; }}\n{script}");
         let mut command = self.command(Path::new("bash"));
-        command.args(["-euo", "pipefail", "-c", &script]).envs(variables.iter().copied());
-        command.env("BINARY", self.binary()).env("CONFIG", self.nodes.path()).env("TMPDIR", self.path(""));
+        command
+            .args(["-euo", "pipefail", "-c", &script])
+            .envs(variables.iter().copied());
+        command
+            .env("BINARY", self.binary())
+            .env("CONFIG", self.nodes.path())
+            .env("TMPDIR", self.path(""));
         finish(command, b"")
     }
 
     #[track_caller]
     fn systemctl(&mut self, line: &str) {
-        let node = |unit: &str| -> u16 { unit.strip_prefix("hovercraft-node@").expect(line).parse().unwrap() };
+        let node = |unit: &str| -> u16 {
+            unit.strip_prefix("hovercraft-node@")
+                .expect(line)
+                .parse()
+                .unwrap()
+        };
         match line.split(' ').skip(1).collect::<Vec<_>>()[..] {
             ["start", "hovercraft-archiver"] => self.start_archiver(),
             ["stop", "hovercraft-archiver"] => self.stop_archiver(),
@@ -265,7 +326,10 @@ impl Incident {
     #[track_caller]
     pub(crate) fn block(&self, heading: &str, number: usize) -> String {
         block("undo.md", heading, number)
-            .replace("--until 8811", &format!("--until {}", self.bad_entry.saturating_sub(1)))
+            .replace(
+                "--until 8811",
+                &format!("--until {}", self.bad_entry.saturating_sub(1)),
+            )
             .replace("--since 8812", &format!("--since {}", self.bad_entry))
             .replace("--number 301989890", &format!("--number {}", self.revoked))
             .replace("2027-01-04T09:00:00Z", &self.since)

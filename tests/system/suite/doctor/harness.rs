@@ -48,8 +48,12 @@ impl MonitoredCluster {
         for entry in &cluster.nodes.config.nodes {
             let fault = Arc::default();
             let shared = Arc::clone(&fault);
-            let new = move || FaultyService { count: 0, fault: Arc::clone(&shared) };
-            let node = hovercraft::Node::spawn(&cluster.nodes.config, entry.node(), "faulty", new).unwrap();
+            let new = move || FaultyService {
+                count: 0,
+                fault: Arc::clone(&shared),
+            };
+            let node = hovercraft::Node::spawn(&cluster.nodes.config, entry.node(), "faulty", new)
+                .unwrap();
             cluster.threads.push((node, fault));
         }
         cluster.nodes.init(&[]).good();
@@ -61,13 +65,24 @@ impl MonitoredCluster {
         let mut config = local_config(3);
         (config.durability, config.threads, config.spin_us) = (Some(durability), Threads::Two, 0);
         // The real disk may be slow or full, and the machine busy.
-        config.data_dir = Some(PathBuf::from("/dev/shm").join(fresh_directory().file_name().unwrap()));
+        config.data_dir =
+            Some(PathBuf::from("/dev/shm").join(fresh_directory().file_name().unwrap()));
         (config.timing.tick_ms, config.telemetry.slow_operation_ms) = (20, 500);
-        config.nodes.iter_mut().zip(free_tcp_ports()).for_each(|(entry, address)| entry.metrics = Some(address));
+        config
+            .nodes
+            .iter_mut()
+            .zip(free_tcp_ports())
+            .for_each(|(entry, address)| entry.metrics = Some(address));
         let nodes = Nodes::new(config);
-        let mut client: PipelinedClient = PipelinedClient::connect(&nodes.config.client_options()).unwrap();
-        let ((load, changes), mut in_flight) = (mpsc::channel(), 2);
-        let request = Request::Incr { key: "pulse".into(), delta: 1 }.encode();
+        let mut client: PipelinedClient =
+            PipelinedClient::connect(&nodes.config.client_options()).unwrap();
+        let (load, changes) = mpsc::channel();
+        let mut in_flight = 2;
+        let request = Request::Incr {
+            key: "pulse".into(),
+            delta: 1,
+        }
+        .encode();
         thread::spawn(move || {
             loop {
                 match changes.recv_timeout(Duration::from_millis(10)) {
@@ -78,7 +93,12 @@ impl MonitoredCluster {
                 client.poll().expect("the socket works");
             }
         });
-        Self { load, threads: Vec::new(), checks_alerts: has_promtool(), nodes }
+        Self {
+            load,
+            threads: Vec::new(),
+            checks_alerts: has_promtool(),
+            nodes,
+        }
     }
 
     pub(super) fn keep_in_flight(&self, operations: usize) {
@@ -86,17 +106,26 @@ impl MonitoredCluster {
     }
 
     pub(super) fn inject(&self, ids: &[usize], fault: Fault) {
-        ids.iter().for_each(|id| *self.threads[id - 1].1.lock().unwrap() = Some(fault));
+        ids.iter()
+            .for_each(|id| *self.threads[id - 1].1.lock().unwrap() = Some(fault));
     }
 
     /// Blocks the service on all nodes until the result is dropped.
     pub(super) fn hang(&self) -> Vec<MutexGuard<'_, Option<Fault>>> {
-        self.threads.iter().map(|(_, fault)| fault.lock().unwrap()).collect()
+        self.threads
+            .iter()
+            .map(|(_, fault)| fault.lock().unwrap())
+            .collect()
     }
 
     /// Starts n3 again, with a command prefix and a configuration of its own.
-    pub(super) fn restart_n3(&mut self, wrapper: &[OsString], change: impl FnOnce(&mut ClusterConfig)) {
-        let (mut config, path) = (self.nodes.config.clone(), self.nodes.directory().join("n3.toml"));
+    pub(super) fn restart_n3(
+        &mut self,
+        wrapper: &[OsString],
+        change: impl FnOnce(&mut ClusterConfig),
+    ) {
+        let mut config = self.nodes.config.clone();
+        let path = self.nodes.directory().join("n3.toml");
         change(&mut config);
         fs::write(&path, config.to_toml()).unwrap();
         self.nodes.stop(3);
@@ -105,40 +134,67 @@ impl MonitoredCluster {
 
     pub(super) fn wait_until_healthy(&self) {
         self.nodes.cluster(&["wait", "--timeout", "60"]).good();
-        self.diagnose_until("the cluster is healthy", "all nodes keep up", BTreeSet::is_empty);
+        self.diagnose_until(
+            "the cluster is healthy",
+            "all nodes keep up",
+            BTreeSet::is_empty,
+        );
     }
 
     /// `detail` is part of what `doctor` says.
     pub(super) fn expect_finding(&self, cause: &str, detail: &str, consequences: &[&str]) {
         self.diagnose_until(cause, detail, |found| {
-            found.contains(cause) && found.iter().all(|name| name == cause || consequences.contains(&name.as_str()))
+            found.contains(cause)
+                && found
+                    .iter()
+                    .all(|name| name == cause || consequences.contains(&name.as_str()))
         });
     }
 
     /// Runs `doctor` repeatedly, until its findings and the alerts are both right.
-    fn diagnose_until(&self, what: &str, detail: &str, are_right: impl Fn(&BTreeSet<String>) -> bool) {
+    fn diagnose_until(
+        &self,
+        what: &str,
+        detail: &str,
+        are_right: impl Fn(&BTreeSet<String>) -> bool,
+    ) {
         let path = self.nodes.path();
         until(what, || {
             let before = scrape(&self.nodes.config);
-            let doctor = run(["doctor", "--json", "--watch", "0.5", "--config", path.to_str().unwrap()]);
+            let doctor = run([
+                "doctor",
+                "--json",
+                "--watch",
+                "0.5",
+                "--config",
+                path.to_str().unwrap(),
+            ]);
             let after = scrape(&self.nodes.config);
-            let report = &serde_json::from_str::<Value>(&doctor.stdout).expect("`doctor` prints JSON")["cluster"];
+            let report = &serde_json::from_str::<Value>(&doctor.stdout)
+                .expect("`doctor` prints JSON")["cluster"];
             eprintln!("doctor: {report}");
-            let problems = report
+            let problems = report.as_array().unwrap().iter().filter(|finding| {
+                matches!(finding["severity"].as_str(), Some("critical" | "warning"))
+            });
+            let mut causes: BTreeSet<_> = problems
+                .map(|finding| finding["check"].as_str().unwrap().to_owned())
+                .collect();
+            assert!(causes.is_empty() || doctor.code == Some(1), "{doctor:?}");
+            // An overload is no problem for `doctor`, but it has an alert.
+            let overload = report
                 .as_array()
                 .unwrap()
                 .iter()
-                .filter(|finding| matches!(finding["severity"].as_str(), Some("critical" | "warning")));
-            let mut causes: BTreeSet<_> =
-                problems.map(|finding| finding["check"].as_str().unwrap().to_owned()).collect();
-            assert!(causes.is_empty() || doctor.code == Some(1), "{doctor:?}");
-            // An overload is no problem for `doctor`, but it has an alert.
-            let overload = report.as_array().unwrap().iter().find(|finding| finding["check"] == "Overloaded");
-            assert!(overload.is_none_or(|finding| finding["severity"] == "advice"), "{report}");
+                .find(|finding| finding["check"] == "Overloaded");
+            assert!(
+                overload.is_none_or(|finding| finding["severity"] == "advice"),
+                "{report}"
+            );
             causes.extend(overload.map(|_| "Overloaded".to_owned()));
             are_right(&causes)
                 && report.to_string().contains(detail)
-                && (!self.checks_alerts || are_right(&firing(&before, &after, self.nodes.directory())))
+                && (!self.checks_alerts
+                    || are_right(&firing(&before, &after, self.nodes.directory())))
         });
     }
 }
@@ -146,7 +202,11 @@ impl MonitoredCluster {
 impl Drop for MonitoredCluster {
     fn drop(&mut self) {
         self.nodes.kill_all();
-        self.nodes.config.data_dir.iter().for_each(|directory| _ = fs::remove_dir_all(directory));
+        self.nodes
+            .config
+            .data_dir
+            .iter()
+            .for_each(|directory| _ = fs::remove_dir_all(directory));
     }
 }
 
@@ -168,7 +228,10 @@ impl StateMachine for FaultyService {
         Class::Write
     }
 
-    #[expect(clippy::disallowed_methods, reason = "a slow service that leaves the processors to other tests")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a slow service that leaves the processors to other tests"
+    )]
     fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, _: &mut Reply) {
         self.count += 1;
         let fault = *self.fault.lock().unwrap();

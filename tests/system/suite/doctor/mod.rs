@@ -21,10 +21,18 @@ use self::harness::{Fault, MonitoredCluster};
 /// Returns the words of a command prefix, or `None` if its `tool` does not work on this machine.
 fn wrapper(tool: &str, command: &str) -> Option<Vec<OsString>> {
     let words: Vec<OsString> = command.split(' ').map(OsString::from).collect();
-    let trial = Command::new(&words[0]).args(&words[1..]).arg("true").output();
+    let trial = Command::new(&words[0])
+        .args(&words[1..])
+        .arg("true")
+        .output();
     // A library that cannot be preloaded only causes a warning.
     let works = trial.is_ok_and(|output| output.status.success() && output.stderr.is_empty());
-    prerequisites::check(tool, works.then_some(words).ok_or(format!("`{command}` does not work here")))
+    prerequisites::check(
+        tool,
+        works
+            .then_some(words)
+            .ok_or(format!("`{command}` does not work here")),
+    )
 }
 
 #[test]
@@ -42,8 +50,11 @@ fn a_dead_node_and_then_a_lost_majority() {
 #[test]
 #[ignore = "second tier"]
 fn a_slow_disk() {
-    let strace = "strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync -e inject=fdatasync:delay_exit=70000";
-    let Some(strace) = wrapper("strace", strace) else { return };
+    let strace = "strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync -e \
+                  inject=fdatasync:delay_exit=70000";
+    let Some(strace) = wrapper("strace", strace) else {
+        return;
+    };
     let mut cluster = MonitoredCluster::of_processes();
     cluster.restart_n3(&strace, |_| {});
     cluster.expect_finding("DiskSlow", "n3", &["OperationsSlow"]);
@@ -57,10 +68,16 @@ fn a_nearly_full_disk() {
     cluster.nodes.cluster(&["quota", "32MiB"]).good();
     let small = cluster.nodes.directory().join("small");
     disks.mount(&small, 256 << 20);
-    cluster.restart_n3(&disks.enter(), |config| (config.data_dir, config.nodes[2].join) = (Some(small.clone()), true));
+    cluster.restart_n3(&disks.enter(), |config| {
+        (config.data_dir, config.nodes[2].join) = (Some(small.clone()), true)
+    });
     cluster.wait_until_healthy();
     let (available, _) = disk_space(&disks.inside(&small)).unwrap();
-    fs::write(disks.inside(&small).join("ballast"), vec![0; available as usize - (20 << 20)]).unwrap();
+    fs::write(
+        disks.inside(&small).join("ballast"),
+        vec![0; available as usize - (20 << 20)],
+    )
+    .unwrap();
     cluster.expect_finding("DiskNearlyFull", "n3", &["DiskLacksRoom"]);
     cluster.expect_finding("DiskLacksRoom", "n3", &["DiskNearlyFull"]);
 }
@@ -73,7 +90,9 @@ fn a_deaf_node() {
     }
     let mut cluster = MonitoredCluster::of_processes();
     cluster.restart_n3(&[], |config| {
-        config.request_group = format!("239.192.255.253:{}", config.request_group.port()).parse().unwrap();
+        config.request_group = format!("239.192.255.253:{}", config.request_group.port())
+            .parse()
+            .unwrap();
     });
     cluster.expect_finding("NodeDeaf", "n3", &[]);
 }
@@ -89,8 +108,11 @@ fn a_lossy_link() {
 #[test]
 #[ignore = "second tier"]
 fn a_wrong_clock() {
-    let faketime = "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME=+20 DONT_FAKE_MONOTONIC=1";
-    let Some(faketime) = wrapper("faketime", faketime) else { return };
+    let faketime =
+        "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME=+20 DONT_FAKE_MONOTONIC=1";
+    let Some(faketime) = wrapper("faketime", faketime) else {
+        return;
+    };
     let mut cluster = MonitoredCluster::of_processes();
     cluster.restart_n3(&faketime, |_| {});
     cluster.expect_finding("ClockSkew", "n3 is 20.0 s ahead", &[]);
@@ -100,19 +122,34 @@ fn a_wrong_clock() {
 #[test]
 #[ignore = "second tier"]
 fn a_clock_that_jumps() {
-    let faketime = "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME_NO_CACHE=1 DONT_FAKE_MONOTONIC=1";
-    let Some(mut faketime) = wrapper("faketime", faketime) else { return };
+    let faketime = "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME_NO_CACHE=1 \
+                    DONT_FAKE_MONOTONIC=1";
+    let Some(mut faketime) = wrapper("faketime", faketime) else {
+        return;
+    };
     let mut cluster = MonitoredCluster::of_processes();
-    let (file, next) = (cluster.nodes.directory().join("offset"), cluster.nodes.directory().join("next"));
-    let set_clock = |offset| fs::write(&next, offset).and_then(|()| fs::rename(&next, &file)).unwrap();
+    let file = cluster.nodes.directory().join("offset");
+    let next = cluster.nodes.directory().join("next");
+    let set_clock = |offset| {
+        fs::write(&next, offset)
+            .and_then(|()| fs::rename(&next, &file))
+            .unwrap()
+    };
     set_clock("+0");
     faketime.push(format!("FAKETIME_TIMESTAMP_FILE={}", file.display()).into());
     cluster.restart_n3(&faketime, |_| {});
     cluster.wait_until_healthy();
     set_clock("+1d");
-    cluster.expect_finding("ClockJumped", "n3 has jumped ahead by 86400 s", &["ClockSkew"]);
+    cluster.expect_finding(
+        "ClockJumped",
+        "n3 has jumped ahead by 86400 s",
+        &["ClockSkew"],
+    );
     assert!(cluster.nodes.log(3).contains("the node refuses the jump"));
-    cluster.nodes.cluster(&["accept-time", "--timeout", "60"]).good();
+    cluster
+        .nodes
+        .cluster(&["accept-time", "--timeout", "60"])
+        .good();
     cluster.expect_finding("ClockSkew", "n3 is 86400.0 s ahead", &[]);
 }
 
@@ -123,7 +160,11 @@ fn a_wrong_key() {
     let key = cluster.nodes.directory().join("other-key");
     create_cluster(&key).unwrap();
     cluster.restart_n3(&[], |config| config.key_file = Some(key));
-    cluster.expect_finding("WrongKey", "wrong or expired key", &["NodeDown", "NodeBehind"]);
+    cluster.expect_finding(
+        "WrongKey",
+        "wrong or expired key",
+        &["NodeDown", "NodeBehind"],
+    );
 }
 
 #[test]
@@ -165,22 +206,38 @@ fn a_service_that_hangs_on_all_nodes() {
 
 #[test]
 fn alerts_dashboard_and_runbook_agree() {
-    let read = |path: &str| fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
-    let (alerts, dashboard) = (read("deploy/prometheus/alerts.yml"), read("deploy/grafana/hovercraft.json"));
+    let read = |path: &str| {
+        fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+    };
+    let alerts = read("deploy/prometheus/alerts.yml");
+    let dashboard = read("deploy/grafana/hovercraft.json");
     let runbook = read("docs/operations/runbook.md");
     let rules: Vec<&str> = alerts.split("- alert: Hovercraft").skip(1).collect();
     assert_eq!(rules.len(), runbook.matches("\n## ").count());
     for rule in rules {
         let name = rule.lines().next().unwrap();
-        assert!(rule.contains(&format!("/runbook.md#{}'", name.to_lowercase())), "{name} has no link");
-        assert!(runbook.contains(&format!("\n## {name}\n")), "{name} is not in the runbook");
-        assert!(read("deploy/prometheus/alerts.test.yml").contains(&format!("name: {name}\n")), "{name} has no test");
+        assert!(
+            rule.contains(&format!("/runbook.md#{}'", name.to_lowercase())),
+            "{name} has no link"
+        );
+        assert!(
+            runbook.contains(&format!("\n## {name}\n")),
+            "{name} is not in the runbook"
+        );
+        assert!(
+            read("deploy/prometheus/alerts.test.yml").contains(&format!("name: {name}\n")),
+            "{name} has no test"
+        );
     }
     serde_json::from_str::<serde_json::Value>(&dashboard).expect("the dashboard is JSON");
-    let (metrics, both) = (read("docs/reference/metrics.md"), alerts + &dashboard);
+    let metrics = read("docs/reference/metrics.md");
+    let both = alerts + &dashboard;
     let words = both.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     for name in words.filter(|word| word.starts_with("hovercraft_") && *word != "hovercraft_docs") {
         let name = name.trim_end_matches("_bucket").trim_end_matches("_count");
-        assert!(metrics.contains(&format!("`{name}`")), "there is no metric {name}");
+        assert!(
+            metrics.contains(&format!("`{name}`")),
+            "there is no metric {name}"
+        );
     }
 }

@@ -14,7 +14,10 @@ use serde_json::json;
 
 use crate::metrics::try_metrics;
 
-const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/prometheus/alerts.yml");
+const RULES: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../deploy/prometheus/alerts.yml"
+);
 /// Ends of the names of metrics that grow with time.
 const GROWING: [&str; 4] = ["_total", "_bucket", "_count", "_log_last_index"];
 
@@ -23,10 +26,14 @@ pub(super) type Scrape = BTreeMap<String, (f64, f64)>;
 
 pub(super) fn scrape(config: &ClusterConfig) -> Scrape {
     let of_node = |entry: &NodeEntry| {
-        let (time, text) = (wall_time() as f64 / 1e6, try_metrics(entry.metrics.expect("the node has metrics")));
+        let time = wall_time() as f64 / 1e6;
+        let text = try_metrics(entry.metrics.expect("the node has metrics"));
         let text = text.map_or_else(|_| "up{} 0".to_owned(), |text| text + "up{} 1");
         let labels = format!("{{job=\"hovercraft\",instance=\"n{}\",", entry.id);
-        let samples = text.lines().filter(|line| !line.starts_with('#')).map(|line| line.rsplit_once(' ').unwrap());
+        let samples = text
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .map(|line| line.rsplit_once(' ').unwrap());
         samples
             .map(|(series, value)| (series.replace('{', &labels), (time, value.parse().unwrap())))
             .collect::<Scrape>()
@@ -37,7 +44,12 @@ pub(super) fn scrape(config: &ClusterConfig) -> Scrape {
 /// Names of the alerts that fire if the cluster goes on like this.
 pub(super) fn firing(before: &Scrape, after: &Scrape, directory: &Path) -> BTreeSet<String> {
     let rules = fs::read_to_string(RULES).expect("the rules can be read");
-    let used = after.iter().filter(|(series, _)| series.split('{').next().is_some_and(|name| rules.contains(name)));
+    let used = after.iter().filter(|(series, _)| {
+        series
+            .split('{')
+            .next()
+            .is_some_and(|name| rules.contains(name))
+    });
     let series = used.map(|(series, &(time, value))| {
         let name = series.split('{').next().unwrap_or_default();
         let (first, per_second) = match before.get(series) {
@@ -54,10 +66,21 @@ pub(super) fn firing(before: &Scrape, after: &Scrape, directory: &Path) -> BTree
     let question = json!({ "expr": "ALERTS{alertstate=\"firing\"}", "eval_time": "15m" });
     let test = json!({ "interval": "1m", "input_series": series.collect::<Vec<_>>(), "promql_expr_test": [question] });
     let file = directory.join("alerts.test.yml");
-    fs::write(&file, json!({ "rule_files": [RULES], "tests": [test] }).to_string()).unwrap();
-    let output = Command::new("promtool").args(["test", "rules"]).arg(file).output().expect("promtool starts");
+    fs::write(
+        &file,
+        json!({ "rule_files": [RULES], "tests": [test] }).to_string(),
+    )
+    .unwrap();
+    let output = Command::new("promtool")
+        .args(["test", "rules"])
+        .arg(file)
+        .output()
+        .expect("promtool starts");
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    let names = text.split("alertname=\"Hovercraft").skip(1).filter_map(|rest| rest.split('"').next());
+    let names = text
+        .split("alertname=\"Hovercraft")
+        .skip(1)
+        .filter_map(|rest| rest.split('"').next());
     let names: BTreeSet<String> = names.map(str::to_owned).collect();
     assert_eq!(output.status.success(), names.is_empty(), "{text}");
     eprintln!("alerts: {names:?}");

@@ -10,7 +10,11 @@ use system_tests::{Scratch, Up, run};
 
 use super::server::{Server, parse};
 
-const TOKENS: [&str; 3] = ["token-of-alice-0123", "token-of-bob-012345", "token-of-a-reader-0"];
+const TOKENS: [&str; 3] = [
+    "token-of-alice-0123",
+    "token-of-bob-012345",
+    "token-of-a-reader-0",
+];
 
 /// Replaces a secret file in one step.
 pub(super) fn replace(path: &str, text: &str, mode: u32) {
@@ -24,8 +28,19 @@ pub(super) fn replace(path: &str, text: &str, mode: u32) {
 fn a_get_request_never_writes() {
     let up = Up::start(&["--app", "counter"]);
     let server = Server::start(&up, "counter");
-    assert_eq!(server.send("GET /events?request=%7B%22Add%22:1%7D HTTP/1.1", "").0, 405);
-    assert_eq!(server.begin("POST /events HTTP/1.1", r#"{"Add": 5}"#).1.next(), ("reply".into(), None, json!(5)));
+    assert_eq!(
+        server
+            .send("GET /events?request=%7B%22Add%22:1%7D HTTP/1.1", "")
+            .0,
+        405
+    );
+    assert_eq!(
+        server
+            .begin("POST /events HTTP/1.1", r#"{"Add": 5}"#)
+            .1
+            .next(),
+        ("reply".into(), None, json!(5))
+    );
 }
 
 #[test]
@@ -36,27 +51,72 @@ fn outside_loopback_the_server_needs_tokens() {
 
 #[test]
 fn a_token_gives_only_what_its_key_has() {
-    let (up, scratch) = (Up::start(&["--app", "counter"]), Scratch::new());
+    let up = Up::start(&["--app", "counter"]);
+    let scratch = Scratch::new();
     let source = up.config().key_source();
-    let cluster = source.path().and_then(|path| path.to_str()).expect("the cluster has a key file");
+    let cluster = source
+        .path()
+        .and_then(|path| path.to_str())
+        .expect("the cluster has a key file");
     for (name, more) in [("alice", &[][..]), ("bob", &[]), ("reader", &["--read"])] {
-        run([&["key", "client", name, "--cluster", cluster, "--out", &scratch.path(name)], more].concat()).good();
+        run([
+            &[
+                "key",
+                "client",
+                name,
+                "--cluster",
+                cluster,
+                "--out",
+                &scratch.path(name),
+            ],
+            more,
+        ]
+        .concat())
+        .good();
     }
-    let (path, [alice, bob, reader]) = (scratch.path("tokens"), TOKENS);
+    let path = scratch.path("tokens");
+    let [alice, bob, reader] = TOKENS;
     let all = format!("{alice} alice\n{bob} bob\n{reader} reader\n");
     replace(&path, &all, 0o600);
     let server = Server::with(&up, "counter", 4096, &["--tokens", &path]);
-    let head = |token: &str, line: &str| format!("{line} HTTP/1.1\r\nauthorization: Bearer {token}");
-    let add = |token| server.send(&(head(token, "POST /call") + "\r\nidempotency-key: one"), r#"{"Add": 1}"#);
+    let head =
+        |token: &str, line: &str| format!("{line} HTTP/1.1\r\nauthorization: Bearer {token}");
+    let add = |token| {
+        server.send(
+            &(head(token, "POST /call") + "\r\nidempotency-key: one"),
+            r#"{"Add": 1}"#,
+        )
+    };
 
-    assert_eq!((server.call(&json!("Get")).0, add("token-of-a-stranger").0), (401, 401));
+    assert_eq!(
+        (server.call(&json!("Get")).0, add("token-of-a-stranger").0),
+        (401, 401)
+    );
     assert_eq!(server.send("GET /openapi.json HTTP/1.1", "").0, 401);
-    assert_eq!([alice, bob, alice, bob].map(|token| add(token).1), ["1", "2", "1", "2"]);
+    assert_eq!(
+        [alice, bob, alice, bob].map(|token| add(token).1),
+        ["1", "2", "1", "2"]
+    );
     let (status, problem) = add(reader);
-    assert_eq!((status, &parse(&problem)["executed"]), (403, &json!("no")), "{problem}");
-    let session = parse(&server.send(&head(alice, "POST /sessions"), r#"{"expiry": 120}"#).1)["session"].clone();
-    let line = format!("POST /sessions/{}/call", session.as_str().expect("the session is open"));
-    assert_eq!([bob, alice].map(|token| server.send(&head(token, &line), "Get").0), [404, 200]);
+    assert_eq!(
+        (status, &parse(&problem)["executed"]),
+        (403, &json!("no")),
+        "{problem}"
+    );
+    let session = parse(
+        &server
+            .send(&head(alice, "POST /sessions"), r#"{"expiry": 120}"#)
+            .1,
+    )["session"]
+        .clone();
+    let line = format!(
+        "POST /sessions/{}/call",
+        session.as_str().expect("the session is open")
+    );
+    assert_eq!(
+        [bob, alice].map(|token| server.send(&head(token, &line), "Get").0),
+        [404, 200]
+    );
 
     let mut stream = server.begin(&head(reader, "GET /events?request=Get"), "").1;
     assert_eq!(stream.next().2, 2);
@@ -80,20 +140,41 @@ raw = socket.create_connection(("127.0.0.1", int(sys.argv[1].split(":")[1])), ti
 tls = ssl.create_default_context(cafile=sys.argv[2]).wrap_socket(raw, server_hostname="api.example")
 tls.sendall(b"POST /call HTTP/1.1\r\nhost: api.example\r\ncontent-length: 3\r\n\r\nGet")
 print(tls.recv(4096))"#;
-    let (up, scratch) = (Up::start(&["--app", "counter"]), Scratch::new());
+    let up = Up::start(&["--app", "counter"]);
+    let scratch = Scratch::new();
     let [chain, key, old] = ["chain", "key", "old"].map(|name| scratch.path(name));
     let issue = || {
-        let options = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -addext";
+        let options =
+            "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -addext";
         let mut command = Command::new("openssl");
-        command.args(options.split(' ')).args(["subjectAltName=DNS:api.example", "-out", &chain, "-keyout", &key]);
+        command.args(options.split(' ')).args([
+            "subjectAltName=DNS:api.example",
+            "-out",
+            &chain,
+            "-keyout",
+            &key,
+        ]);
         command.output().is_ok_and(|output| output.status.success())
     };
     require!("python3", runs("python3 -m ssl"));
-    require!("openssl", holds(issue(), "`openssl req` cannot issue a certificate"));
-    let server = Server::with(&up, "counter", 4096, &["--tls-cert", &chain, "--tls-key", &key]);
+    require!(
+        "openssl",
+        holds(issue(), "`openssl req` cannot issue a certificate")
+    );
+    let server = Server::with(
+        &up,
+        "counter",
+        4096,
+        &["--tls-cert", &chain, "--tls-key", &key],
+    );
     let is_served = |trusted: &str| {
-        let output = Command::new("python3").args(["-c", CLIENT, &server.address, trusted]).output();
-        output.expect("Python has started before").stdout.starts_with(b"b'HTTP/1.1 200")
+        let output = Command::new("python3")
+            .args(["-c", CLIENT, &server.address, trusted])
+            .output();
+        output
+            .expect("Python has started before")
+            .stdout
+            .starts_with(b"b'HTTP/1.1 200")
     };
     let _silent = server.connect();
     assert!(is_served(&chain));

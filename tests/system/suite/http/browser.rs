@@ -50,14 +50,20 @@ fn serve(mut stream: TcpStream, page: &str, rebound: &str, report: &Sender<Strin
         _ = std::io::copy(&mut server, &mut stream);
         return stream.shutdown(Shutdown::Both).ok();
     }
-    let head: Vec<String> = from.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+    let head: Vec<String> = from
+        .by_ref()
+        .lines()
+        .map_while(Result::ok)
+        .take_while(|line| !line.is_empty())
+        .collect();
     if let Some(text) = head.first()?.split(' ').nth(1)?.strip_prefix("/report/") {
         return report.send(text.to_owned()).ok();
     }
     let length = page.len();
     write!(
         stream,
-        "HTTP/1.1 200 OK\r\ncontent-type: text/html\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{page}"
+        "HTTP/1.1 200 OK\r\ncontent-type: text/html\r\nconnection: close\r\ncontent-length: \
+         {length}\r\n\r\n{page}"
     )
     .ok()
 }
@@ -66,29 +72,57 @@ fn serve(mut stream: TcpStream, page: &str, rebound: &str, report: &Sender<Strin
 #[ignore = "second tier"]
 fn a_foreign_page_can_neither_write_nor_read() {
     let browser = prerequisites::require!("chromium", prerequisites::chromium());
-    let (up, scratch) = (Up::start(&["--app", "counter"]), Scratch::new());
+    let up = Up::start(&["--app", "counter"]);
+    let scratch = Scratch::new();
     let listener = TcpListener::bind("127.0.0.1:0").expect("there is a free port");
-    let origin = format!("http://page.example:{}", listener.local_addr().expect("it is bound").port());
+    let origin = format!(
+        "http://page.example:{}",
+        listener.local_addr().expect("it is bound").port()
+    );
     let strict = Server::start(&up, "counter");
     let open = Server::with(&up, "counter", 4096, &["--allow-origin", &origin]);
-    let page = PAGE.replace("STRICT", &strict.address).replace("OPEN", &open.address);
-    let (rebound, (report, reported)) = (strict.address.clone(), mpsc::channel());
+    let page = PAGE
+        .replace("STRICT", &strict.address)
+        .replace("OPEN", &open.address);
+    let rebound = strict.address.clone();
+    let (report, reported) = mpsc::channel();
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let (page, rebound, report) = (page.clone(), rebound.clone(), report.clone());
+            let page = page.clone();
+            let rebound = rebound.clone();
+            let report = report.clone();
             thread::spawn(move || serve(stream, &page, &rebound, &report));
         }
     });
 
     let mut command = Command::new(browser);
-    command.args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run"]);
-    command.args(["--disable-background-networking", "--no-proxy-server", "--remote-debugging-port=0"]);
-    command.arg("--host-resolver-rules=MAP page.example 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1");
-    command.arg(format!("--user-data-dir={}", scratch.path("profile"))).arg(&origin);
-    let browser = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null())).expect("the browser starts");
+    command.args([
+        "--headless",
+        "--no-sandbox",
+        "--disable-gpu",
+        "--disable-dev-shm-usage",
+        "--no-first-run",
+    ]);
+    command.args([
+        "--disable-background-networking",
+        "--no-proxy-server",
+        "--remote-debugging-port=0",
+    ]);
+    command.arg(
+        "--host-resolver-rules=MAP page.example 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+    );
+    command
+        .arg(format!("--user-data-dir={}", scratch.path("profile")))
+        .arg(&origin);
+    let browser = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()))
+        .expect("the browser starts");
     let read = reported.recv_timeout(HANG);
     // SAFETY: the call takes two numbers. The negative one names the browser's own process group.
     unsafe { libc::kill(-(browser.pid() as libc::pid_t), libc::SIGKILL) };
     assert_eq!(read.as_deref(), Ok("error,blocked,403,32"));
-    assert_eq!(strict.reply("", &json!("Get")), 32, "only the permitted page has written");
+    assert_eq!(
+        strict.reply("", &json!("Get")),
+        32,
+        "only the permitted page has written"
+    );
 }

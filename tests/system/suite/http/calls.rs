@@ -23,32 +23,67 @@ fn requests_are_json_and_errors_say_what_to_do() {
             (Some(status.into()), &json!("no")),
             "{problem}"
         );
-        (status, problem["detail"].as_str().expect("it has a detail").to_owned())
+        (
+            status,
+            problem["detail"]
+                .as_str()
+                .expect("it has a detail")
+                .to_owned(),
+        )
     };
     let (status, why) = problem(server.call(&json!({ "Remove": 5 })));
-    assert!(status == 400 && why.contains("unknown variant `Remove`"), "{why}");
+    assert!(
+        status == 400 && why.contains("unknown variant `Remove`"),
+        "{why}"
+    );
     assert_eq!(problem(server.send("GET /call HTTP/1.1", "")).0, 405);
     assert_eq!(problem(server.send("GET / HTTP/1.1", "")).0, 404);
-    assert_eq!(problem(server.call_with_key(&json!({ "Add": 5 }), &"x".repeat(256))).0, 400);
+    assert_eq!(
+        problem(server.call_with_key(&json!({ "Add": 5 }), &"x".repeat(256))).0,
+        400
+    );
 
     let (status, description) = server.send("GET /openapi.json HTTP/1.1", "");
     let description: Value = serde_json::from_str(&description).expect("the description is JSON");
     let schemas = &description["components"]["schemas"];
-    let variants = ["RequestGet", "RequestAdd"].map(|name| json!({ "$ref": format!("#/components/schemas/{name}") }));
-    assert_eq!((status, &schemas["Request"]["oneOf"]), (200, &json!(variants)));
+    let variants = ["RequestGet", "RequestAdd"]
+        .map(|name| json!({ "$ref": format!("#/components/schemas/{name}") }));
+    assert_eq!(
+        (status, &schemas["Request"]["oneOf"]),
+        (200, &json!(variants))
+    );
     assert_eq!(schemas["RequestGet"]["enum"], json!(["Get"]));
     assert_eq!(
         schemas["RequestAdd"]["properties"]["Add"],
         json!({ "type": "integer", "format": "uint64", "minimum": 0 })
     );
-    let paths = description["paths"].as_object().expect("there are paths").values();
-    let operations: Vec<_> =
-        paths.flat_map(|path| ["get", "post", "delete"].map(|of| path.get(of))).flatten().collect();
-    let ids: BTreeSet<_> = operations.iter().filter_map(|operation| operation["operationId"].as_str()).collect();
-    assert_eq!(ids.len(), operations.len(), "each operation has an id of its own");
+    let paths = description["paths"]
+        .as_object()
+        .expect("there are paths")
+        .values();
+    let operations: Vec<_> = paths
+        .flat_map(|path| ["get", "post", "delete"].map(|of| path.get(of)))
+        .flatten()
+        .collect();
+    let ids: BTreeSet<_> = operations
+        .iter()
+        .filter_map(|operation| operation["operationId"].as_str())
+        .collect();
+    assert_eq!(
+        ids.len(),
+        operations.len(),
+        "each operation has an id of its own"
+    );
 
-    assert_eq!(server.call(&json!({ "Add": u64::MAX - 6 })).1, (u64::MAX - 1).to_string(), "no digit is lost");
-    assert_eq!(problem(server.send("POST /call HTTP/1.1", r#"{"Add": 1e3}"#)).0, 400);
+    assert_eq!(
+        server.call(&json!({ "Add": u64::MAX - 6 })).1,
+        (u64::MAX - 1).to_string(),
+        "no digit is lost"
+    );
+    assert_eq!(
+        problem(server.send("POST /call HTTP/1.1", r#"{"Add": 1e3}"#)).0,
+        400
+    );
 }
 
 #[test]
@@ -60,26 +95,60 @@ fn the_store_speaks_json_beside_its_own_encoding() {
     let ttl = json!({ "secs": 3600, "nanos": 0 });
     for (request, reply) in [
         (json!({ "Get": { "key": "a" } }), json!({ "Value": null })),
-        (json!({ "Set": { "key": "a", "value": "grün" } }), json!("Stored")),
-        (json!({ "SetFor": { "key": [98], "value": [255, 0], "ttl": ttl } }), json!("Stored")),
-        (json!({ "Incr": { "key": "c", "delta": i64::MIN } }), json!({ "Number": i64::MIN })),
+        (
+            json!({ "Set": { "key": "a", "value": "grün" } }),
+            json!("Stored"),
+        ),
+        (
+            json!({ "SetFor": { "key": [98], "value": [255, 0], "ttl": ttl } }),
+            json!("Stored"),
+        ),
+        (
+            json!({ "Incr": { "key": "c", "delta": i64::MIN } }),
+            json!({ "Number": i64::MIN }),
+        ),
         (json!({ "Scan": { "start": "", "limit": 2 } }), page),
-        (json!({ "Cas": { "key": "a", "new": "x" } }), json!({ "Mismatch": "grün" })),
-        (json!({ "Cas": { "key": "b", "expect": [255, 0], "new": "x" } }), json!("Swapped")),
+        (
+            json!({ "Cas": { "key": "a", "new": "x" } }),
+            json!({ "Mismatch": "grün" }),
+        ),
+        (
+            json!({ "Cas": { "key": "b", "expect": [255, 0], "new": "x" } }),
+            json!("Swapped"),
+        ),
         (json!({ "Del": { "key": "a" } }), json!({ "Deleted": true })),
-        (json!({ "Scan": { "start": "", "limit": 0 } }), json!({ "Error": "the limit of a scan must be at least 1" })),
+        (
+            json!({ "Scan": { "start": "", "limit": 0 } }),
+            json!({ "Error": "the limit of a scan must be at least 1" }),
+        ),
     ] {
         assert_eq!(server.reply("", &request), reply, "{request}");
     }
-    assert_eq!(server.reply("", &json!({ "Quota": {} }))["Usage"]["quota"], 8_u64 << 30);
-    let changes = [json!("Watching"), json!({ "Set": { "key": "a", "value": "grün" } }), json!({ "Deleted": "a" })];
+    assert_eq!(
+        server.reply("", &json!({ "Quota": {} }))["Usage"]["quota"],
+        8_u64 << 30
+    );
+    let changes = [
+        json!("Watching"),
+        json!({ "Set": { "key": "a", "value": "grün" } }),
+        json!({ "Deleted": "a" }),
+    ];
     assert_eq!([(); 3].map(|()| watch.next().2), changes);
 
     assert_eq!(up.get("b"), "x");
-    assert_eq!(server.send("POST /call HTTP/1.1", "\x01\0\0\0\x01b"), (200, "\x01\x01\0\0\0\x01x".to_owned()));
+    assert_eq!(
+        server.send("POST /call HTTP/1.1", "\x01\0\0\0\x01b"),
+        (200, "\x01\x01\0\0\0\x01x".to_owned())
+    );
     for (request, why) in [
-        (json!({ "Cas": { "key": "a", "expected": "x", "new": "y" } }), "unknown field `expected`"),
-        (json!({ "Get": { "key": "k".repeat(1025) } }), "the limit is 1024"),
+        (
+            json!({ "Cas": { "key": "a", "expected": "x", "new": "y" } }),
+            "unknown field `expected`",
+        ),
+        (
+            json!({ "Get": { "key": "k".repeat(1025) } }),
+            "the limit is 1024",
+        ),
         (json!("Flush"), "unknown variant `Flush`"),
     ] {
         let (status, problem) = server.call(&request);
@@ -90,13 +159,18 @@ fn the_store_speaks_json_beside_its_own_encoding() {
 #[test]
 fn a_repeated_key_is_executed_once_whichever_server_and_leader_gets_it() {
     let up = Up::start(&["--app", "counter"]);
-    let (first, second) = (Server::start(&up, "counter"), Server::start(&up, "counter"));
+    let first = Server::start(&up, "counter");
+    let second = Server::start(&up, "counter");
     let add = json!({ "Add": 5 });
     // The client repeats its request at another server before it has the reply of the first one.
     thread::scope(|scope| {
-        let calls = [&first, &second, &first, &second].map(|server| scope.spawn(|| server.call_with_key(&add, "one")));
+        let calls = [&first, &second, &first, &second]
+            .map(|server| scope.spawn(|| server.call_with_key(&add, "one")));
         for call in calls {
-            assert_eq!(call.join().expect("no assertion has failed"), (200, "5".to_owned()));
+            assert_eq!(
+                call.join().expect("no assertion has failed"),
+                (200, "5".to_owned())
+            );
         }
     });
     drop(first);
@@ -107,7 +181,11 @@ fn a_repeated_key_is_executed_once_whichever_server_and_leader_gets_it() {
     assert_eq!(restarted.call_with_key(&add, "one"), (200, "5".to_owned()));
     assert_eq!(restarted.call_with_key(&add, "two"), (200, "10".to_owned()));
     assert_eq!(restarted.call(&json!("Get")), (200, "10".to_owned()));
-    assert_eq!(restarted.call_with_key(&json!({ "Add": 6 }), "two").0, 422, "the key belongs to another request");
+    assert_eq!(
+        restarted.call_with_key(&json!({ "Add": 6 }), "two").0,
+        422,
+        "the key belongs to another request"
+    );
 }
 
 #[test]
@@ -115,19 +193,33 @@ fn a_cluster_of_another_service_refuses_the_calls() {
     let up = Up::start(&[]);
     let (status, body) = Server::start(&up, "counter").call(&json!({ "Add": 5 }));
     let problem: Value = serde_json::from_str(&body).expect("a problem is JSON");
-    assert_eq!((status, &problem["executed"]), (409, &json!("no")), "{problem}");
-    assert!(problem["detail"].as_str().is_some_and(|detail| detail.contains("`kv`")), "{problem}");
+    assert_eq!(
+        (status, &problem["executed"]),
+        (409, &json!("no")),
+        "{problem}"
+    );
+    assert!(
+        problem["detail"]
+            .as_str()
+            .is_some_and(|detail| detail.contains("`kv`")),
+        "{problem}"
+    );
 }
 
 #[test]
 fn the_python_client_in_the_documentation_works() {
     const PAGE: &str = include_str!("../../../../docs/guide/http.md");
-    let (_, rest) = PAGE.split_once("```python\n").expect("the page has a Python client");
+    let (_, rest) = PAGE
+        .split_once("```python\n")
+        .expect("the page has a Python client");
     let (client, _) = rest.split_once("```").expect("the code ends");
     let up = Up::start(&["--app", "counter"]);
     let server = Server::start(&up, "counter");
     let client = client.replace("localhost:8080", &server.address);
-    let output = prerequisites::require!("python3", Command::new("python3").args(["-c", &client]).output());
+    let output = prerequisites::require!(
+        "python3",
+        Command::new("python3").args(["-c", &client]).output()
+    );
     assert_eq!(String::from_utf8_lossy(&output.stdout), "5\n", "{output:?}");
 }
 
@@ -140,8 +232,14 @@ fn a_write_over_the_quota_gets_507() {
     up.cluster(&["quota", "1B"]).good();
 
     let (status, body) = server.call(&set);
-    assert!(status == 507 && body.contains("quota of 1 bytes"), "{status}: {body}");
+    assert!(
+        status == 507 && body.contains("quota of 1 bytes"),
+        "{status}: {body}"
+    );
 
-    assert_eq!(up.cluster(&["quota", "default", "--json"]).json()["quota"], 8_u64 << 30);
+    assert_eq!(
+        up.cluster(&["quota", "default", "--json"]).json()["quota"],
+        8_u64 << 30
+    );
     assert_eq!(server.reply("", &set), "Stored");
 }

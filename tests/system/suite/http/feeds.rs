@@ -34,7 +34,9 @@ fn shop() -> Command {
 /// Returns the first Python block after a heading of the page.
 fn python_block(heading: &str) -> &'static str {
     let (_, section) = PAGE.split_once(heading).expect("the page has the heading");
-    let (_, rest) = section.split_once("```python\n").expect("the section has Python code");
+    let (_, rest) = section
+        .split_once("```python\n")
+        .expect("the section has Python code");
     rest.split_once("```").expect("the code ends").0
 }
 
@@ -42,16 +44,38 @@ fn python_block(heading: &str) -> &'static str {
 fn the_python_consumer_in_the_documentation_works() {
     let up = Up::start_program(shop(), &["--nodes", "1"]);
     let mut http = shop();
-    http.args(["http", "--listen", "127.0.0.1:0", "--timeout", "60", "--config"]).arg(up.config_path());
+    http.args([
+        "http",
+        "--listen",
+        "127.0.0.1:0",
+        "--timeout",
+        "60",
+        "--config",
+    ])
+    .arg(up.config_path());
     let server = Server::run(http);
-    assert_eq!(server.reply("", &json!({ "Order": { "item": "bolt" } })), "Done");
+    assert_eq!(
+        server.reply("", &json!({ "Order": { "item": "bolt" } })),
+        "Done"
+    );
 
     let openapi = parse(&server.send("GET /openapi.json HTTP/1.1", "").1);
     let cursor = &openapi["components"]["schemas"]["Cursor"];
     assert_eq!(cursor["properties"]["hash"]["type"], "integer", "{openapi}");
 
-    let (client, _) = python_block("## Retries\n").split_once("\nprint(").expect("the client ends with a call");
-    let code = [client, python_block("## Feeds\n"), SCRIPT].join("\n").replace("localhost:8080", &server.address);
-    let output = prerequisites::require!("python3", Command::new("python3").args(["-c", &code]).output());
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "1 bolt\n2 nut\nTrimmed\nDiverged\n", "{output:?}");
+    let (client, _) = python_block("## Retries\n")
+        .split_once("\nprint(")
+        .expect("the client ends with a call");
+    let code = [client, python_block("## Feeds\n"), SCRIPT]
+        .join("\n")
+        .replace("localhost:8080", &server.address);
+    let output = prerequisites::require!(
+        "python3",
+        Command::new("python3").args(["-c", &code]).output()
+    );
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        "1 bolt\n2 nut\nTrimmed\nDiverged\n",
+        "{output:?}"
+    );
 }

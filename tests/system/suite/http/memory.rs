@@ -22,12 +22,16 @@ fn a_body_in_tiny_chunks_costs_only_its_bytes() {
     let before = peak_bytes(&server);
     let mut callers = [(); 100].map(|()| begin(&server, "transfer-encoding: chunked"));
     for _ in 0..100 {
-        callers.iter_mut().for_each(|caller| caller.write_all(b"1\r\n \r\n").expect("the server reads"));
+        callers
+            .iter_mut()
+            .for_each(|caller| caller.write_all(b"1\r\n \r\n").expect("the server reads"));
         // Meanwhile the server reads these chunks, so the next ones get another buffer.
         server.limits();
     }
     for caller in &mut callers {
-        caller.write_all(b"3\r\nGet\r\n0\r\n\r\n").expect("the server reads");
+        caller
+            .write_all(b"3\r\nGet\r\n0\r\n\r\n")
+            .expect("the server reads");
         assert_eq!(status(caller), "HTTP/1.1 200");
     }
     let growth = peak_bytes(&server) - before;
@@ -40,10 +44,20 @@ fn long_requests_are_refused_before_they_are_decoded() {
     let get = r#"{"Get": {"key": "a"}}"#;
     let padded = |len: usize| call(&server, MODEST, &(" ".repeat(len - get.len()) + get)).0;
     assert_eq!([BODY_MAX, BODY_MAX + 1].map(padded), [200, 413]);
-    let (status, problem) =
-        call(&server, MODEST, &json!({ "Set": { "key": "", "value": vec![0; 1 << 16] } }).to_string());
-    assert!(status == 413 && problem.contains("limits.request_max"), "{problem}");
-    let (status, problem) = call(&server, MODEST, &json!({ "a".repeat(BODY_MAX / 2): 1 }).to_string());
+    let (status, problem) = call(
+        &server,
+        MODEST,
+        &json!({ "Set": { "key": "", "value": vec![0; 1 << 16] } }).to_string(),
+    );
+    assert!(
+        status == 413 && problem.contains("limits.request_max"),
+        "{problem}"
+    );
+    let (status, problem) = call(
+        &server,
+        MODEST,
+        &json!({ "a".repeat(BODY_MAX / 2): 1 }).to_string(),
+    );
     assert!(status == 400 && problem.len() < 4096, "{problem}");
 }
 
@@ -61,10 +75,19 @@ fn slow_bodies_of_one_key_leave_memory_for_another() {
     });
     assert!(limit(&server, "body_bytes", "used") <= limit(&server, "body_bytes", "max") / 2);
     let get = r#"{"Get": {"key": "a"}}"#;
-    assert_eq!(call(&server, MODEST, &(" ".repeat(BODY_MAX - get.len()) + get)).0, 200);
-    assert_eq!(call(&server, GREEDY, get).0, 200, "a short body needs no budget");
+    assert_eq!(
+        call(&server, MODEST, &(" ".repeat(BODY_MAX - get.len()) + get)).0,
+        200
+    );
+    assert_eq!(
+        call(&server, GREEDY, get).0,
+        200,
+        "a short body needs no budget"
+    );
     drop(slow);
-    until("the memory is free", || limit(&server, "body_bytes", "used") == 0);
+    until("the memory is free", || {
+        limit(&server, "body_bytes", "used") == 0
+    });
 }
 
 #[test]
@@ -75,7 +98,10 @@ fn replies_count_until_their_readers_have_taken_them() {
     let get = r#"{"Get": {"key": "a"}}"#;
     let mut slow = Vec::new();
     let refusal = (0..1000).find_map(|_| {
-        let mut caller = begin(&server, &format!("{GREEDY}\r\ncontent-length: {}", get.len()));
+        let mut caller = begin(
+            &server,
+            &format!("{GREEDY}\r\ncontent-length: {}", get.len()),
+        );
         caller.write_all(get.as_bytes()).expect("the server reads");
         let status = status(&mut caller);
         slow.push(caller);
@@ -84,7 +110,9 @@ fn replies_count_until_their_readers_have_taken_them() {
     assert_eq!(refusal.as_deref(), Some("HTTP/1.1 503"));
     assert_eq!(call(&server, MODEST, get).0, 200);
     drop(slow);
-    until("the memory is free", || limit(&server, "body_bytes", "used") == 0);
+    until("the memory is free", || {
+        limit(&server, "body_bytes", "used") == 0
+    });
 }
 
 #[test]
@@ -92,15 +120,19 @@ fn replies_count_until_their_readers_have_taken_them() {
 fn stalled_streams_miss_messages_and_prompt_ones_do_not() {
     let (_up, _scratch, server) = store();
     let watch = |token: &str| {
-        let (status, mut stream) =
-            server.begin(&format!("POST /events HTTP/1.1\r\n{token}"), r#"{"Watch": {"prefix": ""}}"#);
+        let (status, mut stream) = server.begin(
+            &format!("POST /events HTTP/1.1\r\n{token}"),
+            r#"{"Watch": {"prefix": ""}}"#,
+        );
         assert_eq!((status, stream.next().2), (200, json!("Watching")));
         stream
     };
-    let (mut stalled, mut prompt) = ([GREEDY; 8].map(watch), [GREEDY, MODEST].map(watch));
+    let mut stalled = [GREEDY; 8].map(watch);
+    let mut prompt = [GREEDY, MODEST].map(watch);
     let value = "v".repeat(60_000);
     let clock = r2p2_udp::Clock::new();
-    let (mut read_at, mut has_missed) = (clock.now(), false);
+    let mut read_at = clock.now();
+    let mut has_missed = false;
     let is_full = (1..=200).any(|number| {
         set(&server, "a", &value);
         for (name, id, _) in prompt.iter_mut().map(|stream| stream.next()) {
@@ -113,22 +145,40 @@ fn stalled_streams_miss_messages_and_prompt_ones_do_not() {
         }
         limit(&server, "message_bytes", "dropped") > 100
     });
-    assert!(is_full && limit(&server, "message_bytes", "used") <= limit(&server, "message_bytes", "max"));
+    assert!(
+        is_full
+            && limit(&server, "message_bytes", "used") <= limit(&server, "message_bytes", "max")
+    );
     if !has_missed {
         let gap = std::iter::repeat_with(|| stalled[0].next().0).find(|name| name != "message");
         assert_eq!(gap.as_deref(), Some("missed"));
     }
     drop((stalled, prompt));
-    until("the memory is free", || limit(&server, "message_bytes", "used") == 0);
+    until("the memory is free", || {
+        limit(&server, "message_bytes", "used") == 0
+    });
 }
 
 /// Starts a key-value store, and a server with the tokens of two client keys.
 fn store() -> (Up, Scratch, Server) {
-    let (up, scratch) = (Up::start(&["--nodes", "1"]), Scratch::new());
+    let up = Up::start(&["--nodes", "1"]);
+    let scratch = Scratch::new();
     let source = up.config().key_source();
-    let cluster = source.path().and_then(|path| path.to_str()).expect("the cluster has a key file");
+    let cluster = source
+        .path()
+        .and_then(|path| path.to_str())
+        .expect("the cluster has a key file");
     let lines = ["greedy", "modest"].map(|name| {
-        run(["key", "client", name, "--cluster", cluster, "--out", &scratch.path(name)]).good();
+        run([
+            "key",
+            "client",
+            name,
+            "--cluster",
+            cluster,
+            "--out",
+            &scratch.path(name),
+        ])
+        .good();
         format!("token-of-{name}-0123 {name}\n")
     });
     replace(&scratch.path("tokens"), &lines.concat(), 0o600);
@@ -141,11 +191,23 @@ fn call(server: &Server, token: &str, body: &str) -> (u16, String) {
 }
 
 fn set(server: &Server, key: &str, value: &str) {
-    assert_eq!(call(server, MODEST, &json!({ "Set": { "key": key, "value": value } }).to_string()).1, "\"Stored\"");
+    assert_eq!(
+        call(
+            server,
+            MODEST,
+            &json!({ "Set": { "key": key, "value": value } }).to_string()
+        )
+        .1,
+        "\"Stored\""
+    );
 }
 
 fn limit(server: &Server, name: &str, field: &str) -> u64 {
-    let limits: Value = parse(&server.send(&format!("GET /limits HTTP/1.1\r\n{MODEST}"), "").1);
+    let limits: Value = parse(
+        &server
+            .send(&format!("GET /limits HTTP/1.1\r\n{MODEST}"), "")
+            .1,
+    );
     limits[name][field].as_u64().expect("the server reports it")
 }
 
@@ -153,7 +215,11 @@ fn limit(server: &Server, name: &str, field: &str) -> u64 {
 fn begin(server: &Server, fields: &str) -> TcpStream {
     let mut caller = server.connect();
     caller.set_nodelay(true).expect("this is TCP");
-    write!(caller, "POST /call HTTP/1.1\r\nhost: localhost\r\n{fields}\r\n\r\n").expect("the server reads");
+    write!(
+        caller,
+        "POST /call HTTP/1.1\r\nhost: localhost\r\n{fields}\r\n\r\n"
+    )
+    .expect("the server reads");
     caller
 }
 
@@ -166,8 +232,16 @@ fn status(caller: &mut TcpStream) -> String {
 
 /// The greatest resident memory that the server has had.
 fn peak_bytes(server: &Server) -> usize {
-    let status = fs::read_to_string(format!("/proc/{}/status", server.process.pid())).expect("the server runs");
-    let kibibytes =
-        status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB")?.trim().parse().ok());
-    kibibytes.map(|kibibytes: usize| kibibytes << 10).expect("Linux states it")
+    let status = fs::read_to_string(format!("/proc/{}/status", server.process.pid()))
+        .expect("the server runs");
+    let kibibytes = status.lines().find_map(|line| {
+        line.strip_prefix("VmHWM:")?
+            .strip_suffix("kB")?
+            .trim()
+            .parse()
+            .ok()
+    });
+    kibibytes
+        .map(|kibibytes: usize| kibibytes << 10)
+        .expect("Linux states it")
 }

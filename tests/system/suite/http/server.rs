@@ -33,7 +33,9 @@ impl Server {
 
     fn spawn(up: &Up, app: &str, files: usize, args: &[&str]) -> Self {
         let mut command = Command::new("sh");
-        command.args(["-c", &format!("ulimit -n {files}; exec \"$0\" \"$@\"")]).arg(program());
+        command
+            .args(["-c", &format!("ulimit -n {files}; exec \"$0\" \"$@\"")])
+            .arg(program());
         command.args(["http", "--listen", "127.0.0.1:0", "--app", app, "--config"]);
         command.arg(up.config_path()).args(args);
         Self::run(command)
@@ -41,37 +43,57 @@ impl Server {
 
     /// Runs an `http` command, and waits until it listens.
     pub(super) fn run(mut command: Command) -> Self {
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
         let mut process = Process::spawn(&mut command).expect("the program can be started");
         let mut line = String::new();
         let stdout = process.take_stdout().expect("the stream is piped");
-        BufReader::new(stdout).read_line(&mut line).expect("the output can be read");
+        BufReader::new(stdout)
+            .read_line(&mut line)
+            .expect("the output can be read");
         let address = line.trim().split_once("://").expect(&line).1.to_owned();
         Self { process, address }
     }
 
     pub(super) fn connect(&self) -> TcpStream {
         let stream = TcpStream::connect(&self.address).expect("the server accepts connections");
-        stream.set_read_timeout(Some(HANG)).expect("the timeout is valid");
+        stream
+            .set_read_timeout(Some(HANG))
+            .expect("the timeout is valid");
         stream
     }
 
     /// Sends a request, and reads the header of the reply. Returns its status.
     pub(super) fn begin(&self, head: &str, body: &str) -> (u16, Stream) {
-        let (mut stream, length) = (self.connect(), body.len());
-        let request =
-            format!("{head}\r\nhost: localhost\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}");
-        stream.write_all(request.as_bytes()).expect("the server reads");
+        let mut stream = self.connect();
+        let length = body.len();
+        let request = format!(
+            "{head}\r\nhost: localhost\r\nconnection: close\r\ncontent-length: \
+             {length}\r\n\r\n{body}"
+        );
+        stream
+            .write_all(request.as_bytes())
+            .expect("the server reads");
         let mut stream = Stream(BufReader::new(stream));
-        let status = stream.line().split(' ').nth(1).and_then(|status| status.parse().ok());
+        let status = stream
+            .line()
+            .split(' ')
+            .nth(1)
+            .and_then(|status| status.parse().ok());
         while !stream.line().is_empty() {}
         (status.expect("the reply has a status"), stream)
     }
 
     /// Sends a request, and returns the status and the body of the reply.
     pub(super) fn send(&self, head: &str, body: &str) -> (u16, String) {
-        let ((status, mut stream), mut body) = (self.begin(head, body), String::new());
-        stream.0.read_to_string(&mut body).expect("the server answers");
+        let (status, mut stream) = self.begin(head, body);
+        let mut body = String::new();
+        stream
+            .0
+            .read_to_string(&mut body)
+            .expect("the server answers");
         (status, body)
     }
 
@@ -80,14 +102,25 @@ impl Server {
     }
 
     pub(super) fn call_with_key(&self, request: &Value, key: &str) -> (u16, String) {
-        self.send(&format!("POST /call HTTP/1.1\r\nidempotency-key: {key}"), &request.to_string())
+        self.send(
+            &format!("POST /call HTTP/1.1\r\nidempotency-key: {key}"),
+            &request.to_string(),
+        )
     }
 
     /// Opens a session, and returns its path.
     pub(super) fn open_session(&self, expiry: u32) -> String {
-        let (status, body) = self.send("POST /sessions HTTP/1.1", &json!({ "expiry": expiry }).to_string());
+        let (status, body) = self.send(
+            "POST /sessions HTTP/1.1",
+            &json!({ "expiry": expiry }).to_string(),
+        );
         assert_eq!(status, 201, "{body}");
-        format!("/sessions/{}", parse(&body)["session"].as_str().expect("the reply has the secret"))
+        format!(
+            "/sessions/{}",
+            parse(&body)["session"]
+                .as_str()
+                .expect("the reply has the secret")
+        )
     }
 
     /// Sends a request to `path/call`, and returns the reply.
@@ -104,21 +137,30 @@ impl Server {
 
     /// Waits until the server has no stream and no session.
     pub(super) fn until_empty(&self) {
-        until("all slots are free", || ["streams", "sessions"].iter().all(|of| self.limits()[of]["used"] == 0));
+        until("all slots are free", || {
+            ["streams", "sessions"]
+                .iter()
+                .all(|of| self.limits()[of]["used"] == 0)
+        });
     }
 }
 
 impl Stream {
     fn line(&mut self) -> String {
         let mut line = String::new();
-        assert_ne!(self.0.read_line(&mut line).expect("the server sends"), 0, "the connection is closed");
+        assert_ne!(
+            self.0.read_line(&mut line).expect("the server sends"),
+            0,
+            "the connection is closed"
+        );
         line.trim_end().to_owned()
     }
 
     /// Returns the name, the id and the data of the next event. Each event is a chunk of its own,
     /// so the lines between chunks can be skipped like comments.
     pub(super) fn next(&mut self) -> (String, Option<u64>, Value) {
-        let (mut name, mut id) = (String::new(), None);
+        let mut name = String::new();
+        let mut id = None;
         for _ in 0..100 {
             match self.line().split_once(": ") {
                 Some(("event", value)) => name = value.to_owned(),

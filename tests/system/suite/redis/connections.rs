@@ -10,10 +10,16 @@ use super::harness::{CLOSED, Cluster, Plain, connect};
 /// Runs a script against Redis, against a front end with the default options, and against one with
 /// `--any-user`. It gets the address.
 fn side_by_side(script: impl Fn(&str)) {
-    let Some(mut cluster) = Cluster::start(&["--nodes", "1"]) else { return };
+    let Some(mut cluster) = Cluster::start(&["--nodes", "1"]) else {
+        return;
+    };
     let scratch = Scratch::new();
     let plain = Plain::start(&scratch, "unused.rdb");
-    for address in [&plain.address, &cluster.address(), &cluster.front_end(&["--any-user"])] {
+    for address in [
+        &plain.address,
+        &cluster.address(),
+        &cluster.front_end(&["--any-user"]),
+    ] {
         connect(address).expect("FLUSHALL\nSETRANGE long 99999 x", "100000");
         script(address);
     }
@@ -25,13 +31,15 @@ fn a_pipeline_that_is_sent_before_any_reply_is_read_ends() {
     side_by_side(|address| {
         // The replies exceed the output of a connection, and the rest exceeds the buffers of the
         // kernel.
-        let (mut client, value) = (connect(address), "x".repeat(50_000));
+        let mut client = connect(address);
+        let value = "x".repeat(50_000);
         client.send(&("GET long\n".repeat(450) + &format!("SET a {value}\n").repeat(400) + "PING"));
         (0..450).for_each(|_| assert_eq!(client.read().len(), 100_000));
         (0..400).for_each(|_| assert_eq!(client.read(), "OK"));
         assert_eq!(client.read(), "PONG");
 
-        client.send(&("GET long\n".repeat(120) + "QUIT\n" + &format!("SET a {value}\n").repeat(400)));
+        client
+            .send(&("GET long\n".repeat(120) + "QUIT\n" + &format!("SET a {value}\n").repeat(400)));
         assert_eq!(client.read().len(), 100_000);
     });
 }
@@ -53,7 +61,9 @@ fn a_connection_that_is_closed_half_or_early_behaves_as_with_redis() {
     side_by_side(|address| {
         let mut other = connect(address);
         let mut half = connect(address);
-        half.socket().write_all(b"INCR n\r\nINCR n\r\n*2\r\n$4\r\nINCR\r\n$1\r\nn").unwrap();
+        half.socket()
+            .write_all(b"INCR n\r\nINCR n\r\n*2\r\n$4\r\nINCR\r\n$1\r\nn")
+            .unwrap();
         half.socket().shutdown(Shutdown::Write).unwrap();
         assert_eq!([half.read(), half.read(), half.read()], ["1", "2", CLOSED]);
 
@@ -61,7 +71,9 @@ fn a_connection_that_is_closed_half_or_early_behaves_as_with_redis() {
         early.expect("PING", "PONG");
         early.send(&"INCR n\n".repeat(1000));
         drop(early);
-        until("its commands are executed", || other.call("GET n") == "1002");
+        until("its commands are executed", || {
+            other.call("GET n") == "1002"
+        });
 
         // The end of this client arrives behind more input than the kernel holds.
         let mut blocked = connect(address);
@@ -77,16 +89,25 @@ fn a_connection_that_is_closed_half_or_early_behaves_as_with_redis() {
 #[test]
 #[ignore = "second tier"]
 fn a_client_that_never_reads_is_closed_and_no_other() {
-    let Some(cluster) = Cluster::start(&["--nodes", "1"]) else { return };
+    let Some(cluster) = Cluster::start(&["--nodes", "1"]) else {
+        return;
+    };
     let [mut deaf, mut other] = [(); 2].map(|()| cluster.connect());
     deaf.expect("SETRANGE long 499999 x", "500000");
     deaf.send(&("GET long\n".repeat(600) + "SET done 1"));
     // Each wait is short, so that it ends in time on a starved machine too.
     for count in (50..=500).step_by(50) {
-        until("the replies pile up", || other.info("keyspace_hits") >= count || other.info("evicted_clients") == 1);
+        until("the replies pile up", || {
+            other.info("keyspace_hits") >= count || other.info("evicted_clients") == 1
+        });
     }
-    assert!(other.info("keyspace_hits") >= 250, "the client is not closed early");
-    until("the client is closed", || other.info("evicted_clients") == 1);
+    assert!(
+        other.info("keyspace_hits") >= 250,
+        "the client is not closed early"
+    );
+    until("the client is closed", || {
+        other.info("evicted_clients") == 1
+    });
     let mut replies = Vec::new();
     _ = deaf.socket().read_to_end(&mut replies);
     assert!(replies.len() < 100_000_000);

@@ -19,12 +19,18 @@ impl Cluster {
     /// Returns `None` if Redis is not installed.
     pub(super) fn start(options: &[&str]) -> Option<Self> {
         require_server()?;
-        Some(Self { up: Up::start(&[&["--app", "redis"], options].concat()), others: Vec::new() })
+        Some(Self {
+            up: Up::start(&[&["--app", "redis"], options].concat()),
+            others: Vec::new(),
+        })
     }
 
     /// The address of the front end that `up` has started.
     pub(super) fn address(&self) -> String {
-        self.up.ready["front_end"]["address"].as_str().expect("`up` names the front end").to_owned()
+        self.up.ready["front_end"]["address"]
+            .as_str()
+            .expect("`up` names the front end")
+            .to_owned()
     }
 
     pub(super) fn connect(&self) -> Client {
@@ -37,8 +43,19 @@ impl Cluster {
     }
 
     pub(super) fn front_end_at(&mut self, address: &str, options: &[&str]) -> String {
-        let stdout = self.spawn(&[&["redis", "--listen", address], options].concat()).take_stdout().unwrap();
-        BufReader::new(stdout).lines().next().unwrap().unwrap().rsplit('/').next().unwrap().to_owned()
+        let stdout = self
+            .spawn(&[&["redis", "--listen", address], options].concat())
+            .take_stdout()
+            .unwrap();
+        BufReader::new(stdout)
+            .lines()
+            .next()
+            .unwrap()
+            .unwrap()
+            .rsplit('/')
+            .next()
+            .unwrap()
+            .to_owned()
     }
 
     /// Process id of the front end or node that was started last.
@@ -53,15 +70,32 @@ impl Cluster {
 
     /// Creates the key file of a client in `scratch`, and returns its path.
     pub(super) fn key(&self, scratch: &Scratch, name: &str, rights: &[&str]) -> String {
-        let directory = self.up.config().data_dir.unwrap_or_else(|| self.up.directory.join("run"));
-        let (file, secret) = (scratch.path(name), directory.join("key"));
-        run(["key", "client", name, "--cluster", secret.to_str().unwrap(), "--out", &file].iter().chain(rights)).good();
+        let directory = self
+            .up
+            .config()
+            .data_dir
+            .unwrap_or_else(|| self.up.directory.join("run"));
+        let file = scratch.path(name);
+        let secret = directory.join("key");
+        run([
+            "key",
+            "client",
+            name,
+            "--cluster",
+            secret.to_str().unwrap(),
+            "--out",
+            &file,
+        ]
+        .iter()
+        .chain(rights))
+        .good();
         file
     }
 
     /// Starts a front end with another key of its own, and returns its address.
     pub(super) fn front_end_with_key(&mut self, key: &str) -> String {
-        let (mut config, path) = (self.up.config(), format!("{key}.toml"));
+        let mut config = self.up.config();
+        let path = format!("{key}.toml");
         config.key_file = Some(key.into());
         fs::write(&path, config.to_toml()).unwrap();
         self.front_end(&["--config", &path])
@@ -69,7 +103,8 @@ impl Cluster {
 
     /// Starts a node again, and returns its process id.
     pub(super) fn restart(&mut self, id: u16) -> u32 {
-        self.spawn(&["node", "--app", "redis", "--id", &id.to_string()]).pid()
+        self.spawn(&["node", "--app", "redis", "--id", &id.to_string()])
+            .pid()
     }
 
     fn spawn(&mut self, arguments: &[&str]) -> &mut Process {
@@ -78,28 +113,36 @@ impl Cluster {
         if !arguments.contains(&"--config") {
             command.arg("--config").arg(self.up.config_path());
         }
-        self.others.push(Process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::null())).unwrap());
+        self.others
+            .push(Process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::null())).unwrap());
         self.others.last_mut().unwrap()
     }
 
     /// Sum of a counter over all nodes.
     pub(super) fn count(&self, name: &str) -> u64 {
         let status = self.up.status();
-        self.up.ids().into_iter().map(|id| system_tests::counter(&status, id, name)).sum()
+        self.up
+            .ids()
+            .into_iter()
+            .map(|id| system_tests::counter(&status, id, name))
+            .sum()
     }
 }
 
 /// Returns `None` if neither Redis nor Valkey is installed, so that the test is skipped.
 pub(super) fn require_server() -> Option<()> {
-    let trial =
-        prerequisites::runs("valkey-server --version").or_else(|_| prerequisites::runs("redis-server --version"));
+    let trial = prerequisites::runs("valkey-server --version")
+        .or_else(|_| prerequisites::runs("redis-server --version"));
     prerequisites::check("redis", trial).map(drop)
 }
 
 /// The name of a program of Redis, or of the same one of Valkey.
 pub(super) fn installed(tool: &str) -> Command {
     let is_redis = prerequisites::runs("redis-server --version").is_ok();
-    Command::new(format!("{}-{tool}", if is_redis { "redis" } else { "valkey" }))
+    Command::new(format!(
+        "{}-{tool}",
+        if is_redis { "redis" } else { "valkey" }
+    ))
 }
 
 /// A Redis of its own.
@@ -111,13 +154,37 @@ pub(super) struct Plain {
 impl Plain {
     /// Starts a server that loads and saves `file` in `scratch`.
     pub(super) fn start(scratch: &Scratch, file: &str) -> Self {
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let address = TcpListener::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap();
         let mut command = installed("server");
-        command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string(), "--dir", &scratch.path("")]);
-        command.args(["--dbfilename", file, "--save", "", "--enable-debug-command", "yes"]);
-        let _process = Process::spawn(command.args(["--repl-diskless-sync-delay", "0"]).stdout(Stdio::null())).unwrap();
+        command.args([
+            "--bind",
+            "127.0.0.1",
+            "--port",
+            &address.port().to_string(),
+            "--dir",
+            &scratch.path(""),
+        ]);
+        command.args([
+            "--dbfilename",
+            file,
+            "--save",
+            "",
+            "--enable-debug-command",
+            "yes",
+        ]);
+        let _process = Process::spawn(
+            command
+                .args(["--repl-diskless-sync-delay", "0"])
+                .stdout(Stdio::null()),
+        )
+        .unwrap();
         let address = address.to_string();
-        until("Redis answers", || TcpStream::connect(&address).is_ok() && connect(&address).call("PING") == "PONG");
+        until("Redis answers", || {
+            TcpStream::connect(&address).is_ok() && connect(&address).call("PING") == "PONG"
+        });
         Self { _process, address }
     }
 
@@ -128,12 +195,16 @@ impl Plain {
 
 /// Writes a file that only its owner can read, and returns its path.
 pub(super) fn write_secret(path: &str, text: &str) -> String {
-    fs::write(path, text).and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o600))).unwrap();
+    fs::write(path, text)
+        .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o600)))
+        .unwrap();
     path.to_owned()
 }
 
 pub(super) fn kill_server(node: u32) {
-    hovercraft_platform::process::children(node).into_iter().for_each(|server| _ = signal(server, libc::SIGKILL));
+    hovercraft_platform::process::children(node)
+        .into_iter()
+        .for_each(|server| _ = signal(server, libc::SIGKILL));
 }
 
 /// Sends a command directly to the server of a node, and returns the reply.
@@ -141,8 +212,12 @@ pub(super) fn ask_server(node: u32, command: &str) -> String {
     let mut reply = String::new();
     until("the server of the node answers", || {
         let servers = hovercraft_platform::process::children(node);
-        let socket = servers.iter().find_map(|server| UnixStream::connect(format!("/proc/{server}/cwd/socket")).ok());
-        reply = socket.map_or(CLOSED.into(), |socket| Client(BufReader::new(socket)).call(command));
+        let socket = servers
+            .iter()
+            .find_map(|server| UnixStream::connect(format!("/proc/{server}/cwd/socket")).ok());
+        reply = socket.map_or(CLOSED.into(), |socket| {
+            Client(BufReader::new(socket)).call(command)
+        });
         reply != CLOSED
     });
     reply
@@ -152,7 +227,10 @@ pub(super) const CLOSED: &str = "(closed)";
 
 pub(super) fn connect(address: &str) -> Client {
     let stream = TcpStream::connect(address).expect("the front end listens");
-    stream.set_read_timeout(Some(HANG)).and(stream.set_nodelay(true)).unwrap();
+    stream
+        .set_read_timeout(Some(HANG))
+        .and(stream.set_nodelay(true))
+        .unwrap();
     Client(BufReader::new(stream))
 }
 
@@ -178,15 +256,24 @@ impl<S: Read + Write> Client<S> {
     #[track_caller]
     pub(super) fn expect(&mut self, lines: &str, start: &str) {
         let reply = self.call(lines);
-        assert!(reply.starts_with(start), "{lines:.200}: expected {start}, got {reply:.200}");
+        assert!(
+            reply.starts_with(start),
+            "{lines:.200}: expected {start}, got {reply:.200}"
+        );
     }
 
     pub(super) fn read(&mut self) -> String {
         let mut line = String::new();
         if let Err(error) = self.0.read_line(&mut line) {
-            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "no reply");
+            assert_eq!(
+                error.kind(),
+                std::io::ErrorKind::ConnectionReset,
+                "no reply"
+            );
         }
-        let Some((tag, rest)) = line.trim_end().split_at_checked(1) else { return CLOSED.into() };
+        let Some((tag, rest)) = line.trim_end().split_at_checked(1) else {
+            return CLOSED.into();
+        };
         match (tag, rest.parse::<usize>()) {
             ("$" | "=", Ok(len)) => {
                 let mut string = vec![0; len + 2];
@@ -194,7 +281,9 @@ impl<S: Read + Write> Client<S> {
                 String::from_utf8_lossy(&string[..len]).into_owned()
             }
             ("*" | "~" | ">" | "%", Ok(count)) => {
-                let items: Vec<_> = (0..if tag == "%" { 2 * count } else { count }).map(|_| self.read()).collect();
+                let items: Vec<_> = (0..if tag == "%" { 2 * count } else { count })
+                    .map(|_| self.read())
+                    .collect();
                 format!("[{}]", items.join(" "))
             }
             ("$" | "*" | "_", _) => "nil".into(),
@@ -205,6 +294,8 @@ impl<S: Read + Write> Client<S> {
     /// A number in the reply to `INFO`.
     pub(super) fn info(&mut self, name: &str) -> u64 {
         let info = self.call("INFO");
-        info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok()).expect(&info)
+        info.lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok())
+            .expect(&info)
     }
 }

@@ -36,7 +36,11 @@ fn expect_filled(client: &mut Client) {
 
 fn command(cluster: &Cluster, arguments: &[&str]) -> Command {
     let mut command = Command::new(program());
-    command.arg("redis").args(arguments).arg("--config").arg(cluster.up.config_path());
+    command
+        .arg("redis")
+        .args(arguments)
+        .arg("--config")
+        .arg(cluster.up.config_path());
     command
 }
 
@@ -51,22 +55,39 @@ fn restart_leader(cluster: &mut Cluster) -> Vec<u32> {
     let leader = cluster.up.leader();
     cluster.up.kill(leader);
     let restarted = cluster.restart(leader);
-    cluster.up.ids().into_iter().map(|id| if id == leader { restarted } else { cluster.up.pid(id) }).collect()
+    cluster
+        .up
+        .ids()
+        .into_iter()
+        .map(|id| {
+            if id == leader {
+                restarted
+            } else {
+                cluster.up.pid(id)
+            }
+        })
+        .collect()
 }
 
 #[track_caller]
 fn await_digest(nodes: &[u32], digest: &str) {
     // Inside a write, the module would refuse the command.
     until("all nodes have the data", || {
-        nodes.iter().all(|node| ask_server(*node, "hc.enter 1 0 0\nDEBUG DIGEST") == digest)
+        nodes
+            .iter()
+            .all(|node| ask_server(*node, "hc.enter 1 0 0\nDEBUG DIGEST") == digest)
     });
 }
 
 #[test]
 fn a_backup_in_the_previous_format_is_restored_with_its_scripts() {
-    let Some(()) = super::harness::require_server() else { return };
+    let Some(()) = super::harness::require_server() else {
+        return;
+    };
     let (_scratch, config) = crate::samples::restore_earlier_backup("redis");
-    let Some(cluster) = Cluster::start(&["--config", &config]) else { return };
+    let Some(cluster) = Cluster::start(&["--config", &config]) else {
+        return;
+    };
     let mut client = cluster.connect();
     client.expect("GET greeting", "hello");
     client.expect("EVALSHA 59b6ab2fbe0ee4b25733de0f62e6cda4899ef8e9 0", "7");
@@ -74,61 +95,115 @@ fn a_backup_in_the_previous_format_is_restored_with_its_scripts() {
 
 #[test]
 fn a_lost_key_is_read_from_a_backup_beside_the_running_cluster() {
-    let Some(cluster) = Cluster::start(&[]) else { return };
+    let Some(cluster) = Cluster::start(&[]) else {
+        return;
+    };
     let scratch = Scratch::new();
     let backup = scratch.path("backup");
     let config = cluster.up.config_path().to_string_lossy().into_owned();
-    let of_backup = |request: &str| run(["call", "--config", &config, "--backup", &backup, request]);
-    let of_cluster = |request: &str| run(["call", "--config", &config, "--timeout=30", "--app=redis", request]);
+    let of_backup =
+        |request: &str| run(["call", "--config", &config, "--backup", &backup, request]);
+    let of_cluster = |request: &str| {
+        run([
+            "call",
+            "--config",
+            &config,
+            "--timeout=30",
+            "--app=redis",
+            request,
+        ])
+    };
 
     let mut client = cluster.connect();
-    client.expect("SELECT 3\nSET greeting hello\nSELECT 0\nHSET user:7 name Ada", "1");
+    client.expect(
+        "SELECT 3\nSET greeting hello\nSELECT 0\nHSET user:7 name Ada",
+        "1",
+    );
     cluster.up.cluster(&["backup", &backup]).good();
     client.expect("FLUSHALL", "OK");
 
-    assert_eq!(of_backup(r#"["HGETALL", "user:7"]"#).json(), json!(["name", "Ada"]));
-    assert_eq!(of_backup(r#"{"db": 3, "command": "GET greeting"}"#).json(), json!("hello"));
+    assert_eq!(
+        of_backup(r#"["HGETALL", "user:7"]"#).json(),
+        json!(["name", "Ada"])
+    );
+    assert_eq!(
+        of_backup(r#"{"db": 3, "command": "GET greeting"}"#).json(),
+        json!("hello")
+    );
     assert!(of_backup("DEL user:7").bad(2).contains("can only be read"));
     assert_eq!(of_cluster("EXISTS user:7").json(), json!(0));
 
     let dump = of_backup("DUMP user:7").json();
-    assert_eq!(of_cluster(&json!(["RESTORE", "user:7", 0, dump]).to_string()).json(), json!("OK"));
+    assert_eq!(
+        of_cluster(&json!(["RESTORE", "user:7", 0, dump]).to_string()).json(),
+        json!("OK")
+    );
     client.expect("HGET user:7 name", "Ada");
 }
 
 #[test]
 fn a_file_comes_in_whole_or_not_at_all_and_goes_out_again() {
     let scratch = Scratch::new();
-    let Some(mut cluster) = Cluster::start(&["--data", &scratch.path("data"), "--durability", "os"]) else { return };
-    let (plain, path) = (Plain::start(&scratch, "in.rdb"), scratch.path("in.rdb"));
+    let Some(mut cluster) =
+        Cluster::start(&["--data", &scratch.path("data"), "--durability", "os"])
+    else {
+        return;
+    };
+    let plain = Plain::start(&scratch, "in.rdb");
+    let path = scratch.path("in.rdb");
     plain.connect().expect(&format!("{FILL}\nSAVE"), "OK");
-    let (file, [mut client, mut waiter, mut watcher]) = (fs::read(&path).unwrap(), [(); 3].map(|()| cluster.connect()));
+    let file = fs::read(&path).unwrap();
+    let [mut client, mut waiter, mut watcher] = [(); 3].map(|()| cluster.connect());
 
-    let (damaged, config) = (scratch.path("damaged.rdb"), scratch.path("writer.toml"));
+    let damaged = scratch.path("damaged.rdb");
+    let config = scratch.path("writer.toml");
     fs::write(&damaged, &file[..file.len() - 100]).unwrap();
-    assert!(redis(&cluster, &["import", &damaged]).bad(1).contains("does not load"));
+    assert!(
+        redis(&cluster, &["import", &damaged])
+            .bad(1)
+            .contains("does not load")
+    );
     client.expect("DBSIZE", "0");
-    until("clients may write", || client.call("SELECT 9\nSET a 1") == "OK");
-    assert!(redis(&cluster, &["import", &path]).bad(1).contains("the cluster has data"));
+    until("clients may write", || {
+        client.call("SELECT 9\nSET a 1") == "OK"
+    });
+    assert!(
+        redis(&cluster, &["import", &path])
+            .bad(1)
+            .contains("the cluster has data")
+    );
     client.expect("FLUSHALL\nSELECT 0", "OK");
 
     let key = cluster.key(&scratch, "writer", &[]);
     let mut of_writer = cluster.up.config();
     of_writer.key_file = Some(key.clone().into());
     fs::write(&config, of_writer.to_toml()).unwrap();
-    assert!(run(["redis", "import", &path, "--config", &config]).bad(1).contains("operator's right"));
-    assert!(run(["redis", "export", &damaged, "--config", &config]).bad(1).contains("operat"));
+    assert!(
+        run(["redis", "import", &path, "--config", &config])
+            .bad(1)
+            .contains("operator's right")
+    );
+    assert!(
+        run(["redis", "export", &damaged, "--config", &config])
+            .bad(1)
+            .contains("operat")
+    );
     let mut writer = connect(&cluster.front_end(&[&format!("--user=default={key}")]));
     writer.expect(
-        &format!("AUTH {}\nREPLCONF rdb-only 1\nSYNC", run(["redis", "password", &key]).good()),
+        &format!(
+            "AUTH {}\nREPLCONF rdb-only 1\nSYNC",
+            run(["redis", "password", &key]).good()
+        ),
         "ERR no export",
     );
 
     waiter.send("BLMOVE jobs jobs LEFT LEFT 0");
     until("the client waits", || client.info("blocked_clients") == 1);
     watcher.expect("WATCH absent", "OK");
-    let mut importer = Process::spawn(command(&cluster, &["import", "/dev/stdin"]).stdin(Stdio::piped())).unwrap();
-    let (mut pipe, (first, second)) = (importer.take_stdin().unwrap(), file.split_at(file.len() / 2));
+    let mut importer =
+        Process::spawn(command(&cluster, &["import", "/dev/stdin"]).stdin(Stdio::piped())).unwrap();
+    let mut pipe = importer.take_stdin().unwrap();
+    let (first, second) = file.split_at(file.len() / 2);
     // The pipe holds less than a piece, so the cluster has some pieces after this.
     pipe.write_all(first).unwrap();
     client.expect("GET a\nSET a 1", "READONLY");
@@ -145,8 +220,14 @@ fn a_file_comes_in_whole_or_not_at_all_and_goes_out_again() {
     await_digest(&nodes, &digest);
 
     redis(&cluster, &["export", &scratch.path("export.rdb")]).good();
-    let (mut cli, address) = (installed("cli"), cluster.up.ready["front_end"]["address"].as_str().unwrap());
-    cli.args(["-u", &format!("redis://{address}"), "--rdb", &scratch.path("sync.rdb")]);
+    let mut cli = installed("cli");
+    let address = cluster.up.ready["front_end"]["address"].as_str().unwrap();
+    cli.args([
+        "-u",
+        &format!("redis://{address}"),
+        "--rdb",
+        &scratch.path("sync.rdb"),
+    ]);
     finish(cli, b"").good();
     for file in ["export.rdb", "sync.rdb"] {
         let loaded = Plain::start(&scratch, file);
@@ -161,11 +242,28 @@ fn a_file_comes_in_whole_or_not_at_all_and_goes_out_again() {
 #[ignore = "second tier"]
 fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finished() {
     let scratch = Scratch::new();
-    let Some(mut cluster) = Cluster::start(&["--data", &scratch.path("data"), "--durability", "os"]) else { return };
-    let (plain, password) = (Plain::start(&scratch, "source.rdb"), scratch.path("password"));
-    let (mut source, [mut client, mut waiter, mut listener]) = (plain.connect(), [(); 3].map(|()| cluster.connect()));
-    source.expect(&format!("{FILL}\nACL SETUSER mover on >secret +psync +replconf +info +time"), "OK");
-    let follow = ["import", "--follow", &plain.address, "--source-user", "mover", "--source-password", &password];
+    let Some(mut cluster) =
+        Cluster::start(&["--data", &scratch.path("data"), "--durability", "os"])
+    else {
+        return;
+    };
+    let plain = Plain::start(&scratch, "source.rdb");
+    let password = scratch.path("password");
+    let mut source = plain.connect();
+    let [mut client, mut waiter, mut listener] = [(); 3].map(|()| cluster.connect());
+    source.expect(
+        &format!("{FILL}\nACL SETUSER mover on >secret +psync +replconf +info +time"),
+        "OK",
+    );
+    let follow = [
+        "import",
+        "--follow",
+        &plain.address,
+        "--source-user",
+        "mover",
+        "--source-password",
+        &password,
+    ];
     fs::write(&password, "wrong\n").unwrap();
     fs::set_permissions(&password, fs::Permissions::from_mode(0o644)).unwrap();
     assert!(redis(&cluster, &follow).bad(2).contains("chmod 600"));
@@ -177,20 +275,35 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     let mut catch_up = |source: &mut Client, client: &mut Client| {
         round += 1;
         source.expect(&format!("SET round {round}"), "OK");
-        until("the cluster has caught up", || client.call("GET round") == round.to_string());
+        until("the cluster has caught up", || {
+            client.call("GET round") == round.to_string()
+        });
     };
 
-    listener.expect("CONFIG SET notify-keyspace-events Ex\nSUBSCRIBE __keyevent@0__:expired", "[subscribe");
+    listener.expect(
+        "CONFIG SET notify-keyspace-events Ex\nSUBSCRIBE __keyevent@0__:expired",
+        "[subscribe",
+    );
     waiter.send("BLMOVE jobs jobs LEFT LEFT 0");
     until("the client waits", || client.info("blocked_clients") == 1);
     let mut importer = start(&cluster);
     catch_up(&mut source, &mut client);
     client.expect("LPOP jobs", "READONLY");
     // The source replaces this command by `SET` with a value that is longer than any request.
-    source.expect("SETRANGE zeros 17000000 x\nEVAL \"redis.call('set', 'wide', redis.call('get', 'zeros'))\" 0", "nil");
-    source.expect("DEL zeros\nMULTI\nSELECT 3\nSADD set a b c\nSPOP set\nSELECT 0\nEXEC\nWAIT 1 0", "1");
+    source.expect(
+        "SETRANGE zeros 17000000 x\nEVAL \"redis.call('set', 'wide', redis.call('get', \
+         'zeros'))\" 0",
+        "nil",
+    );
+    source.expect(
+        "DEL zeros\nMULTI\nSELECT 3\nSADD set a b c\nSPOP set\nSELECT 0\nEXEC\nWAIT 1 0",
+        "1",
+    );
     client.expect("STRLEN wide", "17000001");
-    source.expect("DEL wide\nXADD log MAXLEN ~ 1 LIMIT 100 * a b\nXGROUP CREATE log group 0", "OK");
+    source.expect(
+        "DEL wide\nXADD log MAXLEN ~ 1 LIMIT 100 * a b\nXGROUP CREATE log group 0",
+        "OK",
+    );
     source.expect("CLIENT KILL TYPE replica", "1");
     catch_up(&mut source, &mut client);
 
@@ -198,11 +311,18 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     importer.kill();
     // A time of delivery is copied only if the cluster's clock, which may lag, has passed it.
     source.expect("XREADGROUP GROUP group worker STREAMS log >", "[[log");
-    source.expect("MULTI\nSET kept 1 PX 2\nPERSIST kept\nSET gone 1 PX 500\nEXEC", "[OK 1 OK]");
+    source.expect(
+        "MULTI\nSET kept 1 PX 2\nPERSIST kept\nSET gone 1 PX 500\nEXEC",
+        "[OK 1 OK]",
+    );
     let nodes = restart_leader(&mut cluster);
     until("the key has expired", || source.call("EXISTS gone") == "0");
     client.expect("SET a 1", "READONLY");
-    assert!(redis(&cluster, &["import", &password]).bad(1).contains("no RDB file"));
+    assert!(
+        redis(&cluster, &["import", &password])
+            .bad(1)
+            .contains("no RDB file")
+    );
     let mut importer = start(&cluster);
     catch_up(&mut source, &mut client);
     client.expect("MGET kept gone", "[1 nil]");
@@ -220,22 +340,37 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     assert_eq!(source.info("sync_full"), 1);
 
     // The source forgets its stream, and sends a whole file again, now from its disk.
-    source.expect("CONFIG SET repl-diskless-sync no\nDEBUG SET-ACTIVE-EXPIRE 0\nDEBUG CHANGE-REPL-ID", "OK");
-    assert!(!importer.wait().unwrap().success(), "only an operator replaces the copy by another history");
+    source.expect(
+        "CONFIG SET repl-diskless-sync no\nDEBUG SET-ACTIVE-EXPIRE 0\nDEBUG CHANGE-REPL-ID",
+        "OK",
+    );
+    assert!(
+        !importer.wait().unwrap().success(),
+        "only an operator replaces the copy by another history"
+    );
     source.expect("SET soon 1 PX 3000", "OK");
     let mut importer = start(&cluster);
     catch_up(&mut source, &mut client);
     assert_eq!(client.info("blocked_clients"), 1);
     let was_imported = client.call("EXISTS soon") == "1";
-    source.expect("SET last 1\nCONFIG SET min-replicas-to-write 99\nINCR last", "NOREPLICAS");
+    source.expect(
+        "SET last 1\nCONFIG SET min-replicas-to-write 99\nINCR last",
+        "NOREPLICAS",
+    );
     importer.signal(libc::SIGINT);
     assert!(importer.wait().unwrap().success());
     client.expect("INCR last", "2");
     assert_eq!(waiter.read(), "first");
     expect_filled(&mut client);
     // On a very slow machine the key has expired before the file has arrived.
-    until("its expiry is notified", || !was_imported || listener.read().contains("soon"));
-    assert!(redis(&cluster, &follow).bad(1).contains("the cluster has data"));
+    until("its expiry is notified", || {
+        !was_imported || listener.read().contains("soon")
+    });
+    assert!(
+        redis(&cluster, &follow)
+            .bad(1)
+            .contains("the cluster has data")
+    );
     source.expect("CONFIG SET min-replicas-to-write 0", "OK");
 
     // An importer that was replaced during a failure does not take the copy back.
@@ -253,14 +388,24 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
 
     // After a failover, the old master may lack writes.
     let other = Plain::start(&scratch, "replica.rdb");
-    let (mut replica, master) = (other.connect(), plain.address.replace(':', " "));
-    replica.expect(&format!("ACL SETUSER mover on >secret +info\nREPLICAOF {master}"), "OK");
-    until("the source has a replica", || replica.call("INFO replication").contains("master_link_status:up"));
+    let mut replica = other.connect();
+    let master = plain.address.replace(':', " ");
+    replica.expect(
+        &format!("ACL SETUSER mover on >secret +info\nREPLICAOF {master}"),
+        "OK",
+    );
+    until("the source has a replica", || {
+        replica
+            .call("INFO replication")
+            .contains("master_link_status:up")
+    });
     client.expect("FLUSHALL\nFUNCTION FLUSH", "OK");
     let mut importer = start(&cluster);
     catch_up(&mut source, &mut client);
     replica.expect("REPLICAOF NO ONE", "OK");
-    until("only the importer is left", || source.info("connected_slaves") == 1);
+    until("only the importer is left", || {
+        source.info("connected_slaves") == 1
+    });
     importer.signal(libc::SIGINT);
     assert!(!importer.wait().unwrap().success());
     redis(&cluster, &["import", "--abort"]).good();
@@ -281,25 +426,52 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
 /// `redis-server`.
 #[test]
 fn export_and_import_upgrade_redis_without_losing_a_write() {
-    let Some(old) = Cluster::start(&[]) else { return };
-    let (scratch, paths) = (Scratch::new(), env::var_os("PATH").unwrap_or_default());
-    let paths = env::var_os("NEW_REDIS").map(Into::into).into_iter().chain(env::split_paths(&paths));
+    let Some(old) = Cluster::start(&[]) else {
+        return;
+    };
+    let scratch = Scratch::new();
+    let paths = env::var_os("PATH").unwrap_or_default();
+    let paths = env::var_os("NEW_REDIS")
+        .map(Into::into)
+        .into_iter()
+        .chain(env::split_paths(&paths));
     let mut up = Command::new(program());
-    up.args(["up", "--app", "redis", "--json", "--dir", &scratch.path("new")])
-        .env("PATH", env::join_paths(paths).unwrap());
+    up.args([
+        "up",
+        "--app",
+        "redis",
+        "--json",
+        "--dir",
+        &scratch.path("new"),
+    ])
+    .env("PATH", env::join_paths(paths).unwrap());
     let mut new = Process::spawn(up.stdout(Stdio::piped()).stderr(Stdio::null())).unwrap();
     let mut lines = BufReader::new(new.take_stdout().unwrap()).lines();
     let ready: Value = serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap();
     let mut client = old.connect();
     client.expect(&format!("{FILL}\nINCR writes"), "1");
 
-    let (clock, file) = (Clock::new(), scratch.path("dump.rdb"));
+    let clock = Clock::new();
+    let file = scratch.path("dump.rdb");
     redis(&old, &["export", &file]).good();
-    run(["redis", "import", &file, "--config", ready["config"].as_str().unwrap()]).good();
+    run([
+        "redis",
+        "import",
+        &file,
+        "--config",
+        ready["config"].as_str().unwrap(),
+    ])
+    .good();
     let mut client = connect(ready["front_end"]["address"].as_str().unwrap());
     client.expect("INCR writes", "2");
-    client.expect("XADD new MAXLEN ~ 5 IDMP producer 1 * a b", "ERR IDMP is not supported");
+    client.expect(
+        "XADD new MAXLEN ~ 5 IDMP producer 1 * a b",
+        "ERR IDMP is not supported",
+    );
     client.expect("XADD new MAXLEN 5 1-1 idmp *", "1-1");
-    println!("the pause has lasted {:?}", clock.now().since(Instant::ZERO));
+    println!(
+        "the pause has lasted {:?}",
+        clock.now().since(Instant::ZERO)
+    );
     expect_filled(&mut client);
 }

@@ -83,27 +83,46 @@ fn listed(client: &mut Client, master: &str) -> Vec<String> {
 
 #[test]
 fn libraries_begin_as_with_a_real_sentinel() {
-    let Some(mut cluster) = Cluster::start(&["--nodes", "1"]) else { return };
+    let Some(mut cluster) = Cluster::start(&["--nodes", "1"]) else {
+        return;
+    };
     let scratch = Scratch::new();
-    let [data, watch] = ["data", "watch"].map(|password| write_secret(&scratch.path(password), password));
+    let [data, watch] =
+        ["data", "watch"].map(|password| write_secret(&scratch.path(password), password));
     let default = format!("default={data}");
-    for passwords in [&["--password", &default, "--sentinel-password", &watch][..], &[]] {
-        let [at, other] = [(); 2].map(|()| cluster.front_end(&[&["--master-name", "shop"], passwords].concat()));
+    for passwords in [
+        &["--password", &default, "--sentinel-password", &watch][..],
+        &[],
+    ] {
+        let [at, other] =
+            [(); 2].map(|()| cluster.front_end(&[&["--master-name", "shop"], passwords].concat()));
         let mut asker = connect(&at);
         asker.call("AUTH watch");
-        until("the front ends know each other", || listed(&mut asker, "shop").contains(&other));
+        until("the front ends know each other", || {
+            listed(&mut asker, "shop").contains(&other)
+        });
         let [at_fields, other_fields] = [&at, &other].map(|address| address.replace(':', " port "));
-        let exchanges = EXCHANGES.replace("AT_FIELDS", &at_fields).replace("OTHER_FIELDS", &other_fields);
-        for exchange in exchanges.replace("[AT]", &format!("[{}]", words(&at))).split("\n\n") {
+        let exchanges = EXCHANGES
+            .replace("AT_FIELDS", &at_fields)
+            .replace("OTHER_FIELDS", &other_fields);
+        for exchange in exchanges
+            .replace("[AT]", &format!("[{}]", words(&at)))
+            .split("\n\n")
+        {
             let mut client = connect(&at);
             for (command, expected) in exchange.lines().filter_map(|line| line.split_once(" |")) {
-                let reply = if command.is_empty() { client.read() } else { client.call(command) };
+                let reply = if command.is_empty() {
+                    client.read()
+                } else {
+                    client.call(command)
+                };
                 // Without passwords, these show that the client may also use the data.
-                let is_about_rights =
-                    ["AUTH", "mode sentinel"].iter().any(|it| [command, expected].concat().contains(it))
-                        || ["SUBSCRIBE +", "PING"]
-                            .iter()
-                            .any(|it| exchange.contains("MasterChanged") && command.starts_with(it));
+                let is_about_rights = ["AUTH", "mode sentinel"]
+                    .iter()
+                    .any(|it| [command, expected].concat().contains(it))
+                    || ["SUBSCRIBE +", "PING"]
+                        .iter()
+                        .any(|it| exchange.contains("MasterChanged") && command.starts_with(it));
                 assert!(
                     reply.contains(expected.trim()) || passwords.is_empty() && is_about_rights,
                     "{command}: {reply}"
@@ -115,9 +134,12 @@ fn libraries_begin_as_with_a_real_sentinel() {
 
 #[test]
 fn front_ends_with_one_key_list_each_other_and_move_only_the_clients_of_a_dead_one() {
-    let Some(mut cluster) = Cluster::start(&["--nodes", "1"]) else { return };
+    let Some(mut cluster) = Cluster::start(&["--nodes", "1"]) else {
+        return;
+    };
     let scratch = Scratch::new();
-    let (here, foreign_key) = (cluster.address(), cluster.key(&scratch, "foreign", &[]));
+    let here = cluster.address();
+    let foreign_key = cluster.key(&scratch, "foreign", &[]);
     let [mut asker, mut listener] = [(); 2].map(|()| connect(&here));
     listener.expect("PSUBSCRIBE +switch-master* [-+]sentinel", "[psubscribe");
     listener.read();
@@ -126,23 +148,36 @@ fn front_ends_with_one_key_list_each_other_and_move_only_the_clients_of_a_dead_o
     let [used, unused] = [(); 2].map(|()| {
         let address = cluster.front_end(&[]);
         let event = listener.read();
-        assert!(event.starts_with("[pmessage [-+]sentinel +sentinel") && event.contains(&words(&address)), "{event}");
+        assert!(
+            event.starts_with("[pmessage [-+]sentinel +sentinel")
+                && event.contains(&words(&address)),
+            "{event}"
+        );
         address
     });
     assert_eq!(listed(&mut asker, "mymaster"), [used.clone(), unused]);
     assert_eq!(listed(&mut foreign, "mymaster"), [""; 0]);
 
     // A client that polls all sentinels stays where it is.
-    let (mut user, ask) = (connect(&used), "SENTINEL get-master-addr-by-name mymaster");
+    let mut user = connect(&used);
+    let ask = "SENTINEL get-master-addr-by-name mymaster";
     user.expect("GET a", "1");
-    until("the usual master is named", || asker.call(ask) == format!("[{}]", words(&used)));
+    until("the usual master is named", || {
+        asker.call(ask) == format!("[{}]", words(&used))
+    });
     connect(&here).expect(ask, &format!("[{}]", words(&here)));
 
     cluster.kill_newest();
-    until("the unused front end is gone", || listed(&mut asker, "mymaster") == [used.clone()]);
+    until("the unused front end is gone", || {
+        listed(&mut asker, "mymaster") == [used.clone()]
+    });
     listener.expect("PING", "[pong");
     cluster.kill_newest();
-    let switch = format!("[pmessage +switch-master* +switch-master mymaster {} {}]", words(&used), words(&here));
+    let switch = format!(
+        "[pmessage +switch-master* +switch-master mymaster {} {}]",
+        words(&used),
+        words(&here)
+    );
     assert_eq!(listener.read(), switch);
     asker.expect(ask, &format!("[{}]", words(&here)));
 }

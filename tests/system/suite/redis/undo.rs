@@ -30,8 +30,15 @@ fn a_flushall_is_undone_as_the_runbook_says() {
     let revoked = site.revoke("mallory")[0];
     site.flush();
 
-    let since = site.writes("greeting")[0]["time"].as_str().unwrap().to_owned();
-    let mut incident = Incident { since, revoked, ..Incident::default() };
+    let since = site.writes("greeting")[0]["time"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    let mut incident = Incident {
+        since,
+        revoked,
+        ..Incident::default()
+    };
     let found = parse_writes(&site.follow(&incident.block("Redis", 0)));
     assert_eq!(found.len(), 1, "{found:?}");
     incident.bad_entry = entry(&found[0]);
@@ -41,7 +48,11 @@ fn a_flushall_is_undone_as_the_runbook_says() {
 
     drop(front_end);
     let lost = site.roll_back(&incident);
-    assert!(lost.iter().any(|write| write["request"].to_string().contains("\"late\"")), "{lost:?}");
+    assert!(
+        lost.iter()
+            .any(|write| write["request"].to_string().contains("\"late\"")),
+        "{lost:?}"
+    );
 
     let (_front_end, mut client) = start_front_end(&site);
     client.expect("MGET greeting session late", "[hello alive nil]");
@@ -51,9 +62,15 @@ fn a_flushall_is_undone_as_the_runbook_says() {
 
 fn start_front_end(site: &Site) -> (Process, Client) {
     let mut command = Command::new(program());
-    command.args(["redis", "--listen", "127.0.0.1:0", "--config"]).arg(site.nodes.path());
+    command
+        .args(["redis", "--listen", "127.0.0.1:0", "--config"])
+        .arg(site.nodes.path());
     let mut process = Process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::null())).unwrap();
 
-    let ready = BufReader::new(process.take_stdout().unwrap()).lines().next().unwrap().unwrap();
+    let ready = BufReader::new(process.take_stdout().unwrap())
+        .lines()
+        .next()
+        .unwrap()
+        .unwrap();
     (process, connect(ready.rsplit('/').next().unwrap()))
 }

@@ -13,13 +13,15 @@ use system_tests::load::Load;
 use system_tests::{HANG, until};
 
 use super::site::{
-    KernelCounters, SOCKETS, Site, WITHOUT_CAPABILITIES, XDP, is_attached, load, on, recreate_interface, report,
-    run_on, sum,
+    KernelCounters, SOCKETS, Site, WITHOUT_CAPABILITIES, XDP, is_attached, load, on,
+    recreate_interface, report, run_on, sum,
 };
 
 #[test]
 fn single_datagrams_bypass_the_kernel_and_other_traffic_reaches_it() {
-    let Some(mut site) = Site::enter(Network::Bridge, "") else { return };
+    let Some(mut site) = Site::enter(Network::Bridge, "") else {
+        return;
+    };
     site.start_nodes(1..=3);
     let load = site.init_with_load();
     wait_until_the_nodes_bypass_the_kernel(&site, &load);
@@ -35,14 +37,25 @@ fn single_datagrams_bypass_the_kernel_and_other_traffic_reaches_it() {
     // The kernel learns of a closed port by ICMP.
     local.connect((address(Host::Clients), 7498)).unwrap();
     local.send(b"to a closed port").unwrap();
-    assert_eq!(local.recv(&mut [0; 8]).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    assert_eq!(
+        local.recv(&mut [0; 8]).unwrap_err().kind(),
+        ErrorKind::ConnectionRefused
+    );
 
     // This port has the number of a redirected UDP port.
     let listener = on(node, || TcpListener::bind((address(node), 7400))).unwrap();
     let at = listener.local_addr().unwrap();
-    on(Host::Clients, || TcpStream::connect_timeout(&at, HANG)).unwrap().write_all(b"tcp").unwrap();
+    on(Host::Clients, || TcpStream::connect_timeout(&at, HANG))
+        .unwrap()
+        .write_all(b"tcp")
+        .unwrap();
     let mut text = String::new();
-    listener.accept().unwrap().0.read_to_string(&mut text).unwrap();
+    listener
+        .accept()
+        .unwrap()
+        .0
+        .read_to_string(&mut text)
+        .unwrap();
     assert_eq!(text, "tcp");
     load.finish();
 }
@@ -51,24 +64,33 @@ fn single_datagrams_bypass_the_kernel_and_other_traffic_reaches_it() {
 #[test]
 #[ignore = "second tier"]
 fn the_nodes_follow_routes_new_mac_addresses_and_a_new_interface() {
-    let Some(mut site) = Site::enter(Network::Nat, "fan_out = 'unicast'") else { return };
+    let Some(mut site) = Site::enter(Network::Nat, "fan_out = 'unicast'") else {
+        return;
+    };
     // Without its rules the router translates no addresses.
-    sh("ip netns exec nat nft flush ruleset \
-        && for id in 1 2 3; do ip -n n$id route add 192.168.77.0/24 via 10.77.0.100 || exit 1; done")
+    sh(
+        "ip netns exec nat nft flush ruleset && for id in 1 2 3; do ip -n n$id route add \
+         192.168.77.0/24 via 10.77.0.100 || exit 1; done",
+    )
     .unwrap();
     site.start_nodes(1..=3);
     let load = site.init_with_load();
     wait_until_the_nodes_bypass_the_kernel(&site, &load);
 
-    sh("ip -n nat link set eth0 address 02:00:00:00:00:aa && ip -n n1 link set eth0 address 02:00:00:00:00:bb")
-        .unwrap();
+    sh(
+        "ip -n nat link set eth0 address 02:00:00:00:00:aa && ip -n n1 link set eth0 address \
+         02:00:00:00:00:bb",
+    )
+    .unwrap();
     wait_until_the_nodes_bypass_the_kernel(&site, &load);
 
     recreate_interface(Host::Node(3), 1);
     sh("ip -n n3 route add 192.168.77.0/24 via 10.77.0.100").unwrap();
     let log = Role::Node(3).log(Path::new("/run"));
     until("the node logs the loss of its rings", || {
-        fs::read_to_string(&log).unwrap().contains("all datagrams now use the sockets")
+        fs::read_to_string(&log)
+            .unwrap()
+            .contains("all datagrams now use the sockets")
     });
     site.wait_for_rise(Role::Node(3), "applier.writes_applied", 100);
     assert!(!is_attached(Host::Node(3)));
@@ -86,7 +108,9 @@ fn the_nodes_follow_routes_new_mac_addresses_and_a_new_interface() {
 #[ignore = "second tier"]
 fn a_mixed_cluster_has_its_aggregator_on_the_host_of_a_node() {
     let keys = "mode = 'hovercraft++'\naggregator.address = '10.77.0.1:7500'";
-    let Some(mut site) = Site::enter(Network::Bridge, keys) else { return };
+    let Some(mut site) = Site::enter(Network::Bridge, keys) else {
+        return;
+    };
     site.start_nodes([1, 2]);
     site.start(Role::Node(3), Host::Node(3), SOCKETS);
     site.start(Role::Aggregator, Host::Node(1), SOCKETS);
@@ -94,7 +118,11 @@ fn a_mixed_cluster_has_its_aggregator_on_the_host_of_a_node() {
 
     for leader in 1..=3 {
         until("the chosen node leads", || {
-            run_on(Host::Clients, &[], &["cluster", "transfer", &leader.to_string(), "--config", XDP]);
+            run_on(
+                Host::Clients,
+                &[],
+                &["cluster", "transfer", &leader.to_string(), "--config", XDP],
+            );
             site.leader() == leader
         });
         site.wait_for_rise(Role::Aggregator, "socket.received_datagrams.joined", 100);
@@ -109,8 +137,11 @@ fn a_mixed_cluster_has_its_aggregator_on_the_host_of_a_node() {
 #[test]
 #[ignore = "second tier"]
 fn the_aggregator_and_the_gateway_use_their_rings() {
-    let keys = "mode = 'hovercraft++'\naggregator.address = '10.77.0.101:7400'\ngateway.address = '10.77.0.102:7400'";
-    let Some(mut site) = Site::enter(Network::Bridge, keys) else { return };
+    let keys = "mode = 'hovercraft++'\naggregator.address = '10.77.0.101:7400'\ngateway.address = \
+                '10.77.0.102:7400'";
+    let Some(mut site) = Site::enter(Network::Bridge, keys) else {
+        return;
+    };
     site.start_nodes(1..=3);
     site.start(Role::Aggregator, Host::Aggregator, XDP);
     site.start(Role::Gateway, Host::Gateway, XDP);
@@ -129,7 +160,9 @@ fn the_router_uses_its_rings() {
     // The router has no role of its own, because `up` never starts one.
     const ROUTER: Role = Role::FrontEnd("router");
     let keys = "mode = 'unreplicated'\nrouter.address = '10.77.0.102:7400'";
-    let Some(mut site) = Site::enter(Network::Bridge, keys) else { return };
+    let Some(mut site) = Site::enter(Network::Bridge, keys) else {
+        return;
+    };
     site.start_nodes(1..=3);
     site.start(ROUTER, Host::Gateway, XDP);
     site.status();
@@ -137,7 +170,11 @@ fn the_router_uses_its_rings() {
     // A client of a router does not retry, and the nodes may not have registered yet.
     let mut replies = 0;
     until("20 requests are answered", || {
-        let finished = run_on(Host::Clients, &[], &["kv", "--config", XDP, "--timeout", "2", "set", "a", "1"]);
+        let finished = run_on(
+            Host::Clients,
+            &[],
+            &["kv", "--config", XDP, "--timeout", "2", "set", "a", "1"],
+        );
         replies += u64::from(finished.code == Some(0));
         replies == 20
     });
@@ -149,17 +186,38 @@ fn the_router_uses_its_rings() {
 #[ignore = "second tier"]
 fn a_client_bypasses_the_kernel_only_if_it_asks_for_that() {
     const CLIENT: &str = "/run/client.toml";
-    let Some(mut site) = Site::enter(Network::Bridge, "") else { return };
-    fs::write(CLIENT, format!("client.datapath = 'xdp'\n{}", fs::read_to_string(XDP).unwrap())).unwrap();
+    let Some(mut site) = Site::enter(Network::Bridge, "") else {
+        return;
+    };
+    fs::write(
+        CLIENT,
+        format!(
+            "client.datapath = 'xdp'\n{}",
+            fs::read_to_string(XDP).unwrap()
+        ),
+    )
+    .unwrap();
     site.start_nodes(1..=3);
     site.init();
 
-    let increment = |prefix, config| run_on(Host::Clients, prefix, &["kv", "--config", config, "incr", "commands"]);
+    let increment = |prefix, config| {
+        run_on(
+            Host::Clients,
+            prefix,
+            &["kv", "--config", config, "incr", "commands"],
+        )
+    };
     assert_eq!(increment(&WITHOUT_CAPABILITIES, XDP).good(), "1");
     assert_eq!(increment(&WITHOUT_CAPABILITIES, CLIENT).good(), "2");
-    let refused =
-        run_on(Host::Clients, &WITHOUT_CAPABILITIES, &["bench", "run", "--workload", "kv", "--config", CLIENT]);
-    assert!(refused.code != Some(0) && refused.stderr.contains("CAP_NET_RAW"), "{refused:?}");
+    let refused = run_on(
+        Host::Clients,
+        &WITHOUT_CAPABILITIES,
+        &["bench", "run", "--workload", "kv", "--config", CLIENT],
+    );
+    assert!(
+        refused.code != Some(0) && refused.stderr.contains("CAP_NET_RAW"),
+        "{refused:?}"
+    );
 
     r2p2_xdp::provider().register();
     let load = load(CLIENT);
@@ -167,9 +225,13 @@ fn a_client_bypasses_the_kernel_only_if_it_asks_for_that() {
     let before = KernelCounters::of(Host::Clients);
     load.answered(500);
     let after = KernelCounters::of(Host::Clients);
-    let by_socket =
-        after.socket_received + after.socket_transmitted - before.socket_received - before.socket_transmitted;
-    assert!(by_socket < 200, "1000 round trips have used the sockets {by_socket} times");
+    let by_socket = after.socket_received + after.socket_transmitted
+        - before.socket_received
+        - before.socket_transmitted;
+    assert!(
+        by_socket < 200,
+        "1000 round trips have used the sockets {by_socket} times"
+    );
     load.finish();
 }
 
@@ -178,7 +240,9 @@ fn a_client_bypasses_the_kernel_only_if_it_asks_for_that() {
 fn a_flood_of_the_request_port_causes_no_election_and_takes_no_frames_from_peers() {
     // With these times a busy machine alone causes no election.
     let keys = "timing = { tick_ms = 50, acknowledged_within_ms = 2000, hang_timeout_ms = 60000 }";
-    let Some(mut site) = Site::enter(Network::Bridge, keys) else { return };
+    let Some(mut site) = Site::enter(Network::Bridge, keys) else {
+        return;
+    };
     site.start_nodes(1..=3);
     let load = site.init_with_load();
     let leader = site.leader();
@@ -188,7 +252,9 @@ fn a_flood_of_the_request_port_causes_no_election_and_takes_no_frames_from_peers
     let attacker = on(Host::Clients, || UdpSocket::bind("0.0.0.0:0")).unwrap();
     let flood = |id, datagrams| {
         for _ in 0..datagrams {
-            attacker.send_to(&[0xff; 200], (address(Host::Node(id)), 7400)).unwrap();
+            attacker
+                .send_to(&[0xff; 200], (address(Host::Node(id)), 7400))
+                .unwrap();
         }
     };
     // A running node may be faster than the attacker. A paused one gets more frames than all its
@@ -203,12 +269,22 @@ fn a_flood_of_the_request_port_causes_no_election_and_takes_no_frames_from_peers
 
     let status = site.status();
     let flooded = report(&status, Role::Node(follower));
-    assert!(sum(flooded, "socket.datagrams_dropped_kernel.requests") > 0, "the ring has overflowed");
-    assert!(sum(flooded, "socket.ring_received_datagrams.requests") > 2000, "the flood has gone into the ring");
+    assert!(
+        sum(flooded, "socket.datagrams_dropped_kernel.requests") > 0,
+        "the ring has overflowed"
+    );
+    assert!(
+        sum(flooded, "socket.ring_received_datagrams.requests") > 2000,
+        "the flood has gone into the ring"
+    );
     for id in 1..=3 {
         let node = report(&status, Role::Node(id));
         assert_eq!(node["term"], term, "the term of node {id}");
-        assert_eq!(sum(node, "socket.datagrams_dropped_kernel.peer"), 0, "frames of peers that node {id} has lost");
+        assert_eq!(
+            sum(node, "socket.datagrams_dropped_kernel.peer"),
+            0,
+            "frames of peers that node {id} has lost"
+        );
     }
     load.finish();
 }
@@ -216,7 +292,9 @@ fn a_flood_of_the_request_port_causes_no_election_and_takes_no_frames_from_peers
 #[test]
 #[ignore = "second tier"]
 fn a_killed_node_is_noticed_leaves_nothing_attached_and_restarts_immediately() {
-    let Some(mut site) = Site::enter(Network::Bridge, "") else { return };
+    let Some(mut site) = Site::enter(Network::Bridge, "") else {
+        return;
+    };
     site.start_nodes(1..=3);
     let load = site.init_with_load();
     until("all nodes watch each other", || {
@@ -226,7 +304,9 @@ fn a_killed_node_is_noticed_leaves_nothing_attached_and_restarts_immediately() {
     let victim = site.leader();
     assert!(is_attached(Host::Node(victim)));
     site.kill(victim);
-    until("the program is detached", || !is_attached(Host::Node(victim)));
+    until("the program is detached", || {
+        !is_attached(Host::Node(victim))
+    });
     for survivor in (1..=3).filter(|id| *id != victim) {
         until("the watch connection reports the crash", || {
             site.counter(Role::Node(survivor), "watch.processes_ended") > 0
@@ -248,7 +328,9 @@ fn a_killed_node_is_noticed_leaves_nothing_attached_and_restarts_immediately() {
 #[test]
 #[ignore = "second tier"]
 fn a_partition_on_the_bridge_stops_the_frames_of_the_rings() {
-    let Some(mut site) = Site::enter(Network::Bridge, "") else { return };
+    let Some(mut site) = Site::enter(Network::Bridge, "") else {
+        return;
+    };
     site.start_nodes(1..=3);
     let load = site.init_with_load();
     let leader = site.leader();
@@ -256,7 +338,12 @@ fn a_partition_on_the_bridge_stops_the_frames_of_the_rings() {
 
     let mut links = Links::default();
     for other in (1..=3).filter(|id| *id != leader) {
-        links.add(vec![Rule { from: Host::Node(leader), to: Host::Node(other), cast: Cast::Any, percent: 100 }]);
+        links.add(vec![Rule {
+            from: Host::Node(leader),
+            to: Host::Node(other),
+            cast: Cast::Any,
+            percent: 100,
+        }]);
     }
     site.filter(&links);
     until("another node leads", || site.leader() != leader);
@@ -281,7 +368,10 @@ fn wait_until_the_nodes_bypass_the_kernel(site: &Site, load: &Load) {
         let by_ring = after.by_ring - before.by_ring;
         let by_socket = after.by_socket - before.by_socket;
         let in_kernel = after.in_kernel - before.in_kernel;
-        eprintln!("{by_ring} datagrams used a ring and {by_socket} a socket; the kernel has counted {in_kernel}");
+        eprintln!(
+            "{by_ring} datagrams used a ring and {by_socket} a socket; the kernel has counted \
+             {in_kernel}"
+        );
         100 * by_socket.max(in_kernel) < by_ring
     });
 }

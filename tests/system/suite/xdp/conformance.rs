@@ -23,15 +23,17 @@ fn the_suite_passes_with_four_queues() {
 }
 
 fn run_suite(queues: u32) {
-    let Some(_site) = Site::enter(Network::Bridge, "") else { return };
+    let Some(_site) = Site::enter(Network::Bridge, "") else {
+        return;
+    };
     for host in [SENDERS, RECEIVERS] {
         recreate_interface(host, queues);
     }
     // While ARP is pending, the kernel holds only a part of a batch, and may let the rest overtake
     // it.
     sh(&format!(
-        "ip -n n2 link set eth0 address 02:00:00:00:00:22 \
-         && ip -n n1 neighbour replace {} lladdr 02:00:00:00:00:22 dev eth0",
+        "ip -n n2 link set eth0 address 02:00:00:00:00:22 && ip -n n1 neighbour replace {} lladdr \
+         02:00:00:00:00:22 dev eth0",
         address(RECEIVERS)
     ))
     .unwrap();
@@ -39,7 +41,9 @@ fn run_suite(queues: u32) {
     let attach = |host| on(host, || r2p2_xdp::provider().attach(INTERFACE).unwrap());
     let suite = Suite::new(attach(SENDERS))
         .at(address(SENDERS))
-        .second_host(attach(RECEIVERS), address(RECEIVERS), || Namespaces::move_thread(RECEIVERS).unwrap())
+        .second_host(attach(RECEIVERS), address(RECEIVERS), || {
+            Namespaces::move_thread(RECEIVERS).unwrap()
+        })
         .timeout(HANG);
     on(SENDERS, || suite.run()).unwrap();
 
@@ -47,7 +51,16 @@ fn run_suite(queues: u32) {
     // second, and the other frames come from the ring.
     let senders = KernelCounters::of(SENDERS);
     let receivers = KernelCounters::of(RECEIVERS);
-    assert!(receivers.frames_received >= 30_000 && receivers.socket_received < 50, "{receivers:?}");
-    assert!(senders.frames_received >= 200 && senders.socket_received < 50, "{senders:?}");
-    assert!(senders.frames_transmitted >= senders.socket_transmitted + 100, "{senders:?}");
+    assert!(
+        receivers.frames_received >= 30_000 && receivers.socket_received < 50,
+        "{receivers:?}"
+    );
+    assert!(
+        senders.frames_received >= 200 && senders.socket_received < 50,
+        "{senders:?}"
+    );
+    assert!(
+        senders.frames_transmitted >= senders.socket_transmitted + 100,
+        "{senders:?}"
+    );
 }

@@ -24,7 +24,10 @@ pub(super) const SOCKETS: &str = "/run/sockets.toml";
 pub(super) const KEY: &str = "/run/key";
 
 /// A command prefix that takes from root what the datapath needs.
-pub(super) const WITHOUT_CAPABILITIES: [&str; 2] = ["setpriv", "--bounding-set=-net_raw,-net_admin,-bpf,-sys_admin"];
+pub(super) const WITHOUT_CAPABILITIES: [&str; 2] = [
+    "setpriv",
+    "--bounding-set=-net_raw,-net_admin,-bpf,-sys_admin",
+];
 
 /// Three hosts for nodes, two for network roles, and one for the clients.
 pub(super) struct Site {
@@ -44,15 +47,26 @@ impl Site {
         }
         prerequisites::check("xdp", check_xdp())?;
 
-        let hosts = [Host::Node(1), Host::Node(2), Host::Node(3), Host::Aggregator, Host::Gateway, Host::Clients];
+        let hosts = [
+            Host::Node(1),
+            Host::Node(2),
+            Host::Node(3),
+            Host::Aggregator,
+            Host::Gateway,
+            Host::Clients,
+        ];
         let namespaces = Namespaces::new(&hosts, network).unwrap();
         create_cluster(Path::new(KEY)).unwrap();
 
         let nodes = nodes(|id| format!("advertise = '{}:7400'", address(Host::Node(id))));
-        let text = format!("key_file = '{KEY}'\nclient.operation_timeout_ms = 60000\n{keys}{nodes}");
+        let text =
+            format!("key_file = '{KEY}'\nclient.operation_timeout_ms = 60000\n{keys}{nodes}");
         fs::write(XDP, format!("datapath = 'xdp'\n{text}")).unwrap();
         fs::write(SOCKETS, text).unwrap();
-        Some(Self { namespaces, processes: BTreeMap::new() })
+        Some(Self {
+            namespaces,
+            processes: BTreeMap::new(),
+        })
     }
 
     pub(super) fn launch(&mut self, role: Role, mut command: Command, config: &str) {
@@ -81,13 +95,21 @@ impl Site {
     }
 
     pub(super) fn init(&self) {
-        run_on(Host::Clients, &[], &["cluster", "init", "--timeout", "50", "--config", XDP]).good();
+        run_on(
+            Host::Clients,
+            &[],
+            &["cluster", "init", "--timeout", "50", "--config", XDP],
+        )
+        .good();
         self.leader();
     }
 
     /// Kills a node with SIGKILL, and returns when its process has ended.
     pub(super) fn kill(&mut self, id: u16) {
-        self.processes.remove(&Role::Node(id).to_string()).expect("the node runs").kill();
+        self.processes
+            .remove(&Role::Node(id).to_string())
+            .expect("the node runs")
+            .kill();
     }
 
     pub(super) fn process(&self, role: Role) -> &Process {
@@ -103,8 +125,12 @@ impl Site {
         let mut status = Value::Null;
         until("all processes answer", || {
             let finished = run_on(Host::Clients, &[], &["status", "--json", "--config", XDP]);
-            status = serde_json::from_str(&finished.stdout).unwrap_or_else(|_| panic!("{finished:?}"));
-            reports(&status).filter(|report| report["reachable"] == true).count() == self.processes.len()
+            status =
+                serde_json::from_str(&finished.stdout).unwrap_or_else(|_| panic!("{finished:?}"));
+            reports(&status)
+                .filter(|report| report["reachable"] == true)
+                .count()
+                == self.processes.len()
         });
         status
     }
@@ -128,7 +154,9 @@ impl Site {
     #[track_caller]
     pub(super) fn wait_for_rise(&self, role: Role, prefix: &str, amount: u64) {
         let before = self.counter(role, prefix);
-        until(&format!("{prefix} of {role} rises"), || self.counter(role, prefix) >= before + amount);
+        until(&format!("{prefix} of {role} rises"), || {
+            self.counter(role, prefix) >= before + amount
+        });
     }
 
     /// Waits until further datagrams have passed the rings of a process, in both directions.
@@ -150,7 +178,9 @@ impl Drop for Site {
 }
 
 fn reports(status: &Value) -> impl Iterator<Item = &Value> {
-    items(&status["nodes"]).iter().chain(items(&status["roles"]))
+    items(&status["nodes"])
+        .iter()
+        .chain(items(&status["roles"]))
 }
 
 /// Returns the part of a status that describes one process.
@@ -161,7 +191,9 @@ pub(super) fn report(status: &Value, role: Role) -> &Value {
         Role::Gateway => report["role"] == "gateway",
         Role::FrontEnd(name) => report["role"] == name,
     };
-    reports(status).find(is_wanted).expect("the configuration has this process")
+    reports(status)
+        .find(is_wanted)
+        .expect("the configuration has this process")
 }
 
 /// Returns the sum of the counters whose names start with `prefix`. At least one must exist.
@@ -171,13 +203,18 @@ pub(super) fn sum(report: &Value, prefix: &str) -> u64 {
 
 fn try_sum(report: &Value, prefix: &str) -> Option<u64> {
     let counters = report["counters"].as_object()?;
-    let values = counters.iter().filter(|(name, _)| name.starts_with(prefix)).filter_map(|(_, value)| value.as_u64());
+    let values = counters
+        .iter()
+        .filter(|(name, _)| name.starts_with(prefix))
+        .filter_map(|(_, value)| value.as_u64());
     values.reduce(|sum, value| sum + value)
 }
 
 /// Starts two clients with one operation in flight each, so that the nodes send single datagrams.
 pub(super) fn load(config: &str) -> Load {
-    on(Host::Clients, || Load::start(&ClusterConfig::load(config).unwrap().client_options(), 2))
+    on(Host::Clients, || {
+        Load::start(&ClusterConfig::load(config).unwrap().client_options(), 2)
+    })
 }
 
 /// Calls `work` on a host. Its threads and sockets stay there.
@@ -186,7 +223,8 @@ pub(super) fn on<T: Send>(host: Host, work: impl FnOnce() -> T + Send) -> T {
         Namespaces::move_thread(host).unwrap();
         work()
     };
-    thread::scope(|scope| scope.spawn(visit).join()).unwrap_or_else(|panic| panic::resume_unwind(panic))
+    thread::scope(|scope| scope.spawn(visit).join())
+        .unwrap_or_else(|panic| panic::resume_unwind(panic))
 }
 
 /// Returns the command that starts `binary` on a host, behind a prefix such as `setpriv`.
@@ -205,7 +243,9 @@ pub(super) fn run_on(host: Host, prefix: &[&str], arguments: &[&str]) -> Finishe
 
 /// Whether an XDP program is attached to the interface of a host.
 pub(super) fn is_attached(host: Host) -> bool {
-    output(&format!("ip -n {} link show eth0", host.name())).unwrap().contains("xdp")
+    output(&format!("ip -n {} link show eth0", host.name()))
+        .unwrap()
+        .contains("xdp")
 }
 
 /// Replaces the interface of a host by a new one with the same IP address and this many queues.
@@ -213,8 +253,9 @@ pub(super) fn recreate_interface(host: Host, queues: u32) {
     let name = host.name();
     let queues = format!("numtxqueues {queues} numrxqueues {queues}");
     sh(&format!(
-        "ip link del v-{name} && ip link add v-{name} up master eth0 {queues} type veth peer name eth0 {queues} netns {name} \
-         && ip -n {name} addr add {}/16 dev eth0 && ip -n {name} link set eth0 up",
+        "ip link del v-{name} && ip link add v-{name} up master eth0 {queues} type veth peer name \
+         eth0 {queues} netns {name} && ip -n {name} addr add {}/16 dev eth0 && ip -n {name} link \
+         set eth0 up",
         address(host)
     ))
     .unwrap();
@@ -235,10 +276,17 @@ pub(super) struct KernelCounters {
 impl KernelCounters {
     pub(super) fn of(host: Host) -> Self {
         let snmp = on(host, || fs::read_to_string("/proc/thread-self/net/snmp")).unwrap();
-        let lines: Vec<_> = snmp.lines().filter(|line| line.starts_with("Udp:")).collect();
+        let lines: Vec<_> = snmp
+            .lines()
+            .filter(|line| line.starts_with("Udp:"))
+            .collect();
         let udp: BTreeMap<_, _> = lines[0].split(' ').zip(lines[1].split(' ')).collect();
 
-        let links = output(&format!("ip -n {} -json -stats link show eth0", host.name())).unwrap();
+        let links = output(&format!(
+            "ip -n {} -json -stats link show eth0",
+            host.name()
+        ))
+        .unwrap();
         let links: Value = serde_json::from_str(&links).unwrap();
         let frames = |direction: &str| links[0]["stats64"][direction]["packets"].as_u64().unwrap();
 

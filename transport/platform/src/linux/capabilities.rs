@@ -15,7 +15,13 @@ const CAP_BPF: u32 = 39;
 
 /// `CAP_SYS_ADMIN` implies `CAP_BPF`, and `CAP_IPC_LOCK` lifts the limit on the memory of the
 /// rings.
-const FOR_BYPASS: [u32; 5] = [CAP_NET_ADMIN, CAP_NET_RAW, CAP_IPC_LOCK, CAP_SYS_ADMIN, CAP_BPF];
+const FOR_BYPASS: [u32; 5] = [
+    CAP_NET_ADMIN,
+    CAP_NET_RAW,
+    CAP_IPC_LOCK,
+    CAP_SYS_ADMIN,
+    CAP_BPF,
+];
 
 /// `_LINUX_CAPABILITY_VERSION_3`, in which each set has two words.
 const VERSION: u32 = 0x2008_0522;
@@ -67,20 +73,29 @@ pub(crate) fn drop_for_bypass() -> io::Result<()> {
 }
 
 pub(crate) fn has_bpf_without_root() -> bool {
-    let has_bpf = read().is_ok_and(|words| words[CAP_BPF as usize / 32].permitted & (1 << (CAP_BPF % 32)) != 0);
+    let has_bpf = read()
+        .is_ok_and(|words| words[CAP_BPF as usize / 32].permitted & (1 << (CAP_BPF % 32)) != 0);
     has_bpf && crate::process::own_uid() != 0
 }
 
 fn read() -> io::Result<[Word; 2]> {
-    let mut header = Header { version: VERSION, thread: 0 };
+    let mut header = Header {
+        version: VERSION,
+        thread: 0,
+    };
     let mut words = [Word::default(); 2];
     // SAFETY: the kernel writes only to the header, and to the two words that this version has.
-    check(unsafe { libc::syscall(libc::SYS_capget, &raw mut header, words.as_mut_ptr()) } as c_int)?;
+    check(
+        unsafe { libc::syscall(libc::SYS_capget, &raw mut header, words.as_mut_ptr()) } as c_int,
+    )?;
     Ok(words)
 }
 
 fn write(words: &[Word; 2]) -> io::Result<()> {
-    let mut header = Header { version: VERSION, thread: 0 };
+    let mut header = Header {
+        version: VERSION,
+        thread: 0,
+    };
     // SAFETY: the kernel writes only to the header, and reads the two words that this version has.
     check(unsafe { libc::syscall(libc::SYS_capset, &raw mut header, words.as_ptr()) } as c_int)
 }
@@ -103,7 +118,10 @@ mod tests {
     const SETS: [&str; 5] = ["CapEff:", "CapPrm:", "CapInh:", "CapAmb:", "CapBnd:"];
 
     fn field(status: &str, name: &str) -> u64 {
-        let value = status.lines().find_map(|line| line.strip_prefix(name)).expect(name);
+        let value = status
+            .lines()
+            .find_map(|line| line.strip_prefix(name))
+            .expect(name);
         u64::from_str_radix(value.trim(), 16).expect(name)
     }
 
@@ -114,11 +132,18 @@ mod tests {
     fn has_capabilities() -> Result<(), &'static str> {
         let needed = (1 << CAP_NET_RAW) | (1 << CAP_SETPCAP);
         let effective = field(&own_status(), "CapEff:");
-        if effective & needed == needed { Ok(()) } else { Err("the test needs CAP_NET_RAW and CAP_SETPCAP") }
+        if effective & needed == needed {
+            Ok(())
+        } else {
+            Err("the test needs CAP_NET_RAW and CAP_SETPCAP")
+        }
     }
 
     fn assert_that_a_child_has_none() {
-        let child = Command::new("cat").arg("/proc/self/status").output().unwrap();
+        let child = Command::new("cat")
+            .arg("/proc/self/status")
+            .output()
+            .unwrap();
         let status = String::from_utf8(child.stdout).unwrap();
         for set in &SETS[..4] {
             assert_eq!(field(&status, set) & MASK, 0, "{set}");
@@ -135,8 +160,16 @@ mod tests {
             write(&words).unwrap();
             let arguments = [libc::PR_CAP_AMBIENT_RAISE as c_ulong, CAP_NET_RAW.into(), 0];
             // SAFETY: the call takes only numbers.
-            check(unsafe { libc::prctl(libc::PR_CAP_AMBIENT, arguments[0], arguments[1], arguments[2], arguments[2]) })
-                .unwrap();
+            check(unsafe {
+                libc::prctl(
+                    libc::PR_CAP_AMBIENT,
+                    arguments[0],
+                    arguments[1],
+                    arguments[2],
+                    arguments[2],
+                )
+            })
+            .unwrap();
             let before = own_status();
 
             drop_for_bypass().unwrap();

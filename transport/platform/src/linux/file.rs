@@ -10,13 +10,18 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 pub(crate) fn create_unnamed(directory: &Path) -> io::Result<File> {
-    File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory)
+    File::options()
+        .write(true)
+        .custom_flags(libc::O_TMPFILE)
+        .open(directory)
 }
 
 pub(crate) fn drop_cache(file: &File, offsets: Range<u64>) {
     let len = libc::off_t::try_from(offsets.end.saturating_sub(offsets.start));
     // A length of 0 would mean the whole rest of the file.
-    let (Ok(from), Ok(len @ 1..)) = (offsets.start.try_into(), len) else { return };
+    let (Ok(from), Ok(len @ 1..)) = (offsets.start.try_into(), len) else {
+        return;
+    };
     // Pages that the system reads ahead would be dropped and read again by the next call.
     for advice in [libc::POSIX_FADV_RANDOM, libc::POSIX_FADV_DONTNEED] {
         // SAFETY: the descriptor is open, and the call accesses no memory.
@@ -25,7 +30,16 @@ pub(crate) fn drop_cache(file: &File, offsets: Range<u64>) {
 }
 
 pub(crate) fn has_posix_acl(path: &Path) -> bool {
-    let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return true };
+    let Ok(path) = CString::new(path.as_os_str().as_bytes()) else {
+        return true;
+    };
     // SAFETY: both names end with a zero byte. With length 0 the call only returns a length.
-    unsafe { libc::getxattr(path.as_ptr(), c"system.posix_acl_access".as_ptr(), std::ptr::null_mut(), 0) > 0 }
+    unsafe {
+        libc::getxattr(
+            path.as_ptr(),
+            c"system.posix_acl_access".as_ptr(),
+            std::ptr::null_mut(),
+            0,
+        ) > 0
+    }
 }

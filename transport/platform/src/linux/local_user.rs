@@ -17,7 +17,9 @@ const UID_AT: usize = 80;
 const INODE_AT: usize = 84;
 
 pub(crate) fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
-    let is_local = [local, peer].iter().all(|address| address.ip().to_canonical().is_loopback());
+    let is_local = [local, peer]
+        .iter()
+        .all(|address| address.ip().to_canonical().is_loopback());
     is_local && owner(peer, local).is_some_and(|uid| uid == 0 || uid == own_uid())
 }
 
@@ -25,13 +27,20 @@ pub(crate) fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
 /// It uses sock_diag, because a search of /proc/net/tcp would get slower with every connection that
 /// an unauthenticated peer opens.
 fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
-    let family = if source.ip().to_canonical().is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+    let family = if source.ip().to_canonical().is_ipv4() {
+        libc::AF_INET
+    } else {
+        libc::AF_INET6
+    };
     let ip = |address: SocketAddr| match address.ip().to_canonical() {
         IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
         IpAddr::V6(ip) => ip.octets(),
     };
     let ports = [source.port(), destination.port()].map(u16::to_be_bytes);
-    let (sequence_and_sender, all_states, any_interface, no_cookie) = ([0; 8], [0xff; 4], [0; 4], [0xff; 8]);
+    let sequence_and_sender = [0; 8];
+    let all_states = [0xff; 4];
+    let any_interface = [0; 4];
+    let no_cookie = [0xff; 8];
     let request = [
         &REQUEST_LEN.to_ne_bytes()[..],
         &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
@@ -45,16 +54,24 @@ fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
         &any_interface,
         &no_cookie,
     ];
-    let (domain, protocol) = (Domain::from(libc::AF_NETLINK), Protocol::from(libc::NETLINK_SOCK_DIAG));
+    let domain = Domain::from(libc::AF_NETLINK);
+    let protocol = Protocol::from(libc::NETLINK_SOCK_DIAG);
     let mut socket = Socket::new(domain, Type::DGRAM.nonblocking(), Some(protocol)).ok()?;
     // The kernel has answered when this call returns.
     socket.send(&request.concat()).ok()?;
     let mut reply = [0; 512];
     let len = socket.read(&mut reply).ok()?;
-    let field = |at: usize| reply[..len].get(at..)?.first_chunk().copied().map(u32::from_ne_bytes);
+    let field = |at: usize| {
+        reply[..len]
+            .get(at..)?
+            .first_chunk()
+            .copied()
+            .map(u32::from_ne_bytes)
+    };
     // Without the connection, the kernel may describe a listener. A closed socket has no inode, and
     // user 0.
-    let is_connection = reply[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && reply[20..24] == *ports.as_flattened();
+    let is_connection =
+        reply[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && reply[20..24] == *ports.as_flattened();
     (is_connection && field(INODE_AT)? != 0).then_some(field(UID_AT)?)
 }
 
@@ -72,7 +89,11 @@ mod tests {
         let peer = client.local_addr().unwrap();
         assert_eq!(owner(peer, local), Some(own_uid()));
         assert!(is_own_connection(local, peer));
-        assert_eq!(owner(local, SocketAddr::new(local.ip(), 1)), None, "a listener");
+        assert_eq!(
+            owner(local, SocketAddr::new(local.ip(), 1)),
+            None,
+            "a listener"
+        );
         // A drop would not close a socket that the child of another test has until its exec.
         client.shutdown(Shutdown::Write).unwrap();
         let (mut server, _) = listener.accept().unwrap();

@@ -18,7 +18,10 @@ pub(crate) fn is_clock_synchronised() -> Option<bool> {
 /// file has another name in each version of cgroups.
 pub(crate) fn limit_of_cgroup(controller: &str, v1_file: &str, v2_file: &str) -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-    limit_files(&groups, controller, v1_file, v2_file).into_iter().filter_map(|file| super::number(file, "")).min()
+    limit_files(&groups, controller, v1_file, v2_file)
+        .into_iter()
+        .filter_map(|file| super::number(file, ""))
+        .min()
 }
 
 /// Returns the files that may hold a limit, given the text of `/proc/self/cgroup`. A container sees
@@ -27,7 +30,10 @@ fn limit_files(groups: &str, controller: &str, v1_file: &str, v2_file: &str) -> 
     let root = Path::new("/sys/fs/cgroup");
     let mut files = Vec::new();
     for line in groups.lines() {
-        let Some((controllers, own)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(":/")) else {
+        let Some((controllers, own)) = line
+            .split_once(':')
+            .and_then(|(_, rest)| rest.split_once(":/"))
+        else {
             continue;
         };
         let groups = Path::new(own).ancestors();
@@ -42,7 +48,15 @@ fn limit_files(groups: &str, controller: &str, v1_file: &str, v2_file: &str) -> 
 
 pub(crate) fn processor() -> Option<String> {
     let text = fs::read_to_string("/proc/cpuinfo").ok()?;
-    text.lines().find_map(|line| Some(line.strip_prefix("model name")?.split_once(": ")?.1.trim().to_owned()))
+    text.lines().find_map(|line| {
+        Some(
+            line.strip_prefix("model name")?
+                .split_once(": ")?
+                .1
+                .trim()
+                .to_owned(),
+        )
+    })
 }
 
 #[cfg(test)]
@@ -52,7 +66,16 @@ mod tests {
     #[test]
     fn limits_are_searched_in_all_parents_of_both_versions() {
         let groups = "5:cpuset:/other\n4:cpu,cpuacct:/docker/1\n0::/slice\n";
-        let expected = ["cpu/docker/1/v1", "cpu/docker/v1", "cpu/v1", "slice/v2", "v2"];
-        assert_eq!(limit_files(groups, "cpu", "v1", "v2"), expected.map(|file| Path::new("/sys/fs/cgroup").join(file)));
+        let expected = [
+            "cpu/docker/1/v1",
+            "cpu/docker/v1",
+            "cpu/v1",
+            "slice/v2",
+            "v2",
+        ];
+        assert_eq!(
+            limit_files(groups, "cpu", "v1", "v2"),
+            expected.map(|file| Path::new("/sys/fs/cgroup").join(file))
+        );
     }
 }

@@ -14,5 +14,10 @@ pub(crate) mod thread;
 /// the file or line is missing, or the value is not a number, such as "max".
 fn number(file: impl AsRef<std::path::Path>, prefix: &str) -> Option<u64> {
     let text = std::fs::read_to_string(file).ok()?;
-    text.lines().find_map(|line| line.strip_prefix(prefix))?.split_whitespace().next()?.parse().ok()
+    text.lines()
+        .find_map(|line| line.strip_prefix(prefix))?
+        .split_whitespace()
+        .next()?
+        .parse()
+        .ok()
 }

@@ -19,24 +19,41 @@ pub(crate) fn path_mtu(socket: &UdpSocket) -> Option<usize> {
         true => (libc::IPPROTO_IP, libc::IP_MTU),
         false => (libc::IPPROTO_IPV6, libc::IPV6_MTU),
     };
-    let (mut mtu, mut len) = (0_u32, size_of::<u32>() as libc::socklen_t);
+    let mut mtu = 0_u32;
+    let mut len = size_of::<u32>() as libc::socklen_t;
     // SAFETY: the kernel writes at most `len` bytes to `mtu`, which has this size.
-    let result = unsafe { libc::getsockopt(socket.as_raw_fd(), level, option, (&raw mut mtu).cast(), &raw mut len) };
+    let result = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            level,
+            option,
+            (&raw mut mtu).cast(),
+            &raw mut len,
+        )
+    };
     // Some sandboxes lack the option.
     (result == 0).then_some(mtu as usize)
 }
 
 /// Returns a socket that gets a message for every change of a link, an address or a route.
 pub(crate) fn subscribe_to_changes() -> io::Result<Socket> {
-    let socket = Socket::new(libc::AF_NETLINK.into(), Type::RAW.nonblocking(), Some(libc::NETLINK_ROUTE.into()))?;
-    let (addresses, routes) =
-        (libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR, libc::RTMGRP_IPV4_ROUTE | libc::RTMGRP_IPV6_ROUTE);
+    let socket = Socket::new(
+        libc::AF_NETLINK.into(),
+        Type::RAW.nonblocking(),
+        Some(libc::NETLINK_ROUTE.into()),
+    )?;
+    let addresses = libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;
+    let routes = libc::RTMGRP_IPV4_ROUTE | libc::RTMGRP_IPV6_ROUTE;
     // SAFETY: the address consists of integers, and the kernel reads as many bytes as it has.
     check(unsafe {
         let mut address: libc::sockaddr_nl = std::mem::zeroed();
         address.nl_family = libc::AF_NETLINK as libc::sa_family_t;
         address.nl_groups = (libc::RTMGRP_LINK | addresses | routes) as u32;
-        libc::bind(socket.as_raw_fd(), (&raw const address).cast(), size_of_val(&address) as libc::socklen_t)
+        libc::bind(
+            socket.as_raw_fd(),
+            (&raw const address).cast(),
+            size_of_val(&address) as libc::socklen_t,
+        )
     })?;
     Ok(socket)
 }
@@ -47,7 +64,10 @@ pub(crate) fn read_changes(mut socket: &Socket, removed: &mut dyn FnMut(u32)) ->
     for count in 0..READS_MAX {
         // An `nlmsghdr`, and the start of an `ifinfomsg`. The kernel discards the rest.
         let mut start = [0; 24];
-        if socket.read(&mut start).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+        if socket
+            .read(&mut start)
+            .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        {
             return count > 0;
         }
         let [_, _, _, _, low, high, .., a, b, c, d] = start;
@@ -60,7 +80,11 @@ pub(crate) fn read_changes(mut socket: &Socket, removed: &mut dyn FnMut(u32)) ->
 
 pub(crate) fn raw_socket() -> io::Result<UdpSocket> {
     // With this protocol number the caller writes the IP header.
-    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
+    let socket = Socket::new(
+        Domain::IPV4,
+        Type::RAW,
+        Some(Protocol::from(libc::IPPROTO_RAW)),
+    )?;
     // Real packets may have this protocol number. This program never reads them, so without the
     // filter the socket would stay readable and every wait would return immediately.
     let drop_all = SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, 0);

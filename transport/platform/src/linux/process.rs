@@ -18,9 +18,15 @@ pub(crate) fn spawn_tethered(command: &mut Command) -> io::Result<Child> {
 /// Makes the kernel kill this process when the thread that has started it ends.
 pub(crate) fn die_with(parent: u32) -> io::Result<()> {
     // SAFETY: neither call accesses memory of this program.
-    let present = unsafe { check(libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL)).map(|()| libc::getppid())? };
+    let present = unsafe {
+        check(libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL)).map(|()| libc::getppid())?
+    };
     // The parent may have died before the call of prctl.
-    if present as u32 == parent { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ESRCH)) }
+    if present as u32 == parent {
+        Ok(())
+    } else {
+        Err(io::Error::from_raw_os_error(libc::ESRCH))
+    }
 }
 
 pub(crate) fn this_program() -> Command {
@@ -36,10 +42,19 @@ pub(crate) fn adopt_orphans() -> io::Result<()> {
 pub(crate) fn children() -> BTreeMap<u32, Vec<u32>> {
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+        let Some(pid) = entry
+            .file_name()
+            .to_str()
+            .and_then(|name| name.parse().ok())
+        else {
+            continue;
+        };
         let stat = fs::read_to_string(entry.path().join("stat")).unwrap_or_default();
         // The name of the program is in parentheses, and may contain any characters.
-        let parent = stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok());
+        let parent = stat
+            .rsplit(')')
+            .next()
+            .and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok());
         if let Some(parent) = parent {
             children.entry(parent).or_default().push(pid);
         }
@@ -48,7 +63,9 @@ pub(crate) fn children() -> BTreeMap<u32, Vec<u32>> {
 }
 
 pub(crate) fn descendants() -> Vec<u32> {
-    let (mut children, mut found, mut next) = (children(), vec![std::process::id()], 0);
+    let mut children = children();
+    let mut found = vec![std::process::id()];
+    let mut next = 0;
     while let Some(parent) = found.get(next) {
         found.extend(children.remove(parent).unwrap_or_default());
         next += 1;
@@ -59,8 +76,12 @@ pub(crate) fn descendants() -> Vec<u32> {
 pub(crate) fn processor_time(pid: u32) -> io::Result<Duration> {
     // The first number of `schedstat` is the time on a processor. A thread may end meanwhile.
     let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
-    let nanos = threads.filter_map(|thread| number(thread.path().join("schedstat"), "")).reduce(|sum, one| sum + one);
-    nanos.map(Duration::from_nanos).ok_or_else(|| io::Error::other(format!("/proc/{pid}/task has no processor time")))
+    let nanos = threads
+        .filter_map(|thread| number(thread.path().join("schedstat"), ""))
+        .reduce(|sum, one| sum + one);
+    nanos
+        .map(Duration::from_nanos)
+        .ok_or_else(|| io::Error::other(format!("/proc/{pid}/task has no processor time")))
 }
 
 pub(crate) fn own_memory() -> u64 {
@@ -69,7 +90,9 @@ pub(crate) fn own_memory() -> u64 {
 
 pub(crate) fn status_bytes(pid: u32, name: &str) -> io::Result<u64> {
     let file = format!("/proc/{pid}/status");
-    number(&file, name).map(|kib| kib << 10).ok_or_else(|| io::Error::other(format!("cannot read {name} in {file}")))
+    number(&file, name)
+        .map(|kib| kib << 10)
+        .ok_or_else(|| io::Error::other(format!("cannot read {name} in {file}")))
 }
 
 #[cfg(test)]
@@ -80,12 +103,17 @@ mod tests {
     #[test]
     fn processor_time_grows_with_work() {
         let all = || processor_time(std::process::id()).expect("Linux provides it");
-        let (before, all_before) = (own_time(), all());
+        let before = own_time();
+        let all_before = all();
         // The kernel updates the processor time of a process only occasionally, and that of ended
         // threads is lost. Keep working until it has grown, for at most 2 s.
         let grown = || all() >= all_before + Duration::from_millis(5);
         while !grown() {
-            assert!(own_time() < before + Duration::from_secs(2), "{:?} after {all_before:?}", all());
+            assert!(
+                own_time() < before + Duration::from_secs(2),
+                "{:?} after {all_before:?}",
+                all()
+            );
         }
         assert!(processor_time(u32::MAX).is_err());
     }

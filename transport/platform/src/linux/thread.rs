@@ -39,13 +39,22 @@ fn set_attributes(policy: i32, time_slice: u64) -> io::Result<()> {
         sched_period: 0,
     };
     // SAFETY: `size` is the size of the attributes, and the call only reads them.
-    check(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } as libc::c_int)
+    check(
+        unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) }
+            as libc::c_int,
+    )
 }
 
 pub(crate) fn become_realtime() -> io::Result<()> {
     let lowest = libc::sched_param { sched_priority: 1 };
     // SAFETY: the call only reads the parameters, and 0 is the calling thread.
-    check(unsafe { libc::sched_setscheduler(0, libc::SCHED_RR | libc::SCHED_RESET_ON_FORK, &raw const lowest) })
+    check(unsafe {
+        libc::sched_setscheduler(
+            0,
+            libc::SCHED_RR | libc::SCHED_RESET_ON_FORK,
+            &raw const lowest,
+        )
+    })
 }
 
 pub(crate) fn cores() -> io::Result<Vec<usize>> {
@@ -54,7 +63,9 @@ pub(crate) fn cores() -> io::Result<Vec<usize>> {
     // SAFETY: the pointer and the size are those of the local set.
     check(unsafe { libc::sched_getaffinity(0, size_of_val(&set), &raw mut set) })?;
     // SAFETY: every core is within the set.
-    Ok((0..libc::CPU_SETSIZE as usize).filter(|&core| unsafe { libc::CPU_ISSET(core, &set) }).collect())
+    Ok((0..libc::CPU_SETSIZE as usize)
+        .filter(|&core| unsafe { libc::CPU_ISSET(core, &set) })
+        .collect())
 }
 
 pub(crate) fn pin(cores: &[usize]) -> io::Result<()> {
@@ -77,7 +88,10 @@ pub(crate) fn exact_timers() {
 }
 
 pub(crate) fn unshare_descriptors(keep: &[BorrowedFd<'_>]) {
-    let mut kept: Vec<u32> = keep.iter().map(|fd| fd.as_raw_fd().unsigned_abs()).collect();
+    let mut kept: Vec<u32> = keep
+        .iter()
+        .map(|fd| fd.as_raw_fd().unsigned_abs())
+        .collect();
     kept.extend([0, 1, 2]);
     kept.sort_unstable();
     let last = kept.last().copied().unwrap_or(2);

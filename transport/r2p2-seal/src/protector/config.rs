@@ -29,8 +29,12 @@ impl Accepted {
     pub(super) fn gate(&self, name: KeyName) -> Option<GateKey> {
         let fits = |purpose: &Purpose, epoch: &u8| (*purpose, *epoch) == (name.purpose, name.epoch);
         match self {
-            Self::Of(purpose, epoch, source) => fits(purpose, epoch).then(|| source.gate(&name.emit())),
-            Self::Unopened(purpose, epoch, gates) => fits(purpose, epoch).then(|| gates.gate(&name.emit())),
+            Self::Of(purpose, epoch, source) => {
+                fits(purpose, epoch).then(|| source.gate(&name.emit()))
+            }
+            Self::Unopened(purpose, epoch, gates) => {
+                fits(purpose, epoch).then(|| gates.gate(&name.emit()))
+            }
             Self::Key(key) => (key.name == name).then_some(key.gate),
         }
     }

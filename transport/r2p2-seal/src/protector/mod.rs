@@ -9,14 +9,16 @@ use std::ops::Range;
 
 use ahash::RandomState;
 use bytes::{Buf, Bytes};
-use r2p2::wire::{Answered, HEADER_LEN, HEADER_LEN_MAX, Header, KEY_LEN, MAGIC, MessageType, Packet, SEAL_LEN};
+use r2p2::wire::{
+    Answered, HEADER_LEN, HEADER_LEN_MAX, Header, KEY_LEN, MAGIC, MessageType, Packet, SEAL_LEN,
+};
 use r2p2::{Address, guard, mutated, verify};
 
 use crate::attempts::Attempts;
 use crate::key::{GateKey, Key, KeyName, Purpose, Secret};
 use crate::packet::{
-    CHALLENGE, FORWARDABLE, Malformed, Options, PROOF, Seal, Sealed, Traffic, find_key, fingerprint, forwarded,
-    inspect, receiver,
+    CHALLENGE, FORWARDABLE, Malformed, Options, PROOF, Seal, Sealed, Traffic, find_key,
+    fingerprint, forwarded, inspect, receiver,
 };
 use crate::salt::{CLOCK_TOLERANCE, SECOND, Salt, WallTime};
 use crate::sealer::{Batch, ClientSealer, Sealer};
@@ -94,7 +96,11 @@ struct Socket {
 impl Socket {
     fn new(addresses: &[Address]) -> Self {
         let receivers = addresses.iter().copied().map(receiver).collect();
-        Self { source: addresses.first().copied().map_or(0, fingerprint), receivers, audience: 1 }
+        Self {
+            source: addresses.first().copied().map_or(0, fingerprint),
+            receivers,
+            audience: 1,
+        }
     }
 }
 
@@ -107,13 +113,32 @@ impl PacketProtector {
         let word = |at: usize| u64::from_be_bytes(std::array::from_fn(|i| hash[at * 8 + i]));
         let hash = RandomState::with_seeds(word(0), word(1), word(2), word(3));
         let packets_max = config.salt_packets_max;
-        let sealer = |key: Option<&Key>, label| key.map(|key| Sealer::new(key.clone(), random(label), packets_max));
-        let clients =
-            |(purpose, sources)| ClientSealer::new(purpose, sources, random("clients"), packets_max, hash.clone());
+        let sealer = |key: Option<&Key>, label| {
+            key.map(|key| Sealer::new(key.clone(), random(label), packets_max))
+        };
+        let clients = |(purpose, sources)| {
+            ClientSealer::new(
+                purpose,
+                sources,
+                random("clients"),
+                packets_max,
+                hash.clone(),
+            )
+        };
         Self {
-            sockets: config.sockets.iter().map(|socket| Socket::new(&[socket.address])).collect(),
+            sockets: config
+                .sockets
+                .iter()
+                .map(|socket| Socket::new(&[socket.address]))
+                .collect(),
             messages: sealer(config.messages.as_ref(), "messages"),
-            aggregation: sealer(config.aggregation.as_ref().map(|aggregation| &aggregation.key), "aggregation"),
+            aggregation: sealer(
+                config
+                    .aggregation
+                    .as_ref()
+                    .map(|aggregation| &aggregation.key),
+                "aggregation",
+            ),
             feedback: sealer(config.feedback.as_ref(), "feedback"),
             announcements: sealer(config.announcements.as_ref(), "announcements"),
             announced: None,
@@ -122,7 +147,14 @@ impl PacketProtector {
             clients: config.clients.clone().map(clients),
             issuer: config.addresses.as_ref().map(Tokens::new),
             windows: Windows::new(hash.clone(), config.started, config.window_max),
-            attempts: Attempts::new(hash, if config.sockets.is_empty() { ATTEMPTS.1 } else { ATTEMPTS.0 }),
+            attempts: Attempts::new(
+                hash,
+                if config.sockets.is_empty() {
+                    ATTEMPTS.1
+                } else {
+                    ATTEMPTS.0
+                },
+            ),
             challenges: Challenges::new(seed),
             tokens: Vec::new(),
             recent: VecDeque::new(),
@@ -136,12 +168,23 @@ impl PacketProtector {
 
     /// Sets all addresses at which peers reach a socket. The first is the source of its packets.
     pub fn set_addresses(&mut self, socket: usize, addresses: impl AsRef<[Address]>) {
-        let (Some(known), new) = (self.sockets.get_mut(socket), Socket::new(addresses.as_ref())) else { return };
+        let (Some(known), new) = (
+            self.sockets.get_mut(socket),
+            Socket::new(addresses.as_ref()),
+        ) else {
+            return;
+        };
         if known.receivers != new.receivers {
             // Other members have bound the present salt to the old source.
-            self.messages.iter_mut().chain(&mut self.aggregation).for_each(Sealer::end_salt);
+            self.messages
+                .iter_mut()
+                .chain(&mut self.aggregation)
+                .for_each(Sealer::end_salt);
         }
-        *known = Socket { audience: known.audience, ..new };
+        *known = Socket {
+            audience: known.audience,
+            ..new
+        };
     }
 
     /// Sets the number of processes in the multicast group of a socket. This limits amplification:
@@ -249,9 +292,14 @@ impl PacketProtector {
     pub fn seal_all<D: Outbound>(&mut self, batch: Batch, datagrams: &mut Vec<D>) {
         let mut first = 0;
         while let Some(one) = datagrams.get(first) {
-            let ((socket, to), packet) = (one.route(), one.packet());
+            let (socket, to) = one.route();
+            let packet = one.packet();
             let others = datagrams[first + 1..].iter();
-            let end = first + 1 + others.take_while(|other| std::ptr::eq(&other.packet()[..], &packet[..])).count();
+            let end = first
+                + 1
+                + others
+                    .take_while(|other| std::ptr::eq(&other.packet()[..], &packet[..]))
+                    .count();
             let Some(sealed) = self.seal(batch, socket, to, packet, end > first + 1) else {
                 datagrams.drain(first..end);
                 continue;
@@ -269,13 +317,22 @@ impl PacketProtector {
     /// current time and a random part of the nonce. `shared` says that the same packet also goes to
     /// other receivers, which all get the same bytes. Returns `None` if this process has no key for
     /// the packet, which must not be sent then.
-    pub fn seal(&mut self, batch: Batch, socket: usize, to: Address, packet: &Bytes, shared: bool) -> Option<Bytes> {
+    pub fn seal(
+        &mut self,
+        batch: Batch,
+        socket: usize,
+        to: Address,
+        packet: &Bytes,
+        shared: bool,
+    ) -> Option<Bytes> {
         let is = |kind: MessageType| packet.get(2).is_some_and(|byte| byte >> 4 == kind as u8);
         let sealed = match find_key(packet) {
             Some((at, KEY_LEN)) => self.seal_reply(batch, to, packet, at),
             // A gateway forwards what others have sealed.
             Some(_) => return Some(packet.clone()),
-            None if is(MessageType::RaftMessage) => self.seal_message(batch, socket, to, packet, shared),
+            None if is(MessageType::RaftMessage) => {
+                self.seal_message(batch, socket, to, packet, shared)
+            }
             None if is(MessageType::Request) && self.requests.is_some() => {
                 self.seal_request(batch, socket, to, packet, shared, 0)
             }
@@ -283,11 +340,14 @@ impl PacketProtector {
                 self.announced = Some(((!shared).then_some(to), packet.clone()));
                 self.seal_announcement(batch)
             }
-            None if is(MessageType::Feedback) => {
-                self.feedback.as_mut().and_then(|sealer| sealer.seal(batch, packet, Options::default()))
-            }
+            None if is(MessageType::Feedback) => self
+                .feedback
+                .as_mut()
+                .and_then(|sealer| sealer.seal(batch, packet, Options::default())),
             None => match &mut self.answers {
-                Some(sealer) if is(MessageType::Response) => sealer.seal(batch, packet, Options::default()),
+                Some(sealer) if is(MessageType::Response) => {
+                    sealer.seal(batch, packet, Options::default())
+                }
                 _ if self.config.permits_plain => return Some(packet.clone()),
                 _ => None,
             },
@@ -300,23 +360,56 @@ impl PacketProtector {
     }
 
     fn seal_announcement(&mut self, batch: Batch) -> Option<Bytes> {
-        self.announcements.as_mut()?.seal(batch, &self.announced.as_ref()?.1, Options::default())
+        self.announcements
+            .as_mut()?
+            .seal(batch, &self.announced.as_ref()?.1, Options::default())
     }
 
     /// Encrypts and authenticates a packet for a client. The header extension at the offset
     /// `key_at` in `packet` has the number of the client key to use.
-    fn seal_reply(&mut self, batch: Batch, to: Address, packet: &[u8], key_at: usize) -> Option<Bytes> {
+    fn seal_reply(
+        &mut self,
+        batch: Batch,
+        to: Address,
+        packet: &[u8],
+        key_at: usize,
+    ) -> Option<Bytes> {
         let number = u32::from_be_bytes(*packet.get(key_at + 2..)?.first_chunk()?);
-        let token = self.issuer.as_mut().map_or(0, |issuer| issuer.issue(batch.now, number, to));
-        let options = Options { token, key_at: Some(key_at), ..Options::default() };
+        let token = self
+            .issuer
+            .as_mut()
+            .map_or(0, |issuer| issuer.issue(batch.now, number, to));
+        let options = Options {
+            token,
+            key_at: Some(key_at),
+            ..Options::default()
+        };
         self.clients.as_mut()?.seal(batch, number, packet, options)
     }
 
-    fn seal_message(&mut self, batch: Batch, socket: usize, to: Address, packet: &[u8], shared: bool) -> Option<Bytes> {
+    fn seal_message(
+        &mut self,
+        batch: Batch,
+        socket: usize,
+        to: Address,
+        packet: &[u8],
+        shared: bool,
+    ) -> Option<Bytes> {
         let token = self.sockets.get(socket).map_or(0, |socket| socket.source);
-        let options = Options { token, ..self.addressed(to, shared) };
-        let is_aggregated = self.config.aggregation.as_ref().is_some_and(|rules| (rules.seals)(packet));
-        let sealer = if is_aggregated { &mut self.aggregation } else { &mut self.messages };
+        let options = Options {
+            token,
+            ..self.addressed(to, shared)
+        };
+        let is_aggregated = self
+            .config
+            .aggregation
+            .as_ref()
+            .is_some_and(|rules| (rules.seals)(packet));
+        let sealer = if is_aggregated {
+            &mut self.aggregation
+        } else {
+            &mut self.messages
+        };
         sealer.as_mut()?.seal(batch, packet, options)
     }
 
@@ -329,16 +422,44 @@ impl PacketProtector {
         shared: bool,
         retransmission: u8,
     ) -> Option<Bytes> {
-        let (token, options) = (*self.token(socket, to), self.addressed(to, shared));
-        let pad = token == 0 && options.receiver != 0 && packet.get(usize::from(packet[1])..) == Some(MEMBERS);
+        let token = *self.token(socket, to);
+        let options = self.addressed(to, shared);
+        let pad = token == 0
+            && options.receiver != 0
+            && packet.get(usize::from(packet[1])..) == Some(MEMBERS);
         let sealer = self.requests.as_mut()?;
-        let sealed = sealer.seal(batch, packet, Options { token, pad, ..options })?;
-        let is_unsure = batch.now.abs_diff(*self.unsure_since.get_or_insert(batch.now)) < RETRANSMITTABLE_FOR;
-        while self.recent.len() >= if is_unsure { RECENT_AT_FIRST_MAX } else { RECENT_MAX } {
+        let sealed = sealer.seal(
+            batch,
+            packet,
+            Options {
+                token,
+                pad,
+                ..options
+            },
+        )?;
+        let is_unsure = batch
+            .now
+            .abs_diff(*self.unsure_since.get_or_insert(batch.now))
+            < RETRANSMITTABLE_FOR;
+        while self.recent.len()
+            >= if is_unsure {
+                RECENT_AT_FIRST_MAX
+            } else {
+                RECENT_MAX
+            }
+        {
             self.recent.pop_front();
         }
-        let (sealed_as, packet) = (sealer.last(), packet.clone());
-        self.recent.push_back(Recent { sealed_as, sent: batch.now, socket, to, packet, retransmission });
+        let sealed_as = sealer.last();
+        let packet = packet.clone();
+        self.recent.push_back(Recent {
+            sealed_as,
+            sent: batch.now,
+            socket,
+            to,
+            packet,
+            retransmission,
+        });
         Some(sealed)
     }
 
@@ -347,14 +468,20 @@ impl PacketProtector {
     /// (`shared`, or a multicast address), or goes to a gateway or router.
     fn addressed(&mut self, to: Address, shared: bool) -> Options {
         if self.config.frontend == Some(to) {
-            Options { flags: FORWARDABLE, ..Options::default() }
+            Options {
+                flags: FORWARDABLE,
+                ..Options::default()
+            }
         } else if shared || to.ip().is_multicast() || mutated!(ReceiverUnnamed) {
             Options::default()
         } else {
             if self.last_receiver.0 != to {
                 self.last_receiver = (to, receiver(to));
             }
-            Options { receiver: self.last_receiver.1, ..Options::default() }
+            Options {
+                receiver: self.last_receiver.1,
+                ..Options::default()
+            }
         }
     }
 }
@@ -363,7 +490,14 @@ impl PacketProtector {
 /// registering a worker. Only the network thread of a node sends such announcements.
 fn is_announcement(packet: &[u8]) -> bool {
     let answered = Packet::new_checked(packet).and_then(|packet| Answered::of(&packet));
-    !matches!(answered, Ok(Some(Answered { registers: false, leaves: false, .. })))
+    !matches!(
+        answered,
+        Ok(Some(Answered {
+            registers: false,
+            leaves: false,
+            ..
+        }))
+    )
 }
 
 /// Limit on amplification, as in RFC 9000 §8: the bytes that all receivers together may send to an
@@ -383,17 +517,29 @@ impl PacketProtector {
     /// Authenticates and decrypts, in place, a packet that `socket` has received from `from`.
     /// Returns the range of `packet` that then holds the plain packet, or `None` if the packet must
     /// be ignored. It is safe to call with arbitrary bytes.
-    pub fn open(&mut self, now: WallTime, socket: usize, from: Address, packet: &mut [u8]) -> Option<Range<usize>> {
+    pub fn open(
+        &mut self,
+        now: WallTime,
+        socket: usize,
+        from: Address,
+        packet: &mut [u8],
+    ) -> Option<Range<usize>> {
         let sealed = &match inspect(packet) {
             Ok(Some(sealed)) => sealed,
-            Ok(None) if self.config.permits_plain && is_plain_request(packet) => return Some(0..packet.len()),
-            Ok(None) | Err(Malformed) => return refuse(&mut self.counters.packets_refused_unsealed),
+            Ok(None) if self.config.permits_plain && is_plain_request(packet) => {
+                return Some(0..packet.len());
+            }
+            Ok(None) | Err(Malformed) => {
+                return refuse(&mut self.counters.packets_refused_unsealed);
+            }
         };
-        let (arrival, Sealed { seal, name, .. }) = (Arrival { now, socket, from }, sealed);
+        let arrival = Arrival { now, socket, from };
+        let Sealed { seal, name, .. } = sealed;
         self.screen(arrival, sealed)?;
         self.challenges.follow_clock(now);
         self.windows.forget(now);
-        let is_at_proved_address = self.is_at_proved_address(arrival, sealed) || mutated!(AddressUnproved);
+        let is_at_proved_address =
+            self.is_at_proved_address(arrival, sealed) || mutated!(AddressUnproved);
         let may_answer = is_at_proved_address || has_short_reply(sealed, packet);
         let range = self.authenticate(arrival, sealed, may_answer, packet)?;
         let body = &packet[sealed.header_len..range.end];
@@ -402,8 +548,14 @@ impl PacketProtector {
             return None;
         }
         let is_permitted = match (name.purpose, &self.config.aggregation) {
-            (Purpose::Aggregation, rules) => rules.as_ref().is_some_and(|rules| (rules.opens)(&packet[range.clone()])),
-            _ => is_at_proved_address || body == MEMBERS || body.is_empty() && sealed.header_len < HEADER_LEN_MAX,
+            (Purpose::Aggregation, rules) => rules
+                .as_ref()
+                .is_some_and(|rules| (rules.opens)(&packet[range.clone()])),
+            _ => {
+                is_at_proved_address
+                    || body == MEMBERS
+                    || body.is_empty() && sealed.header_len < HEADER_LEN_MAX
+            }
         };
         if guard!("seal-message-beyond-key", !is_permitted) {
             return refuse(&mut self.counters.packets_refused_wrong_purpose);
@@ -418,11 +570,20 @@ impl PacketProtector {
 
     /// Makes the checks that need no key: the packet's origin, receiver and type, and the expiry of
     /// its key. Returns `None` if the packet must be ignored.
-    fn screen(&mut self, arrival: Arrival, Sealed { seal, name, kind, .. }: &Sealed) -> Option<()> {
+    fn screen(
+        &mut self,
+        arrival: Arrival,
+        Sealed {
+            seal, name, kind, ..
+        }: &Sealed,
+    ) -> Option<()> {
         if matches!(name.purpose, Purpose::Members | Purpose::Aggregation) {
             // Multicast returns to its sender, and brings an aggregator all messages of the nodes.
             let has_aggregation = self.aggregation.is_some();
-            if self.sealer_towards(name.purpose).map_or(has_aggregation, |own| own.last().0 == seal.salt()) {
+            if self
+                .sealer_towards(name.purpose)
+                .map_or(has_aggregation, |own| own.last().0 == seal.salt())
+            {
                 return None;
             }
         }
@@ -431,13 +592,20 @@ impl PacketProtector {
             return refuse(&mut self.counters.packets_refused_expired);
         }
         let socket = self.sockets.get(arrival.socket);
-        if seal.receiver() != 0 && !socket.is_some_and(|socket| socket.receivers.contains(&seal.receiver())) {
+        if seal.receiver() != 0
+            && !socket.is_some_and(|socket| socket.receivers.contains(&seal.receiver()))
+        {
             guard!("seal-other-receiver");
             return refuse(&mut self.counters.packets_refused_other_receiver);
         }
         // The owner of a shared secret could derive a key that names a client.
-        let is_personal = matches!(name.purpose, Purpose::Request | Purpose::Reply | Purpose::Refusal);
-        if is_personal != name.client.is_some() || !seal.has(CHALLENGE | PROOF) && !name.purpose.covers(*kind) {
+        let is_personal = matches!(
+            name.purpose,
+            Purpose::Request | Purpose::Reply | Purpose::Refusal
+        );
+        if is_personal != name.client.is_some()
+            || !seal.has(CHALLENGE | PROOF) && !name.purpose.covers(*kind)
+        {
             return refuse(&mut self.counters.packets_refused_wrong_purpose);
         }
         Some(())
@@ -445,14 +613,31 @@ impl PacketProtector {
 
     /// Whether the packet needs no address token, or has a valid one for the address that will get
     /// its reply. The token proves that the client receives packets at that address.
-    fn is_at_proved_address(&mut self, Arrival { now, from, .. }: Arrival, sealed: &Sealed) -> bool {
+    fn is_at_proved_address(
+        &mut self,
+        Arrival { now, from, .. }: Arrival,
+        sealed: &Sealed,
+    ) -> bool {
         // A network role answers requests for its status. Those of clients are the business of the
         // nodes.
-        let answered = if self.answers.is_some() { Purpose::Roles } else { Purpose::Request };
-        let needs_token = sealed.kind == MessageType::Request as u8 && sealed.name.purpose == answered;
-        self.issuer.as_mut().filter(|_| needs_token).is_none_or(|issuer| {
-            issuer.is_valid(now, sealed.name.number(), sealed.forwarded.unwrap_or(from), sealed.seal.token())
-        })
+        let answered = if self.answers.is_some() {
+            Purpose::Roles
+        } else {
+            Purpose::Request
+        };
+        let needs_token =
+            sealed.kind == MessageType::Request as u8 && sealed.name.purpose == answered;
+        self.issuer
+            .as_mut()
+            .filter(|_| needs_token)
+            .is_none_or(|issuer| {
+                issuer.is_valid(
+                    now,
+                    sealed.name.number(),
+                    sealed.forwarded.unwrap_or(from),
+                    sealed.seal.token(),
+                )
+            })
     }
 
     /// Checks that `packet` is authentic and not a replay, and decrypts it in place. Returns the
@@ -465,13 +650,17 @@ impl PacketProtector {
         may_answer: bool,
         packet: &mut [u8],
     ) -> Option<Range<usize>> {
-        let (seal, from) = (&sealed.seal, arrival.from);
+        let seal = &sealed.seal;
+        let from = arrival.from;
         let Some(known) = self.windows.get_mut(&seal.salt_id()) else {
             return self.authenticate_unproved(arrival, sealed, may_answer, packet);
         };
         let is_message = matches!(sealed.name.purpose, Purpose::Members | Purpose::Aggregation);
         if is_message && seal.receiver() == 0 && !seal.has(CHALLENGE | PROOF) {
-            if known.source.is_none() && seal.token() == fingerprint(from) && sealed.passes(known.gate) {
+            if known.source.is_none()
+                && seal.token() == fingerprint(from)
+                && sealed.passes(known.gate)
+            {
                 known.source = Some(from);
             }
             if known.source.is_some_and(|source| source != from) {
@@ -481,8 +670,10 @@ impl PacketProtector {
         }
         // A request may have waited in a router while its client proved itself. A challenge gets it
         // retransmitted.
-        let is_overtaken =
-            guard!("seal-forwarded-before-proof", sealed.forwarded.is_some() && seal.number() < known.proved_at);
+        let is_overtaken = guard!(
+            "seal-forwarded-before-proof",
+            sealed.forwarded.is_some() && seal.number() < known.proved_at
+        );
         if !is_overtaken && !known.window.is_new(seal.number().into()) {
             guard!("seal-replay");
             return refuse(&mut self.counters.packets_refused_copies);
@@ -499,7 +690,10 @@ impl PacketProtector {
             return refuse(&mut self.counters.packets_refused_forged);
         };
         known.window.insert(seal.number().into());
-        verify!(!known.window.is_new(seal.number().into()), "an accepted number is used up");
+        verify!(
+            !known.window.is_new(seal.number().into()),
+            "an accepted number is used up"
+        );
         Some(range)
     }
 
@@ -514,8 +708,16 @@ impl PacketProtector {
         may_answer: bool,
         packet: &mut [u8],
     ) -> Option<Range<usize>> {
-        let (now, Sealed { seal, name, kind, .. }) = (arrival.now, sealed);
-        let Some((rule, gate)) = self.config.accepted.iter().find_map(|rule| Some((rule, rule.gate(*name)?))) else {
+        let now = arrival.now;
+        let Sealed {
+            seal, name, kind, ..
+        } = sealed;
+        let Some((rule, gate)) = self
+            .config
+            .accepted
+            .iter()
+            .find_map(|rule| Some((rule, rule.gate(*name)?)))
+        else {
             return refuse(&mut self.counters.packets_refused_unknown_key);
         };
         if !sealed.passes(gate) {
@@ -531,39 +733,69 @@ impl PacketProtector {
         }
         let demands_proof = seal.has(PROOF) || name.purpose.demands_proof(*kind);
         let is_doubtful = demands_proof && !self.windows.is_fresh(now, seal.salt());
-        if !may_answer || guard!("seal-unproved-salt", is_doubtful && !seal.has(CHALLENGE | PROOF)) {
+        if !may_answer
+            || guard!(
+                "seal-unproved-salt",
+                is_doubtful && !seal.has(CHALLENGE | PROOF)
+            )
+        {
             // Seals that a gateway invents must not make those of their client look like copies.
-            let is_forwarder = self.forwarder().is_some_and(|at| at.ip() == arrival.from.ip());
+            let is_forwarder = self
+                .forwarder()
+                .is_some_and(|at| at.ip() == arrival.from.ip());
             let source = (is_forwarder, seal.token() == fingerprint(arrival.from));
-            let Some(attempt) = self.attempts.note(sealed, (may_answer && sealed.forwarded.is_none(), source)) else {
+            let Some(attempt) = self
+                .attempts
+                .note(sealed, (may_answer && sealed.forwarded.is_none(), source))
+            else {
                 return refuse(&mut self.counters.packets_refused_copies);
             };
-            let audience = self.sockets.get(arrival.socket).map_or(1, |socket| socket.audience);
+            let audience = self
+                .sockets
+                .get(arrival.socket)
+                .map_or(1, |socket| socket.audience);
             if attempt.affords((audience * CHALLENGE_LEN).div_ceil(AMPLIFICATION_MAX))
-                && sealed.forwarded.is_none_or(|client| self.attempts.may_disturb(now, client.ip()))
+                && sealed
+                    .forwarded
+                    .is_none_or(|client| self.attempts.may_disturb(now, client.ip()))
             {
                 self.challenge(arrival, sealed);
             }
             return refuse(&mut self.counters.packets_refused_unproved);
         }
-        let (id, key) = (seal.salt_id(), self.attempts.key(seal.salt_id()));
+        let id = seal.salt_id();
+        let key = self.attempts.key(seal.salt_id());
         if key.as_ref().is_none_or(|(salt, _)| *salt != id) {
-            *key = rule.root(*name).map(|root| (id, Traffic::new(&root, seal.salt())));
+            *key = rule
+                .root(*name)
+                .map(|root| (id, Traffic::new(&root, seal.salt())));
             self.counters.keys_derived += u64::from(key.is_some());
         }
-        let opened = key.as_ref().map_or(Some(0..packet.len()), |(_, traffic)| sealed.open(traffic, packet));
-        let Some(range) = opened else { return refuse(&mut self.counters.packets_refused_forged) };
+        let opened = key.as_ref().map_or(Some(0..packet.len()), |(_, traffic)| {
+            sealed.open(traffic, packet)
+        });
+        let Some(range) = opened else {
+            return refuse(&mut self.counters.packets_refused_forged);
+        };
         // The challenge of a process that has not proved itself only causes a proof. After a proof,
         // nothing counts that was sealed before it.
         if !is_doubtful || seal.has(PROOF) {
-            if self.windows.insert(now, sealed, || (gate, key.take().map(|(_, traffic)| traffic)), is_doubtful) {
+            if self.windows.insert(
+                now,
+                sealed,
+                || (gate, key.take().map(|(_, traffic)| traffic)),
+                is_doubtful,
+            ) {
                 return Some(range);
             }
             if demands_proof {
                 return refuse(&mut self.counters.packets_refused_full);
             }
         }
-        self.attempts.note(sealed, ()).map(|_| range).or_else(|| refuse(&mut self.counters.packets_refused_copies))
+        self.attempts
+            .note(sealed, ())
+            .map(|_| range)
+            .or_else(|| refuse(&mut self.counters.packets_refused_copies))
     }
 }
 
@@ -572,9 +804,13 @@ impl PacketProtector {
 /// the member list. Their replies are not much longer than the requests, so they cause little
 /// amplification.
 fn has_short_reply(sealed: &Sealed, packet: &[u8]) -> bool {
-    let Ok(header) = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)) else { return false };
+    let Ok(header) = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)) else {
+        return false;
+    };
     let is_short = match header.extensions.session {
-        _ if header.extensions.admin => sealed.header_len == HEADER_LEN_MAX && sealed.seal.receiver() != 0,
+        _ if header.extensions.admin => {
+            sealed.header_len == HEADER_LEN_MAX && sealed.seal.receiver() != 0
+        }
         session => session.is_some_and(|session| session.client == 0),
     };
     is_short && header.first && header.last && sealed.seal.token() == 0
@@ -584,8 +820,13 @@ fn has_short_reply(sealed: &Sealed, packet: &[u8]) -> bool {
 /// by a gateway.
 fn is_plain_request(packet: &[u8]) -> bool {
     let header_len = HEADER_LEN + forwarded(packet).map_or(0, |_| r2p2::FORWARDED_LEN);
-    let is_plain = packet.get(1).is_some_and(|len| *len == 8 || usize::from(*len) == header_len);
-    is_plain && packet.get(2).is_some_and(|kind| kind >> 4 == MessageType::Request as u8)
+    let is_plain = packet
+        .get(1)
+        .is_some_and(|len| *len == 8 || usize::from(*len) == header_len);
+    is_plain
+        && packet
+            .get(2)
+            .is_some_and(|kind| kind >> 4 == MessageType::Request as u8)
 }
 
 /// Limit on the messages that wait for [`PacketProtector::poll_control`].
@@ -599,7 +840,16 @@ const PERIOD: WallTime = 10 * SECOND;
 const RETRANSMISSIONS_MAX: u8 = 3;
 /// R2P2 header of authentication challenges and of the responses to them. Its message type is ACK,
 /// so a process that does not handle challenges ignores these packets.
-const HEADER: [u8; HEADER_LEN] = [MAGIC, 8, (MessageType::Ack as u8) << 4 | 1, 0xc0, 0, 0, 0, 1];
+const HEADER: [u8; HEADER_LEN] = [
+    MAGIC,
+    8,
+    (MessageType::Ack as u8) << 4 | 1,
+    0xc0,
+    0,
+    0,
+    0,
+    1,
+];
 /// Length in bytes of a challenge, which asks the sender of a refused packet to authenticate
 /// itself. The body has that packet's salt and number, a value that the answer must echo, and the
 /// challenger's time.
@@ -644,13 +894,21 @@ struct Challenges {
 
 impl Challenges {
     fn new(seed: &Secret) -> Self {
-        Self { key: GateKey(seed.expand(&[b"challenges"])), latest: 0, setbacks: 0 }
+        Self {
+            key: GateKey(seed.expand(&[b"challenges"])),
+            latest: 0,
+            setbacks: 0,
+        }
     }
 
     fn follow_clock(&mut self, now: WallTime) {
         let is_set_back = guard!("seal-clock-set-back", now + CLOCK_TOLERANCE < self.latest);
         self.setbacks += u64::from(is_set_back);
-        self.latest = if is_set_back { now } else { now.max(self.latest) };
+        self.latest = if is_set_back {
+            now
+        } else {
+            now.max(self.latest)
+        };
     }
 
     fn value(&self, now: WallTime, salt: Salt) -> u64 {
@@ -664,7 +922,9 @@ impl Challenges {
     fn is_proof(&self, now: WallTime, seal: &Seal) -> bool {
         // A salt from the future would seem to be new to the next process.
         !seal.salt().is_from_the_future(now)
-            && [now, now.saturating_sub(PERIOD)].iter().any(|time| self.value(*time, seal.salt()) == seal.token())
+            && [now, now.saturating_sub(PERIOD)]
+                .iter()
+                .any(|time| self.value(*time, seal.salt()) == seal.token())
     }
 }
 
@@ -682,12 +942,21 @@ impl PacketProtector {
     /// answer to one. The tuple is the index of the sending socket, the receiver, and the packet.
     pub fn poll_control(&mut self, batch: Batch) -> Option<(usize, Address, Bytes)> {
         loop {
-            let Control { socket, to, message } = self.control.pop_front()?;
+            let Control {
+                socket,
+                to,
+                message,
+            } = self.control.pop_front()?;
             let sealed = match message {
                 Message::Challenge(name, seal) => self.seal_challenge(batch, to, name, &seal),
                 Message::Proof(purpose, token) => {
-                    let options = Options { flags: PROOF, token, ..Options::default() };
-                    self.sealer_towards(purpose).and_then(|sealer| sealer.seal(batch, &HEADER, options))
+                    let options = Options {
+                        flags: PROOF,
+                        token,
+                        ..Options::default()
+                    };
+                    self.sealer_towards(purpose)
+                        .and_then(|sealer| sealer.seal(batch, &HEADER, options))
                 }
                 Message::Announcement => self.seal_announcement(batch),
                 Message::Request(packet, retransmission) => {
@@ -703,18 +972,44 @@ impl PacketProtector {
     /// Asks the sender of a packet to prove that it is active now, and receives packets at its
     /// address.
     fn challenge(&mut self, Arrival { socket, from, .. }: Arrival, sealed: &Sealed) {
-        self.push_control(socket, sealed.forwarded.unwrap_or(from), Message::Challenge(sealed.name, sealed.seal));
+        self.push_control(
+            socket,
+            sealed.forwarded.unwrap_or(from),
+            Message::Challenge(sealed.name, sealed.seal),
+        );
     }
 
-    fn seal_challenge(&mut self, batch: Batch, to: Address, name: KeyName, about: &Seal) -> Option<Bytes> {
-        let (number, value) = (about.number(), self.challenges.value(batch.now, about.salt()));
-        let packet =
-            [&HEADER[..], &about.salt().0, &number.to_be_bytes(), &value.to_be_bytes(), &batch.now.to_be_bytes()];
+    fn seal_challenge(
+        &mut self,
+        batch: Batch,
+        to: Address,
+        name: KeyName,
+        about: &Seal,
+    ) -> Option<Bytes> {
+        let number = about.number();
+        let value = self.challenges.value(batch.now, about.salt());
+        let packet = [
+            &HEADER[..],
+            &about.salt().0,
+            &number.to_be_bytes(),
+            &value.to_be_bytes(),
+            &batch.now.to_be_bytes(),
+        ];
         let packet = packet.concat();
-        let token = self.issuer.as_mut().map_or(0, |issuer| issuer.issue(batch.now, name.number(), to));
-        let options = Options { flags: CHALLENGE, token, ..Options::default() };
+        let token = self
+            .issuer
+            .as_mut()
+            .map_or(0, |issuer| issuer.issue(batch.now, name.number(), to));
+        let options = Options {
+            flags: CHALLENGE,
+            token,
+            ..Options::default()
+        };
         let sealed = match name.purpose {
-            Purpose::Request => self.clients.as_mut()?.seal(batch, name.number(), &packet, options),
+            Purpose::Request => self
+                .clients
+                .as_mut()?
+                .seal(batch, name.number(), &packet, options),
             Purpose::Roles => self.answers.as_mut()?.seal(batch, &packet, options),
             purpose => self.sealer_towards(purpose)?.seal(batch, &packet, options),
         };
@@ -727,14 +1022,23 @@ impl PacketProtector {
     /// receiver has rejected: a request or an announcement. Does nothing if `body` is empty,
     /// because the packet is then itself the answer to a challenge.
     fn answer_challenge(&mut self, arrival: Arrival, sealed: &Sealed, body: &[u8]) -> Option<()> {
-        let (Arrival { socket, from, .. }, purpose) = (arrival, sealed.name.purpose);
+        let Arrival { socket, from, .. } = arrival;
+        let purpose = sealed.name.purpose;
         // The reply is longer than the challenge, so it must not go to a victim.
         if purpose == Purpose::Announcement && self.forwarder().is_some_and(|at| at != from) {
             return None;
         }
-        let (salt, mut rest) = body.split_first_chunk().map(|(salt, rest)| (Salt(*salt), rest))?;
-        let (number, value, theirs) = (rest.try_get_u32().ok()?, rest.try_get_u64().ok()?, rest.try_get_u64().ok()?);
-        let refused = self.recent.iter().rfind(|recent| recent.sealed_as == (salt, number)).cloned();
+        let (salt, mut rest) = body
+            .split_first_chunk()
+            .map(|(salt, rest)| (Salt(*salt), rest))?;
+        let number = rest.try_get_u32().ok()?;
+        let value = rest.try_get_u64().ok()?;
+        let theirs = rest.try_get_u64().ok()?;
+        let refused = self
+            .recent
+            .iter()
+            .rfind(|recent| recent.sealed_as == (salt, number))
+            .cloned();
         let sealer = self.sealer_towards(purpose)?;
         if sealer.last().0 == salt {
             sealer.compare_clock(theirs);
@@ -752,10 +1056,19 @@ impl PacketProtector {
         }
         self.unsure_since = Some(arrival.now);
         let is_awaited = |sent: WallTime| arrival.now.abs_diff(sent) < RETRANSMITTABLE_FOR;
-        let refused =
-            refused.filter(|refused| refused.retransmission < RETRANSMISSIONS_MAX && is_awaited(refused.sent))?;
-        let to = if purpose == Purpose::Refusal { self.config.frontend.filter(|to| *to == refused.to)? } else { from };
-        self.push_control(refused.socket, to, Message::Request(refused.packet, refused.retransmission + 1));
+        let refused = refused.filter(|refused| {
+            refused.retransmission < RETRANSMISSIONS_MAX && is_awaited(refused.sent)
+        })?;
+        let to = if purpose == Purpose::Refusal {
+            self.config.frontend.filter(|to| *to == refused.to)?
+        } else {
+            from
+        };
+        self.push_control(
+            refused.socket,
+            to,
+            Message::Request(refused.packet, refused.retransmission + 1),
+        );
         Some(())
     }
 
@@ -764,7 +1077,15 @@ impl PacketProtector {
             self.counters.control_dropped_full += 1;
             return;
         }
-        let socket = self.config.sockets.get(socket).map_or(socket, |socket| socket.answers);
-        self.control.push_back(Control { socket, to, message });
+        let socket = self
+            .config
+            .sockets
+            .get(socket)
+            .map_or(socket, |socket| socket.answers);
+        self.control.push_back(Control {
+            socket,
+            to,
+            message,
+        });
     }
 }

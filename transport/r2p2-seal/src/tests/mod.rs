@@ -12,13 +12,14 @@ use proptest::prelude::*;
 use r2p2::Address;
 use r2p2::message::MessageHead;
 use r2p2::wire::{
-    ClientKey, Extensions, Forwarded, HEADER_LEN, Header, MessageType, Packet, Policy, SEAL_LEN, Session,
+    ClientKey, Extensions, Forwarded, HEADER_LEN, Header, MessageType, Packet, Policy, SEAL_LEN,
+    Session,
 };
 
 use crate::windows::CLIENT_SALTS_MAX;
 use crate::{
-    Accepted, Aggregation, Batch, Key, KeyName, PacketProtector, ProtectorConfig, Purpose, Secret, SocketRole, Source,
-    WallTime,
+    Accepted, Aggregation, Batch, Key, KeyName, PacketProtector, ProtectorConfig, Purpose, Secret,
+    SocketRole, Source, WallTime,
 };
 
 const SECOND: WallTime = 1_000_000;
@@ -59,9 +60,15 @@ fn seed(thread: u64) -> Secret {
 fn node(number: u8, thread: u64, started: WallTime) -> PacketProtector {
     PacketProtector::new(ProtectorConfig {
         sockets: [REQUESTS, PEERS]
-            .map(|socket| SocketRole { address: node_address(number, socket), answers: socket })
+            .map(|socket| SocketRole {
+                address: node_address(number, socket),
+                answers: socket,
+            })
             .to_vec(),
-        accepted: vec![Accepted::Of(Purpose::Members, 1, members()), Accepted::Of(Purpose::Request, 1, clients())],
+        accepted: vec![
+            Accepted::Of(Purpose::Members, 1, members()),
+            Accepted::Of(Purpose::Request, 1, clients()),
+        ],
         messages: Some(members().key(KeyName::shared(Purpose::Members, 1))),
         clients: Some((Purpose::Reply, vec![(1, clients())])),
         addresses: Some(secret("addresses")),
@@ -70,14 +77,26 @@ fn node(number: u8, thread: u64, started: WallTime) -> PacketProtector {
 }
 
 const fn name(number: u32, rights: u8) -> KeyName {
-    let client = Some(ClientKey { number: 1 << 28 | number, rights });
-    KeyName { client, purpose: Purpose::Request, epoch: 1, expiry: 0 }
+    let client = Some(ClientKey {
+        number: 1 << 28 | number,
+        rights,
+    });
+    KeyName {
+        client,
+        purpose: Purpose::Request,
+        epoch: 1,
+        expiry: 0,
+    }
 }
 
 /// The protector of a client that has the key with this name.
 fn client_with(name: KeyName, thread: u64) -> PacketProtector {
     let number = name.client.expect("clients have a number").number;
-    let accepted = |purpose| Accepted::Key(Box::new(clients().key(KeyName::to_client(purpose, 1, number))));
+    let accepted = |purpose| {
+        Accepted::Key(Box::new(
+            clients().key(KeyName::to_client(purpose, 1, number)),
+        ))
+    };
     PacketProtector::new(ProtectorConfig {
         accepted: [Purpose::Reply, Purpose::Refusal].map(accepted).to_vec(),
         requests: Some(clients().key(name)),
@@ -97,23 +116,53 @@ fn settled_client(number: u32, node: &mut PacketProtector) -> PacketProtector {
     let (sealed, _) = carry(&mut client, CLIENT, node, &opening);
     assert!(sealed.is_some(), "a session can be opened without a token");
     let answer = answer(1 << 28 | number, b"");
-    let sealed = node.seal(at(NOW), REQUESTS, CLIENT, &answer, false).expect("the node can answer");
-    assert!(client.open(NOW, 0, node_address(1, REQUESTS), &mut sealed.to_vec()).is_some());
+    let sealed = node
+        .seal(at(NOW), REQUESTS, CLIENT, &answer, false)
+        .expect("the node can answer");
+    assert!(
+        client
+            .open(NOW, 0, node_address(1, REQUESTS), &mut sealed.to_vec())
+            .is_some()
+    );
     client
 }
 
 fn packet(kind: MessageType, extensions: Extensions, body: &[u8]) -> Bytes {
-    let head = MessageHead { kind, policy: Policy::Replicated, rid: 7, extensions };
+    let head = MessageHead {
+        kind,
+        policy: Policy::Replicated,
+        rid: 7,
+        extensions,
+    };
     head.packets(body, 1472).unwrap().remove(0)
 }
 
 fn request(session: Option<u64>, body: &[u8]) -> Bytes {
-    let session = session.map(|client| Session { client, seq: 5, first_unacked: 5 });
-    packet(MessageType::Request, Extensions { session, cluster: Some(9), ..Extensions::default() }, body)
+    let session = session.map(|client| Session {
+        client,
+        seq: 5,
+        first_unacked: 5,
+    });
+    packet(
+        MessageType::Request,
+        Extensions {
+            session,
+            cluster: Some(9),
+            ..Extensions::default()
+        },
+        body,
+    )
 }
 
 fn answer(key: u32, body: &[u8]) -> Bytes {
-    packet(MessageType::Response, Extensions { key: ClientKey::of_reply(key), ..Extensions::default() }, body)
+    packet(
+        MessageType::Response,
+        Extensions {
+            key: ClientKey::of_reply(key),
+            ..Extensions::default()
+        },
+        body,
+    )
 }
 
 fn message(body: &[u8]) -> Bytes {
@@ -128,12 +177,20 @@ fn carry(
     to: &mut PacketProtector,
     packet: &Bytes,
 ) -> (Option<Bytes>, Bytes) {
-    let sealed = from.seal(at(NOW), 0, node_address(1, REQUESTS), packet, true).expect("the client has a key");
+    let sealed = from
+        .seal(at(NOW), 0, node_address(1, REQUESTS), packet, true)
+        .expect("the client has a key");
     let opened = open(to, NOW, REQUESTS, address, &sealed);
     (opened, sealed)
 }
 
-fn open(protector: &mut PacketProtector, now: WallTime, socket: usize, from: Address, sealed: &[u8]) -> Option<Bytes> {
+fn open(
+    protector: &mut PacketProtector,
+    now: WallTime,
+    socket: usize,
+    from: Address,
+    sealed: &[u8],
+) -> Option<Bytes> {
     let mut bytes = sealed.to_vec();
     let range = protector.open(now, socket, from, &mut bytes)?;
     Some(Bytes::copy_from_slice(&bytes[range]))
@@ -142,7 +199,8 @@ fn open(protector: &mut PacketProtector, now: WallTime, socket: usize, from: Add
 /// Delivers everything that the protectors of a client and a node have to say to each other.
 /// Returns what the core of the node receives.
 fn settle(client: &mut PacketProtector, node: &mut PacketProtector, now: WallTime) -> Vec<Bytes> {
-    let (mut received, server) = (Vec::new(), node_address(1, REQUESTS));
+    let mut received = Vec::new();
+    let server = node_address(1, REQUESTS);
     for _ in 0..10 {
         received.extend(round_trip(client, (node, server), now));
     }
@@ -157,7 +215,10 @@ const fn at(now: WallTime) -> Batch {
 fn gateway(started: WallTime) -> PacketProtector {
     let roles = Source::new(&secret("roles"));
     PacketProtector::new(ProtectorConfig {
-        sockets: vec![SocketRole { address: GATEWAY, answers: 0 }],
+        sockets: vec![SocketRole {
+            address: GATEWAY,
+            answers: 0,
+        }],
         answers: Some(roles.key(KeyName::shared(Purpose::Roles, 1))),
         accepted: vec![
             Accepted::Unopened(Purpose::Request, 1, clients().gates()),
@@ -179,6 +240,8 @@ fn round_trip(
     while let Some((_, to, packet)) = server.poll_control(at(now)) {
         assert_eq!((to, open(client, now, 0, address, &packet)), (CLIENT, None));
     }
-    let sent = std::iter::from_fn(|| client.poll_control(at(now))).inspect(|(_, to, _)| assert_eq!(*to, address));
-    sent.filter_map(|(.., packet)| open(server, now, REQUESTS, CLIENT, &packet)).collect()
+    let sent = std::iter::from_fn(|| client.poll_control(at(now)))
+        .inspect(|(_, to, _)| assert_eq!(*to, address));
+    sent.filter_map(|(.., packet)| open(server, now, REQUESTS, CLIENT, &packet))
+        .collect()
 }

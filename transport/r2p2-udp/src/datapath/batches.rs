@@ -120,7 +120,9 @@ impl ReceiveBatch {
             socket: slot.socket,
             from: slot.from,
             arrived: slot.arrived,
-            bytes: &slot.lent.map_or(&self.arena[..], |index| self.lent[index as usize].bytes())
+            bytes: &slot
+                .lent
+                .map_or(&self.arena[..], |index| self.lent[index as usize].bytes())
                 [slot.start..slot.start + slot.len],
         })
     }
@@ -129,19 +131,46 @@ impl ReceiveBatch {
     ///
     /// The buffer is [given back](Buffer::give_back) when the batch is cleared or dropped. Callers
     /// clear the batch before they wait, and copy the bytes that they need for longer.
-    pub fn lend(&mut self, socket: SocketId, from: Address, arrived: Option<Instant>, buffer: Box<dyn Buffer>) {
-        let (lent, len) = (Some(self.lent.len() as u32), buffer.bytes().len());
+    pub fn lend(
+        &mut self,
+        socket: SocketId,
+        from: Address,
+        arrived: Option<Instant>,
+        buffer: Box<dyn Buffer>,
+    ) {
+        let lent = Some(self.lent.len() as u32);
+        let len = buffer.bytes().len();
         self.lent.push(buffer);
-        self.datagrams.push(Slot { socket, from, arrived, lent, start: 0, len });
+        self.datagrams.push(Slot {
+            socket,
+            from,
+            arrived,
+            lent,
+            start: 0,
+            len,
+        });
     }
 
     /// Appends a copy of a datagram whose time of arrival is unknown.
     pub fn push(&mut self, socket: SocketId, from: Address, bytes: &[u8]) {
-        self.push_received(Received { socket, from, arrived: None, bytes });
+        self.push_received(Received {
+            socket,
+            from,
+            arrived: None,
+            bytes,
+        });
     }
 
     /// Appends a copy of a datagram.
-    pub fn push_received(&mut self, Received { socket, from, arrived, bytes }: Received<'_>) {
+    pub fn push_received(
+        &mut self,
+        Received {
+            socket,
+            from,
+            arrived,
+            bytes,
+        }: Received<'_>,
+    ) {
         let start = self.used;
         self.spare(bytes.len())[..bytes.len()].copy_from_slice(bytes);
         self.used += bytes.len();
@@ -151,14 +180,33 @@ impl ReceiveBatch {
     /// Calls `open` on each datagram from position `first` on. `open` may change the datagram's
     /// bytes, and returns the byte range to keep, or `None` to remove the datagram from the batch.
     #[doc(hidden)]
-    pub fn filter(&mut self, first: usize, mut open: impl FnMut(SocketId, Address, &mut [u8]) -> Option<Range<usize>>) {
+    pub fn filter(
+        &mut self,
+        first: usize,
+        mut open: impl FnMut(SocketId, Address, &mut [u8]) -> Option<Range<usize>>,
+    ) {
         let mut kept = first;
         for number in first..self.datagrams.len() {
             let slot = self.datagrams[number];
-            let memory = slot.lent.map_or(&mut self.arena[..], |index| self.lent[index as usize].bytes_mut());
-            let Some(range) = open(slot.socket, slot.from, &mut memory[slot.start..][..slot.len]) else { continue };
-            assert!(range.end <= slot.len, "the remaining range lies within the datagram");
-            self.datagrams[kept] = Slot { start: slot.start + range.start, len: range.len(), ..slot };
+            let memory = slot.lent.map_or(&mut self.arena[..], |index| {
+                self.lent[index as usize].bytes_mut()
+            });
+            let Some(range) = open(
+                slot.socket,
+                slot.from,
+                &mut memory[slot.start..][..slot.len],
+            ) else {
+                continue;
+            };
+            assert!(
+                range.end <= slot.len,
+                "the remaining range lies within the datagram"
+            );
+            self.datagrams[kept] = Slot {
+                start: slot.start + range.start,
+                len: range.len(),
+                ..slot
+            };
             kept += 1;
         }
         self.datagrams.truncate(kept);
@@ -190,7 +238,10 @@ impl ReceiveBatch {
     /// to directly after the previous one. That wastes no space, and lets the next system call
     /// reuse memory that is still in the CPU cache.
     pub(crate) fn keep(&mut self, start: usize, len: usize) -> usize {
-        assert!(self.used <= start, "free memory starts after the last datagram");
+        assert!(
+            self.used <= start,
+            "free memory starts after the last datagram"
+        );
         let at = if len <= MOVED_MAX { self.used } else { start };
         if at != start {
             self.arena.copy_within(start..start + len, at);
@@ -200,8 +251,21 @@ impl ReceiveBatch {
     }
 
     /// Adds a datagram whose bytes are already in the batch's memory, at the offsets `place`.
-    pub(crate) fn record(&mut self, socket: SocketId, from: Address, arrived: Option<Instant>, place: Range<usize>) {
-        self.datagrams.push(Slot { socket, from, arrived, lent: None, start: place.start, len: place.len() });
+    pub(crate) fn record(
+        &mut self,
+        socket: SocketId,
+        from: Address,
+        arrived: Option<Instant>,
+        place: Range<usize>,
+    ) {
+        self.datagrams.push(Slot {
+            socket,
+            from,
+            arrived,
+            lent: None,
+            start: place.start,
+            len: place.len(),
+        });
     }
 }
 
@@ -314,7 +378,9 @@ mod tests {
     fn received_datagrams_keep_order_and_content_while_the_memory_grows() {
         let mut batch = ReceiveBatch::new();
         for round in 0..2 {
-            let contents: Vec<Vec<u8>> = (0..100_u8).map(|i| vec![i ^ round; usize::from(i) * 13]).collect();
+            let contents: Vec<Vec<u8>> = (0..100_u8)
+                .map(|i| vec![i ^ round; usize::from(i) * 13])
+                .collect();
             for (i, bytes) in contents.iter().enumerate() {
                 batch.push(SocketId(i % 3), address(i), bytes);
             }
@@ -322,7 +388,12 @@ mod tests {
             for (i, received) in batch.iter().enumerate() {
                 assert_eq!(
                     received,
-                    Received { socket: SocketId(i % 3), from: address(i), arrived: None, bytes: &contents[i] }
+                    Received {
+                        socket: SocketId(i % 3),
+                        from: address(i),
+                        arrived: None,
+                        bytes: &contents[i]
+                    }
                 );
             }
             batch.clear();
@@ -358,7 +429,14 @@ mod tests {
         }
         batch.push(A, address(6), b"six");
         let contents: Vec<&[u8]> = batch.iter().map(|received| received.bytes).collect();
-        let expected = [&b"one"[..], &[2; MOVED_MAX], &[3; MOVED_MAX + 1], &[], &[5; 2], b"six"];
+        let expected = [
+            &b"one"[..],
+            &[2; MOVED_MAX],
+            &[3; MOVED_MAX + 1],
+            &[],
+            &[5; 2],
+            b"six",
+        ];
         assert_eq!(contents, expected);
     }
 
@@ -387,12 +465,21 @@ mod tests {
             bytes[1] = 9;
             (from != address(3)).then_some(1..3)
         });
-        assert!(batch.iter().map(|received| received.bytes).eq([[9, 1], [9, 2], [9, 4]]));
+        assert!(
+            batch
+                .iter()
+                .map(|received| received.bytes)
+                .eq([[9, 1], [9, 2], [9, 4]])
+        );
         assert_eq!(returned.try_recv().ok(), None);
         batch.clear();
         batch.lend(A, address(5), None, Box::new(Frame([5; 4], pool)));
         drop(batch);
-        assert!(returned.iter().eq([[1, 9, 1, 1], [3, 9, 3, 3], [4, 9, 4, 4], [5; 4]]));
+        assert!(
+            returned
+                .iter()
+                .eq([[1, 9, 1, 1], [3, 9, 3, 3], [4, 9, 4, 4], [5; 4]])
+        );
     }
 
     #[test]
@@ -402,11 +489,14 @@ mod tests {
         batch.push_many(B, &[], Bytes::from_static(b"nobody"));
         batch.push_many(B, &[address(2), address(3)], Bytes::from_static(b"b"));
         batch.push(A, address(4), Bytes::from_static(b"c"));
-        let expected = [(A, 1, b"a"), (B, 2, b"b"), (B, 3, b"b"), (A, 4, b"c")].map(|(socket, to, packet)| Outgoing {
-            socket,
-            to: address(to),
-            packet: Bytes::from_static(packet),
-        });
+        let expected =
+            [(A, 1, b"a"), (B, 2, b"b"), (B, 3, b"b"), (A, 4, b"c")].map(|(socket, to, packet)| {
+                Outgoing {
+                    socket,
+                    to: address(to),
+                    packet: Bytes::from_static(packet),
+                }
+            });
         assert_eq!(batch.datagrams(), expected);
         assert_eq!(batch.len(), 4);
         batch.clear();
@@ -414,6 +504,9 @@ mod tests {
     }
 
     fn address(i: usize) -> Address {
-        Address::v4(Ipv4Addr::LOCALHOST, 1000 + u16::try_from(i).expect("the port fits in 16 bits"))
+        Address::v4(
+            Ipv4Addr::LOCALHOST,
+            1000 + u16::try_from(i).expect("the port fits in 16 bits"),
+        )
     }
 }

@@ -51,7 +51,12 @@ pub trait Datapath: Debug + Send {
     ///
     /// # Errors
     /// If the socket is no longer usable. A node then stops.
-    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize>;
+    fn receive(
+        &mut self,
+        socket: SocketId,
+        budget: usize,
+        batch: &mut ReceiveBatch,
+    ) -> io::Result<usize>;
 
     /// Sends every datagram of `batch` and leaves it empty. Datagrams to the same receiver keep
     /// their order.
@@ -122,7 +127,9 @@ impl dyn Datapath {
     /// Returns the names and values of those counters of a socket that this datapath measures.
     pub fn measured(&self, socket: SocketId) -> impl Iterator<Item = (&'static str, u64)> + use<> {
         let counts_drops = self.counts_drops();
-        self.counters(socket).iter().filter(move |(name, _)| counts_drops || *name != "datagrams_dropped_kernel")
+        self.counters(socket)
+            .iter()
+            .filter(move |(name, _)| counts_drops || *name != "datagrams_dropped_kernel")
     }
 }
 
@@ -217,13 +224,16 @@ impl AddAssign for SocketCounters {
             received_bytes: self.received_bytes + other.received_bytes,
             received_buffers: self.received_buffers + other.received_buffers,
             ring_received_datagrams: self.ring_received_datagrams + other.ring_received_datagrams,
-            datagrams_dropped_too_long: self.datagrams_dropped_too_long + other.datagrams_dropped_too_long,
-            datagrams_dropped_kernel: self.datagrams_dropped_kernel + other.datagrams_dropped_kernel,
+            datagrams_dropped_too_long: self.datagrams_dropped_too_long
+                + other.datagrams_dropped_too_long,
+            datagrams_dropped_kernel: self.datagrams_dropped_kernel
+                + other.datagrams_dropped_kernel,
             receive_errors: self.receive_errors + other.receive_errors,
             transmitted_datagrams: self.transmitted_datagrams + other.transmitted_datagrams,
             transmitted_bytes: self.transmitted_bytes + other.transmitted_bytes,
             transmitted_buffers: self.transmitted_buffers + other.transmitted_buffers,
-            ring_transmitted_datagrams: self.ring_transmitted_datagrams + other.ring_transmitted_datagrams,
+            ring_transmitted_datagrams: self.ring_transmitted_datagrams
+                + other.ring_transmitted_datagrams,
             runs_split: self.runs_split + other.runs_split,
             datagrams_dropped_send_buffer_full: self.datagrams_dropped_send_buffer_full
                 + other.datagrams_dropped_send_buffer_full,

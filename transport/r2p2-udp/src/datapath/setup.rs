@@ -25,7 +25,11 @@ impl Setup {
     /// Creates the description of a datapath, with no sockets yet. By default, a wait busy-polls
     /// for at most 20 µs before it blocks.
     pub fn new(clock: Clock) -> Self {
-        Self { clock, spin: Duration::from_micros(20), sockets: Vec::new() }
+        Self {
+            clock,
+            spin: Duration::from_micros(20),
+            sockets: Vec::new(),
+        }
     }
 
     /// Adds a bound socket. Multicast membership, interface, TTL and loop-back must be set before.
@@ -58,7 +62,9 @@ impl Setup {
 
     pub(crate) fn validate(&self) -> Result<(), SetupError> {
         let mut lengths = self.sockets.iter().map(|(_, options)| options.datagram_max);
-        lengths.find(|len| !(1..=DATAGRAM_MAX).contains(len)).map_or(Ok(()), |len| Err(SetupError::DatagramMax(len)))
+        lengths
+            .find(|len| !(1..=DATAGRAM_MAX).contains(len))
+            .map_or(Ok(()), |len| Err(SetupError::DatagramMax(len)))
     }
 }
 
@@ -81,7 +87,12 @@ pub struct SocketOptions {
 
 impl Default for SocketOptions {
     fn default() -> Self {
-        Self { datagram_max: 2048, receive_buffer: 4 << 20, send_buffer: 4 << 20, runs: true }
+        Self {
+            datagram_max: 2048,
+            receive_buffer: 4 << 20,
+            send_buffer: 4 << 20,
+            runs: true,
+        }
     }
 }
 
@@ -94,8 +105,8 @@ pub enum SetupError {
     Unknown(#[from] UnknownDatapath),
     /// The system refuses a call that the datapath `linux` needs.
     #[error(
-        "this system does not permit the call {0}, which datapath = \"linux\" needs; permit it in the profile of the \
-         sandbox (seccomp), or set datapath = \"portable\""
+        "this system does not permit the call {0}, which datapath = \"linux\" needs; permit it in \
+         the profile of the sandbox (seccomp), or set datapath = \"portable\""
     )]
     Forbidden(&'static str),
     /// The length limit is outside the range of UDP payloads.

@@ -100,7 +100,11 @@ impl WakeState {
     /// Announces that the thread is about to block, and returns `true` if it may. If a wake-up is
     /// pending, consumes it and returns `false`.
     pub(crate) fn fall_asleep(&self) -> bool {
-        if self.0.compare_exchange(AWAKE, ASLEEP, Ordering::AcqRel, Ordering::Acquire).is_ok() {
+        if self
+            .0
+            .compare_exchange(AWAKE, ASLEEP, Ordering::AcqRel, Ordering::Acquire)
+            .is_ok()
+        {
             return true;
         }
         // This must be a swap and not a store, so that data queued between the two operations
@@ -157,10 +161,13 @@ mod loom_tests {
             // Model of the kernel's event: a notifier sets it, and the sleeper waits for it and
             // resets it.
             let event = Arc::new((Mutex::new(false), Condvar::new()));
-            let queues: Arc<[AtomicUsize; 2]> = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
+            let queues: Arc<[AtomicUsize; 2]> =
+                Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
             let notifiers: Vec<_> = (0..2)
                 .map(|i| {
-                    let (state, event, queues) = (Arc::clone(&state), Arc::clone(&event), Arc::clone(&queues));
+                    let state = Arc::clone(&state);
+                    let event = Arc::clone(&event);
+                    let queues = Arc::clone(&queues);
                     thread::spawn(move || {
                         queues[i].store(1, Ordering::Relaxed);
                         if state.notify() {
@@ -171,7 +178,11 @@ mod loom_tests {
                 })
                 .collect();
 
-            let complete = || queues.iter().all(|queue| queue.load(Ordering::Relaxed) == 1);
+            let complete = || {
+                queues
+                    .iter()
+                    .all(|queue| queue.load(Ordering::Relaxed) == 1)
+            };
             while !complete() {
                 if state.take() || !state.fall_asleep() {
                     continue;

@@ -44,9 +44,15 @@ impl Alarm {
     /// that many waits share. `deadline` must be after `now`.
     pub(super) fn plan(&mut self, now: Instant, deadline: Instant) -> Limit {
         let is_soon = now.since(std::mem::replace(&mut self.last_wait, now)) <= BUSY_GAP;
-        self.busy_waits = if is_soon { self.busy_waits.saturating_add(1) } else { 0 };
+        self.busy_waits = if is_soon {
+            self.busy_waits.saturating_add(1)
+        } else {
+            0
+        };
         // Moving an alarm that is about to ring costs less than waking for nothing.
-        let is_in_the_way = self.rings_at.is_some_and(|at| at <= now + BUSY_GAP && at < deadline);
+        let is_in_the_way = self
+            .rings_at
+            .is_some_and(|at| at <= now + BUSY_GAP && at < deadline);
         if !is_in_the_way && self.rings_at.is_some_and(|at| at <= deadline) {
             Limit::OldAlarm
         } else if deadline > now + BUSY_GAP && (is_in_the_way || self.busy_waits >= BUSY_WAITS) {
@@ -77,7 +83,9 @@ mod tests {
     fn only_a_busy_thread_sets_the_alarm_and_it_does_so_rarely() {
         let count = |gap: u64, wanted| {
             let mut alarm = Alarm::default();
-            (1..=1000).filter(|wait| alarm.plan(at(wait * gap), at(wait * gap + 1000)) == wanted).count()
+            (1..=1000)
+                .filter(|wait| alarm.plan(at(wait * gap), at(wait * gap + 1000)) == wanted)
+                .count()
         };
         assert_eq!(count(500, Limit::Timeout), 1000);
         assert!(count(50, Limit::OldAlarm) > 900);
@@ -86,7 +94,9 @@ mod tests {
     proptest! {
         #[test]
         fn no_wait_outlasts_its_deadline(waits in prop::collection::vec((0..320_u64, 1..3000_u64), 0..200)) {
-            let (mut alarm, mut now, mut set) = (Alarm::default(), 0, 0);
+            let mut alarm = Alarm::default();
+            let mut now = 0;
+            let mut set = 0;
             for (gap, timeout) in waits {
                 now += gap;
                 match alarm.plan(at(now), at(now + timeout)) {

@@ -26,7 +26,8 @@ use self::sleeper::Sleeper;
 use self::socket::LinuxSocket;
 use self::spin::Spin;
 use crate::datapath::{
-    Datapath, ReceiveBatch, Sender, Setup, SetupError, SocketCounters, SocketId, TransmitBatch, Wake, Waker,
+    Datapath, ReceiveBatch, Sender, Setup, SetupError, SocketCounters, SocketId, TransmitBatch,
+    Wake, Waker,
 };
 use crate::losses::Losses;
 use crate::socket::{RECEIVE_ERRORS_MAX, is_forbidden};
@@ -82,8 +83,12 @@ impl Linux {
         if let Some(call) = forbidden_call() {
             return Err(SetupError::Forbidden(call));
         }
-        let (clock, spin) = (setup.clock(), setup.spin());
-        let sockets = setup.into_sockets().into_iter().map(|(socket, options)| LinuxSocket::new(socket, options));
+        let clock = setup.clock();
+        let spin = setup.spin();
+        let sockets = setup
+            .into_sockets()
+            .into_iter()
+            .map(|(socket, options)| LinuxSocket::new(socket, options));
         let sockets = sockets.collect::<Result<Vec<_>, _>>()?;
         let sleeper = Sleeper::new().map_err(SetupError::system("create an eventfd"))?;
         let poller = Poller::new(sockets.iter().map(LinuxSocket::fd).chain([sleeper.fd()]))
@@ -96,7 +101,11 @@ impl Linux {
             clock,
             sleeper,
             poller,
-            spin: Spin::new(if spin < Duration::MAX && is_on_one_core() { Duration::ZERO } else { spin }),
+            spin: Spin::new(if spin < Duration::MAX && is_on_one_core() {
+                Duration::ZERO
+            } else {
+                spin
+            }),
             heads: Vec::with_capacity(sys::RECEIVE_MAX),
             losses: Losses::default(),
         })
@@ -112,7 +121,8 @@ impl Linux {
 
     /// Does the same as [`Datapath::defer`] for a watched descriptor.
     pub fn defer_watched(&mut self, watched: Watched, fd: BorrowedFd<'_>, deferred: bool) {
-        self.poller.ignore(watched.0, fd, deferred && self.spin.is_paused());
+        self.poller
+            .ignore(watched.0, fd, deferred && self.spin.is_paused());
     }
 
     /// Does the same as [`Datapath::wait`], but lets `peek` look at the caller's own queues, first
@@ -121,12 +131,23 @@ impl Linux {
     /// # Errors
     /// If the system cannot wait for the sockets.
     #[inline]
-    pub fn wait_with(&mut self, deadline: Option<Instant>, peek: impl FnMut(Instant) -> Peek) -> io::Result<Wake> {
+    pub fn wait_with(
+        &mut self,
+        deadline: Option<Instant>,
+        peek: impl FnMut(Instant) -> Peek,
+    ) -> io::Result<Wake> {
         let start = self.clock.now();
-        self.losses.report(start, self.sockets.all().iter().map(|socket| (socket.plain(), socket.counters())));
+        self.losses.report(
+            start,
+            self.sockets
+                .all()
+                .iter()
+                .map(|socket| (socket.plain(), socket.counters())),
+        );
         let wake = self.wait_until(start, deadline, peek)?;
         if !self.spin.is_paused() {
-            self.spin.learn(self.clock.now().since(start), wake != Wake::Deadline);
+            self.spin
+                .learn(self.clock.now().since(start), wake != Wake::Deadline);
         }
         Ok(wake)
     }
@@ -137,12 +158,17 @@ impl Linux {
         deadline: Option<Instant>,
         mut peek: impl FnMut(Instant) -> Peek,
     ) -> io::Result<Wake> {
-        let spin_end = (start + self.spin.begin(start)).min(deadline.unwrap_or(Instant::FAR_FUTURE));
+        let spin_end =
+            (start + self.spin.begin(start)).min(deadline.unwrap_or(Instant::FAR_FUTURE));
         let mut now = start;
         loop {
             let peeked = peek(now);
             if peeked == Peek::Ready {
-                return Ok(if self.sleeper.take() { Wake::Woken } else { Wake::Readable });
+                return Ok(if self.sleeper.take() {
+                    Wake::Woken
+                } else {
+                    Wake::Readable
+                });
             }
             if now >= spin_end {
                 break;
@@ -175,7 +201,11 @@ impl Linux {
                 self.sleeper.awake(false);
                 self.poller.forget();
                 // A signal handler has run and may have queued work.
-                if error.kind() == io::ErrorKind::Interrupted { Ok(Wake::Woken) } else { Err(error) }
+                if error.kind() == io::ErrorKind::Interrupted {
+                    Ok(Wake::Woken)
+                } else {
+                    Err(error)
+                }
             }
         }
     }
@@ -184,12 +214,21 @@ impl Linux {
     /// became readable.
     fn awake(&self) -> Wake {
         let event = self.poller.readable(self.sockets.all().len());
-        if self.sleeper.awake(event) { Wake::Woken } else { Wake::Readable }
+        if self.sleeper.awake(event) {
+            Wake::Woken
+        } else {
+            Wake::Readable
+        }
     }
 }
 
 impl Datapath for Linux {
-    fn receive(&mut self, id: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+    fn receive(
+        &mut self,
+        id: SocketId,
+        budget: usize,
+        batch: &mut ReceiveBatch,
+    ) -> io::Result<usize> {
         let socket = &self.sockets.all()[id.0];
         let counters = socket.plain().counters();
         let datagram_max = socket.plain().datagram_max();
@@ -198,12 +237,21 @@ impl Datapath for Linux {
         while taken < budget {
             let count = (budget - taken).min(self.places[id.0]);
             let start = batch.used();
-            match sys::receive(socket.fd(), batch.spare(count * sys::BUFFER_LEN), count, &mut self.heads) {
+            match sys::receive(
+                socket.fd(),
+                batch.spare(count * sys::BUFFER_LEN),
+                count,
+                &mut self.heads,
+            ) {
                 Ok(()) => {}
                 Err(error) => match error.raw_os_error() {
                     Some(libc::EAGAIN) => break,
-                    Some(libc::EBADF | libc::ENOTSOCK | libc::EFAULT | libc::EINVAL) => return Err(error),
-                    _ if is_forbidden(&error) => return Err(io::Error::other(SetupError::Forbidden("recvmmsg"))),
+                    Some(libc::EBADF | libc::ENOTSOCK | libc::EFAULT | libc::EINVAL) => {
+                        return Err(error);
+                    }
+                    _ if is_forbidden(&error) => {
+                        return Err(io::Error::other(SetupError::Forbidden("recvmmsg")));
+                    }
                     _ => {
                         tracing::trace!(socket = id.0, %error, "the kernel reported an error on receiving");
                         counters.receive_errors.add(1);
@@ -215,10 +263,22 @@ impl Datapath for Linux {
                     }
                 },
             }
-            let (mut received, mut bytes, mut truncated) = (0, 0, 0);
-            let (now, time_of_day) = (self.clock.now(), wall_time());
+            let mut received = 0;
+            let mut bytes = 0;
+            let mut truncated = 0;
+            let now = self.clock.now();
+            let time_of_day = wall_time();
             batch.set_read_at(now, time_of_day);
-            for (i, &sys::Head { from, len, segment, arrived }) in self.heads.iter().enumerate() {
+            for (
+                i,
+                &sys::Head {
+                    from,
+                    len,
+                    segment,
+                    arrived,
+                },
+            ) in self.heads.iter().enumerate()
+            {
                 let Some(from) = from else {
                     counters.receive_errors.add(1);
                     taken += 1;
@@ -230,7 +290,8 @@ impl Datapath for Linux {
                     (taken, truncated) = (taken + 1, truncated + 1);
                     continue;
                 }
-                let arrived = arrived.and_then(|at| monotonic(at, (now, time_of_day), self.emptied[id.0]));
+                let arrived =
+                    arrived.and_then(|at| monotonic(at, (now, time_of_day), self.emptied[id.0]));
                 let kept = batch.keep(start + i * sys::BUFFER_LEN, len);
                 for datagram in cut(len, segment) {
                     taken += 1;
@@ -240,7 +301,12 @@ impl Datapath for Linux {
                     }
                     received += 1;
                     bytes += datagram.len();
-                    batch.record(id, from, arrived, kept + datagram.start..kept + datagram.end);
+                    batch.record(
+                        id,
+                        from,
+                        arrived,
+                        kept + datagram.start..kept + datagram.end,
+                    );
                 }
             }
             counters.received_datagrams.add(received);
@@ -250,7 +316,9 @@ impl Datapath for Linux {
             // Preparing a buffer costs time too. One more than needed shows that the socket is
             // empty, so the number doubles at once and falls slowly.
             let places = &mut self.places[id.0];
-            *places = (2 * self.heads.len()).max(*places - 1).clamp(2, sys::RECEIVE_MAX);
+            *places = (2 * self.heads.len())
+                .max(*places - 1)
+                .clamp(2, sys::RECEIVE_MAX);
             if self.heads.len() < count {
                 self.emptied[id.0] = now;
                 break;
@@ -290,7 +358,11 @@ impl Datapath for Linux {
     /// Sets whether datagrams on `socket` may stay unread until another event ends a wait. Has no
     /// effect while the thread spins, because it then receives without a wake-up.
     fn defer(&mut self, socket: SocketId, deferred: bool) {
-        self.poller.ignore(socket.0, self.sockets.all()[socket.0].fd(), deferred && self.spin.is_paused());
+        self.poller.ignore(
+            socket.0,
+            self.sockets.all()[socket.0].fd(),
+            deferred && self.spin.is_paused(),
+        );
     }
 
     fn descriptor(&self, socket: SocketId) -> Option<BorrowedFd<'_>> {
@@ -298,7 +370,10 @@ impl Datapath for Linux {
     }
 
     fn advice(&self) -> Option<String> {
-        self.sockets.all().iter().find_map(|socket| socket.plain().buffers().advice())
+        self.sockets
+            .all()
+            .iter()
+            .find_map(|socket| socket.plain().buffers().advice())
     }
 }
 
@@ -307,10 +382,16 @@ impl Datapath for Linux {
 ///
 /// Returns `None` if the result is long before the socket was last `emptied`. Then the wall clock
 /// has jumped, or the process sees a different wall clock than the kernel.
-fn monotonic(arrived: u64, (now, time_of_day): (Instant, u64), emptied: Instant) -> Option<Instant> {
+fn monotonic(
+    arrived: u64,
+    (now, time_of_day): (Instant, u64),
+    emptied: Instant,
+) -> Option<Instant> {
     // This runs for every datagram, and conversions to `Duration` would triple its cost.
     let waited = time_of_day.saturating_sub(arrived).saturating_mul(1000);
-    let wait_max = (now + STAMP_SLACK).as_nanos().saturating_sub(emptied.min(now).as_nanos());
+    let wait_max = (now + STAMP_SLACK)
+        .as_nanos()
+        .saturating_sub(emptied.min(now).as_nanos());
     (waited <= wait_max).then_some(Instant::from_nanos(now.as_nanos().saturating_sub(waited)))
 }
 

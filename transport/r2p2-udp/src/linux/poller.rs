@@ -40,7 +40,10 @@ impl Poller {
     pub(super) fn new<'a>(watched: impl Iterator<Item = BorrowedFd<'a>>) -> io::Result<Self> {
         let mut poller = Self {
             epoll: sys::epoll()?,
-            events: vec![epoll_event { events: 0, u64: TIMER }],
+            events: vec![epoll_event {
+                events: 0,
+                u64: TIMER,
+            }],
             readable: Vec::new(),
             ignored: Vec::new(),
             alarm: Alarm::default(),
@@ -70,10 +73,16 @@ impl Poller {
             return;
         }
         let epoll = self.epoll.as_fd();
-        let changed = if ignored { sys::unwatch(epoll, fd) } else { sys::watch(epoll, fd, index as u64) };
+        let changed = if ignored {
+            sys::unwatch(epoll, fd)
+        } else {
+            sys::watch(epoll, fd, index as u64)
+        };
         match changed {
             Ok(()) => self.ignored[index] = ignored,
-            Err(error) => tracing::debug!(socket = index, ignored, %error, "epoll did not accept the change"),
+            Err(error) => {
+                tracing::debug!(socket = index, ignored, %error, "epoll did not accept the change")
+            }
         }
     }
 
@@ -84,10 +93,18 @@ impl Poller {
 
     /// Waits from `now` until a descriptor is readable, at most until `deadline`. Returns whether
     /// one is.
-    pub(super) fn wait(&mut self, clock: Clock, mut now: Instant, deadline: Option<Instant>) -> io::Result<bool> {
+    pub(super) fn wait(
+        &mut self,
+        clock: Clock,
+        mut now: Instant,
+        deadline: Option<Instant>,
+    ) -> io::Result<bool> {
         loop {
-            let deadline = deadline.filter(|deadline| *deadline <= now || !self.rings_in_time(clock, now, *deadline));
-            if let Some(is_readable) = self.wait_once(deadline.map(|deadline| deadline.since(now)))? {
+            let deadline = deadline
+                .filter(|deadline| *deadline <= now || !self.rings_in_time(clock, now, *deadline));
+            if let Some(is_readable) =
+                self.wait_once(deadline.map(|deadline| deadline.since(now)))?
+            {
                 return Ok(is_readable);
             }
             now = clock.now();
@@ -153,10 +170,15 @@ mod tests {
 
     #[test]
     fn an_early_alarm_neither_ends_a_wait_nor_makes_it_endless() {
-        let (clock, mut poller) = (Clock::new(), Poller::new(std::iter::empty()).unwrap());
+        let clock = Clock::new();
+        let mut poller = Poller::new(std::iter::empty()).unwrap();
         for deadline_ms in [2, 6] {
             let now = clock.now();
-            assert!((0..20).any(|_| poller.rings_in_time(clock, now, now + Duration::from_millis(2))));
+            assert!((0..20).any(|_| poller.rings_in_time(
+                clock,
+                now,
+                now + Duration::from_millis(2)
+            )));
             let deadline = now + Duration::from_millis(deadline_ms);
             assert!(!poller.wait(clock, now, Some(deadline)).unwrap());
             assert!(clock.now() >= deadline);

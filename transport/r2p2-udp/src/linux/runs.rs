@@ -59,7 +59,8 @@ impl<'a> Run<'a> {
     /// Returns whether the datagram `next` may be appended to this run. A run is a series of
     /// datagrams for one receiver, which the kernel takes as one buffer and splits itself.
     fn may_go_on(self, next: &Outgoing) -> bool {
-        let (first, len) = (self.first(), next.packet.len());
+        let first = self.first();
+        let len = next.packet.len();
         let segment = first.packet.len();
         first.to == next.to
             && (1..=segment).contains(&len)
@@ -82,7 +83,11 @@ impl<'a> Runs<'a> {
     /// Creates an empty list of runs for `window`, which [`group`](Self::group) fills in place.
     #[inline]
     pub(super) const fn new(window: &'a [Outgoing]) -> Self {
-        Self { window, runs: [0; WINDOW], len: 0 }
+        Self {
+            window,
+            runs: [0; WINDOW],
+            len: 0,
+        }
     }
 
     /// Replaces the runs by those of the datagrams that `mask` selects. Datagrams in `alone`, and
@@ -96,7 +101,12 @@ impl<'a> Runs<'a> {
         // Latest run for each hash of a receiver. If two receivers have the same hash, they replace
         // each other's entry, which only leads to more runs.
         let mut latest = [u8::MAX; BUCKETS];
-        for (index, datagram) in self.window.iter().enumerate().filter(|(index, _)| mask >> index & 1 == 1) {
+        for (index, datagram) in self
+            .window
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| mask >> index & 1 == 1)
+        {
             let latest = &mut latest[bucket(datagram.to)];
             let joins = self.get(usize::from(*latest)).is_some_and(|run| {
                 (run.mask | 1 << index) & alone == 0
@@ -115,11 +125,16 @@ impl<'a> Runs<'a> {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Run<'a>> {
         let window = self.window;
-        self.runs[..self.len].iter().map(move |&mask| Run { window, mask })
+        self.runs[..self.len]
+            .iter()
+            .map(move |&mask| Run { window, mask })
     }
 
     fn get(&self, run: usize) -> Option<Run<'a>> {
-        Some(Run { window: self.window, mask: *self.runs[..self.len].get(run)? })
+        Some(Run {
+            window: self.window,
+            mask: *self.runs[..self.len].get(run)?,
+        })
     }
 }
 
@@ -137,7 +152,9 @@ pub(super) fn cut(len: usize, segment: Option<NonZeroUsize>) -> impl Iterator<It
     // An empty buffer is one empty datagram.
     let segment = segment.map_or(len, NonZeroUsize::get);
     let from = move |start: usize| start..len.min(start.saturating_add(segment));
-    std::iter::successors(Some(from(0)), move |last| (last.end < len).then(|| from(last.end)))
+    std::iter::successors(Some(from(0)), move |last| {
+        (last.end < len).then(|| from(last.end))
+    })
 }
 
 #[cfg(test)]
@@ -162,14 +179,21 @@ mod tests {
     fn a_run_has_equal_lengths_and_a_shorter_last_datagram() {
         let runs = |lens: &[usize]| -> Vec<usize> {
             let window: Vec<_> = lens.iter().map(|&len| datagram(1, len)).collect();
-            grouped(&window, all(&window), 0, DATAGRAM_MAX).iter().map(Run::len).collect()
+            grouped(&window, all(&window), 0, DATAGRAM_MAX)
+                .iter()
+                .map(Run::len)
+                .collect()
         };
         assert_eq!(runs(&[]), []);
         assert_eq!(runs(&[0]), [1]);
         assert_eq!(runs(&[5, 5, 5]), [3]);
         assert_eq!(runs(&[5, 5, 4, 4, 5]), [3, 1, 1]);
         assert_eq!(runs(&[5, 6, 6]), [1, 2]);
-        assert_eq!(runs(&[0, 0, 5, 0, 5]), [1, 1, 1, 1, 1], "a run cannot contain empty datagrams");
+        assert_eq!(
+            runs(&[0, 0, 5, 0, 5]),
+            [1, 1, 1, 1, 1],
+            "a run cannot contain empty datagrams"
+        );
         assert_eq!(runs(&[1; WINDOW]), [WINDOW]);
         assert_eq!(runs(&[DATAGRAM_MAX - 1, 1, 1]), [2, 1]);
         assert_eq!(runs(&[DATAGRAM_MAX, 1]), [1, 1]);
@@ -179,15 +203,27 @@ mod tests {
     fn alternating_receivers_get_one_run_each() {
         let window: Vec<_> = (0..12).map(|i| datagram(i % 3, 10)).collect();
         let runs = grouped(&window, all(&window), 0, 10);
-        assert!(runs.iter().map(|run| (run.first().to.port(), run.len())).eq([(1, 4), (2, 4), (3, 4)]));
-        assert_eq!(grouped(&window, all(&window), 0, 9).iter().count(), 12, "the datagrams exceed segment_max");
+        assert!(
+            runs.iter()
+                .map(|run| (run.first().to.port(), run.len()))
+                .eq([(1, 4), (2, 4), (3, 4)])
+        );
+        assert_eq!(
+            grouped(&window, all(&window), 0, 9).iter().count(),
+            12,
+            "the datagrams exceed segment_max"
+        );
         let runs = grouped(&window, all(&window), 0b1000, 10);
         assert!(
             runs.iter().map(Run::len).eq([1, 4, 4, 1, 2]),
             "the second datagram to the first receiver must be alone"
         );
         let runs = grouped(&window, 0b111_000, 0, 10);
-        assert!(runs.iter().map(|run| run.mask).eq([0b1000, 0b1_0000, 0b10_0000]));
+        assert!(
+            runs.iter()
+                .map(|run| run.mask)
+                .eq([0b1000, 0b1_0000, 0b10_0000])
+        );
     }
 
     proptest! {
@@ -230,7 +266,11 @@ mod tests {
     fn datagram(to: u16, len: usize) -> Outgoing {
         static ZEROS: [u8; DATAGRAM_MAX] = [0; DATAGRAM_MAX];
         let to = Address::v4(Ipv4Addr::LOCALHOST, 1 + to);
-        Outgoing { socket: SocketId(0), to, packet: Bytes::from_static(&ZEROS[..len]) }
+        Outgoing {
+            socket: SocketId(0),
+            to,
+            packet: Bytes::from_static(&ZEROS[..len]),
+        }
     }
 
     proptest! {

@@ -31,7 +31,13 @@ impl Sockets {
 
 impl Sender for Sockets {
     fn transmit(&self, batch: &mut TransmitBatch) -> io::Result<()> {
-        let result = transmit_all(batch, &mut Kernel { sockets: self, give_up: None });
+        let result = transmit_all(
+            batch,
+            &mut Kernel {
+                sockets: self,
+                give_up: None,
+            },
+        );
         batch.clear();
         result
     }
@@ -88,7 +94,11 @@ enum Sent {
 fn transmit_all(batch: &TransmitBatch, backend: &mut impl Backend) -> io::Result<()> {
     let mut rest = batch.datagrams();
     while let Some(&Outgoing { socket, .. }) = rest.first() {
-        let len = rest.iter().take(WINDOW).take_while(|outgoing| outgoing.socket == socket).count();
+        let len = rest
+            .iter()
+            .take(WINDOW)
+            .take_while(|outgoing| outgoing.socket == socket)
+            .count();
         let (window, after) = rest.split_at(len);
         transmit_window(socket, window, backend)?;
         rest = after;
@@ -96,7 +106,11 @@ fn transmit_all(batch: &TransmitBatch, backend: &mut impl Backend) -> io::Result
     Ok(())
 }
 
-fn transmit_window(socket: SocketId, window: &[Outgoing], backend: &mut impl Backend) -> io::Result<()> {
+fn transmit_window(
+    socket: SocketId,
+    window: &[Outgoing],
+    backend: &mut impl Backend,
+) -> io::Result<()> {
     let mut left = all_of(window.len());
     // Datagrams of refused runs, which are sent one by one.
     let mut alone = 0;
@@ -109,7 +123,8 @@ fn transmit_window(socket: SocketId, window: &[Outgoing], backend: &mut impl Bac
         match backend.send(socket, &runs) {
             Ok(sent) => {
                 assert!(sent > 0, "sendmmsg sends at least one message or fails");
-                let (mut datagrams, mut bytes) = (0, 0);
+                let mut datagrams = 0;
+                let mut bytes = 0;
                 for run in runs.iter().take(sent) {
                     left &= !run.mask;
                     for datagram in run.datagrams() {
@@ -117,23 +132,39 @@ fn transmit_window(socket: SocketId, window: &[Outgoing], backend: &mut impl Bac
                         bytes += datagram.packet.len();
                     }
                 }
-                backend.count(socket, Sent::Transmitted { datagrams, bytes, buffers: sent });
+                backend.count(
+                    socket,
+                    Sent::Transmitted {
+                        datagrams,
+                        bytes,
+                        buffers: sent,
+                    },
+                );
                 if let Some(segment_max) = suspicion.take() {
                     backend.count(socket, Sent::RunRefused { segment_max });
                 }
             }
             Err(error) => {
-                let Some(run) = runs.iter().next() else { return Err(error) };
+                let Some(run) = runs.iter().next() else {
+                    return Err(error);
+                };
                 match Refusal::of(&error) {
                     Refusal::Interrupted => {}
                     Refusal::Full => {
                         if !backend.wait_writable(socket) {
-                            backend.count(socket, Sent::Dropped { datagrams: run.len() });
+                            backend.count(
+                                socket,
+                                Sent::Dropped {
+                                    datagrams: run.len(),
+                                },
+                            );
                             left &= !run.mask;
                         }
                     }
                     Refusal::Unusable => return Err(error),
-                    Refusal::Destination { perhaps_earlier: true } if retried != run.mask => {
+                    Refusal::Destination {
+                        perhaps_earlier: true,
+                    } if retried != run.mask => {
                         backend.count(socket, Sent::Error);
                         retried = run.mask;
                     }
@@ -187,10 +218,18 @@ impl Refusal {
             Some(libc::EINTR) => Self::Interrupted,
             Some(libc::EAGAIN) => Self::Full,
             Some(libc::EBADF | libc::ENOTSOCK | libc::EFAULT) => Self::Unusable,
-            Some(libc::ECONNREFUSED | libc::EHOSTUNREACH | libc::ENETUNREACH | libc::EHOSTDOWN | libc::EPROTO) => {
-                Self::Destination { perhaps_earlier: true }
-            }
-            _ => Self::Destination { perhaps_earlier: false },
+            Some(
+                libc::ECONNREFUSED
+                | libc::EHOSTUNREACH
+                | libc::ENETUNREACH
+                | libc::EHOSTDOWN
+                | libc::EPROTO,
+            ) => Self::Destination {
+                perhaps_earlier: true,
+            },
+            _ => Self::Destination {
+                perhaps_earlier: false,
+            },
         }
     }
 }
@@ -228,19 +267,27 @@ impl Backend for Kernel<'_> {
     }
 
     fn refused(&mut self, socket: SocketId, to: Address, error: &io::Error) {
-        self.sockets.all[socket.0].plain().refused(self.sockets.clock.now(), to, error);
+        self.sockets.all[socket.0]
+            .plain()
+            .refused(self.sockets.clock.now(), to, error);
     }
 
     fn count(&mut self, socket: SocketId, what: Sent) {
         let socket = &self.sockets.all[socket.0];
         let counters = socket.plain().counters();
         match what {
-            Sent::Transmitted { datagrams, bytes, buffers } => {
+            Sent::Transmitted {
+                datagrams,
+                bytes,
+                buffers,
+            } => {
                 counters.transmitted_datagrams.add(datagrams);
                 counters.transmitted_bytes.add(bytes);
                 counters.transmitted_buffers.add(buffers);
             }
-            Sent::Dropped { datagrams } => counters.datagrams_dropped_send_buffer_full.add(datagrams),
+            Sent::Dropped { datagrams } => {
+                counters.datagrams_dropped_send_buffer_full.add(datagrams)
+            }
             Sent::Error => counters.transmit_errors.add(1),
             Sent::RunRefused { segment_max } => {
                 counters.runs_split.add(1);
@@ -272,9 +319,16 @@ mod tests {
         assert_eq!(script.counted, (6, 6));
 
         let mut script = Script::with_runs([]);
-        transmit_all(&batch(&[(A, 3), (B, 2), (A, WINDOW + 1)]), &mut script).expect("the socket is usable");
+        transmit_all(&batch(&[(A, 3), (B, 2), (A, WINDOW + 1)]), &mut script)
+            .expect("the socket is usable");
         assert_eq!(script.calls, [(A, 1), (B, 1), (A, 1), (A, 1)]);
-        assert!(script.sent.iter().map(|&number| usize::from(number)).eq(0..5 + WINDOW + 1));
+        assert!(
+            script
+                .sent
+                .iter()
+                .map(|&number| usize::from(number))
+                .eq(0..5 + WINDOW + 1)
+        );
     }
 
     #[test]
@@ -282,9 +336,16 @@ mod tests {
         for error in [libc::EINVAL, libc::EMSGSIZE, libc::EIO] {
             let mut script = Script::with_runs([Err(error)]);
             transmit_all(&batch(&[(A, 3), (B, 2)]), &mut script).expect("the socket is usable");
-            assert_eq!(script.calls, [(A, 1), (A, 3), (B, 2)], "the new limit applies to later runs");
+            assert_eq!(
+                script.calls,
+                [(A, 1), (A, 3), (B, 2)],
+                "the new limit applies to later runs"
+            );
             assert_eq!((script.sent, script.errors), (vec![0, 1, 2, 3, 4], 0));
-            assert_eq!(script.segment_max, 0, "one byte less than in the refused run");
+            assert_eq!(
+                script.segment_max, 0,
+                "one byte less than in the refused run"
+            );
         }
     }
 
@@ -294,7 +355,10 @@ mod tests {
         let mut script = Script::with_runs([refused, refused, refused, refused]);
         transmit_all(&batch(&[(A, 3), (B, 2)]), &mut script).expect("the socket is usable");
         assert_eq!(script.calls, [(A, 1), (A, 3), (A, 2), (A, 1), (B, 1)]);
-        assert_eq!((script.sent, script.errors, script.segment_max), (vec![3, 4], 3, 100));
+        assert_eq!(
+            (script.sent, script.errors, script.segment_max),
+            (vec![3, 4], 3, 100)
+        );
     }
 
     #[test]
@@ -340,7 +404,13 @@ mod tests {
 
     #[test]
     fn a_datagram_with_an_invalid_destination_is_skipped() {
-        for error in [libc::EINVAL, libc::EMSGSIZE, libc::EPERM, libc::EACCES, libc::ENOBUFS] {
+        for error in [
+            libc::EINVAL,
+            libc::EMSGSIZE,
+            libc::EPERM,
+            libc::EACCES,
+            libc::ENOBUFS,
+        ] {
             let mut script = Script::new([Ok(1), Err(error)]);
             transmit_all(&batch(&[(A, 4)]), &mut script).expect("the socket is usable");
             assert_eq!((script.sent, script.errors), (vec![0, 2, 3], 1));
@@ -369,13 +439,24 @@ mod tests {
 
     #[test]
     fn waiting_for_room_has_a_time_limit() {
-        let open = |_| LinuxSocket::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
+        let open = |_| {
+            LinuxSocket::new(
+                UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(),
+                SocketOptions::default(),
+            )
+        };
         let sockets = Sockets::new([A, B].map(open).map(Result::unwrap).into(), Clock::new());
-        let mut kernel = Kernel { sockets: &sockets, give_up: None };
+        let mut kernel = Kernel {
+            sockets: &sockets,
+            give_up: None,
+        };
         // The buffers have room, so each wait returns immediately. If the kernel reported "full"
         // nevertheless, the sender would retry until the time limit.
         while kernel.wait_writable(A) {}
-        assert!(!kernel.wait_writable(B), "the time limit applies to the whole batch");
+        assert!(
+            !kernel.wait_writable(B),
+            "the time limit applies to the whole batch"
+        );
         assert!(sockets.clock.now() >= kernel.give_up.expect("the first wait sets the limit"));
     }
 
@@ -384,8 +465,13 @@ mod tests {
         let mut batch = TransmitBatch::new();
         for &(socket, count) in stretches {
             for _ in 0..count {
-                let number = u8::try_from(batch.len()).expect("a test has fewer than 256 datagrams");
-                batch.push(socket, Address::v4(Ipv4Addr::LOCALHOST, 9), Bytes::copy_from_slice(&[number]));
+                let number =
+                    u8::try_from(batch.len()).expect("a test has fewer than 256 datagrams");
+                batch.push(
+                    socket,
+                    Address::v4(Ipv4Addr::LOCALHOST, 9),
+                    Bytes::copy_from_slice(&[number]),
+                );
             }
         }
         batch
@@ -420,7 +506,10 @@ mod tests {
         }
 
         fn with_runs<const N: usize>(replies: [Result<usize, i32>; N]) -> Self {
-            Self { segment_max: 100, ..Self::new(replies) }
+            Self {
+                segment_max: 100,
+                ..Self::new(replies)
+            }
         }
     }
 
@@ -432,18 +521,32 @@ mod tests {
         fn send(&mut self, socket: SocketId, runs: &Runs<'_>) -> io::Result<usize> {
             let count = runs.iter().count();
             self.calls.push((socket, count));
-            let count = self.answers.pop_front().unwrap_or(Ok(count)).map_err(io::Error::from_raw_os_error)?;
-            self.sent.extend(runs.iter().take(count).flat_map(Run::datagrams).map(|datagram| datagram.packet[0]));
+            let count = self
+                .answers
+                .pop_front()
+                .unwrap_or(Ok(count))
+                .map_err(io::Error::from_raw_os_error)?;
+            self.sent.extend(
+                runs.iter()
+                    .take(count)
+                    .flat_map(Run::datagrams)
+                    .map(|datagram| datagram.packet[0]),
+            );
             Ok(count)
         }
 
         fn wait_writable(&mut self, _: SocketId) -> bool {
-            self.waits_left.checked_sub(1).inspect(|left| self.waits_left = *left).is_some()
+            self.waits_left
+                .checked_sub(1)
+                .inspect(|left| self.waits_left = *left)
+                .is_some()
         }
 
         fn count(&mut self, _: SocketId, what: Sent) {
             match what {
-                Sent::Transmitted { datagrams, bytes, .. } => {
+                Sent::Transmitted {
+                    datagrams, bytes, ..
+                } => {
                     self.counted = (self.counted.0 + datagrams, self.counted.1 + bytes);
                 }
                 Sent::Dropped { datagrams } => self.dropped += datagrams,

@@ -36,7 +36,12 @@ pub(super) struct Sleeper {
 
 impl Sleeper {
     pub(super) fn new() -> io::Result<Self> {
-        Ok(Self { shared: Arc::new(Shared { state: WakeState::new(), event: sys::event_file()? }) })
+        Ok(Self {
+            shared: Arc::new(Shared {
+                state: WakeState::new(),
+                event: sys::event_file()?,
+            }),
+        })
     }
 
     pub(super) fn waker(&self) -> Waker {
@@ -87,6 +92,9 @@ mod tests {
         assert!(sleeper.awake(true));
         assert!(sleeper.fall_asleep());
         assert!(!sleeper.awake(false));
-        assert!((&sleeper.shared.event).read(&mut [0; 8]).is_err(), "the event was read");
+        assert!(
+            (&sleeper.shared.event).read(&mut [0; 8]).is_err(),
+            "the event was read"
+        );
     }
 }

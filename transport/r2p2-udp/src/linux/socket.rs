@@ -21,7 +21,8 @@ pub(super) struct LinuxSocket {
 impl LinuxSocket {
     pub(super) fn new(socket: UdpSocket, options: SocketOptions) -> Result<Self, SetupError> {
         let plain = Socket::new(socket, options)?;
-        let (fd, buffers) = (plain.udp().as_fd(), plain.buffers());
+        let fd = plain.udp().as_fd();
+        let buffers = plain.buffers();
         // These options exceed the limit of the system, and need a privilege.
         if buffers.receive < buffers.receive_wanted {
             _ = sys::force_buffer_size(fd, libc::SO_RCVBUFFORCE, buffers.receive_wanted);
@@ -39,7 +40,10 @@ impl LinuxSocket {
             let local = plain.local();
             tracing::info!(%local, %error, "the system states no times of arrival, so a queue in this socket slows no sender");
         }
-        Ok(Self { plain, segment_max: AtomicUsize::new(if cuts { DATAGRAM_MAX } else { 0 }) })
+        Ok(Self {
+            plain,
+            segment_max: AtomicUsize::new(if cuts { DATAGRAM_MAX } else { 0 }),
+        })
     }
 
     pub(super) fn plain(&self) -> &Socket {

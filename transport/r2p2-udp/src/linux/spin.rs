@@ -23,7 +23,12 @@ pub(super) struct Spin {
 
 impl Spin {
     pub(super) fn new(max: Duration) -> Self {
-        Self { max, now: max, contention: Contention::default(), schedstat: None }
+        Self {
+            max,
+            now: max,
+            contention: Contention::default(),
+            schedstat: None,
+        }
     }
 
     /// Returns how long a wait that starts now should spin.
@@ -35,7 +40,11 @@ impl Spin {
             let schedstat = self.schedstat.get_or_insert_with(SchedStat::of_this_thread);
             self.contention.check(now, schedstat.waited());
         }
-        if self.contention.paused { Duration::ZERO } else { self.now }
+        if self.contention.paused {
+            Duration::ZERO
+        } else {
+            self.now
+        }
     }
 
     /// Returns whether waits block immediately, because spinning is disabled or no core is free for
@@ -81,7 +90,12 @@ impl Default for Contention {
     /// Creates the state in which busy-polling is paused until the first check for contention among
     /// threads. That check is due immediately.
     fn default() -> Self {
-        Self { paused: true, check_at: Instant::ZERO, pause: TRIAL, begun: (Instant::ZERO, Duration::ZERO) }
+        Self {
+            paused: true,
+            check_at: Instant::ZERO,
+            pause: TRIAL,
+            begun: (Instant::ZERO, Duration::ZERO),
+        }
     }
 }
 
@@ -117,7 +131,11 @@ impl SchedStat {
     /// Returns the thread's total time in the run queue, or zero if the system does not provide it.
     fn waited(&self) -> Duration {
         let mut text = [0; 80];
-        let len = self.0.as_ref().and_then(|file| file.read_at(&mut text, 0).ok()).unwrap_or(0);
+        let len = self
+            .0
+            .as_ref()
+            .and_then(|file| file.read_at(&mut text, 0).ok())
+            .unwrap_or(0);
         Duration::from_nanos(second_number(&text[..len]).unwrap_or(0))
     }
 }
@@ -125,7 +143,12 @@ impl SchedStat {
 /// Returns the second number of a `schedstat` file: the nanoseconds in the run queue. The first is
 /// the nanoseconds on a processor, and the third the number of time slices.
 fn second_number(schedstat: &[u8]) -> Option<u64> {
-    std::str::from_utf8(schedstat).ok()?.split_ascii_whitespace().nth(1)?.parse().ok()
+    std::str::from_utf8(schedstat)
+        .ok()?
+        .split_ascii_whitespace()
+        .nth(1)?
+        .parse()
+        .ok()
 }
 
 #[cfg(test)]
@@ -143,13 +166,21 @@ mod tests {
         spin.learn(LONG, true);
         assert_eq!(spin.begin(start), SHORT / 2);
         spin.learn(Duration::from_micros(1), false);
-        assert_eq!(spin.begin(start), SHORT / 2, "a short wait until a deadline has no effect");
+        assert_eq!(
+            spin.begin(start),
+            SHORT / 2,
+            "a short wait until a deadline has no effect"
+        );
         for _ in 0..100 {
             spin.learn(LONG, false);
         }
         assert_eq!(spin.begin(start), Duration::ZERO);
         spin.learn(SHORT, true);
-        assert_eq!(spin.begin(start), SHORT, "the event came within the maximum spin time");
+        assert_eq!(
+            spin.begin(start),
+            SHORT,
+            "the event came within the maximum spin time"
+        );
     }
 
     #[test]
@@ -166,9 +197,13 @@ mod tests {
     #[test]
     fn pauses_get_longer_while_threads_queue_for_processors() {
         let mut contention = Contention::default();
-        let (mut now, mut waited) = (Instant::ZERO, Duration::from_secs(7));
+        let mut now = Instant::ZERO;
+        let mut waited = Duration::from_secs(7);
         contention.check(now, waited);
-        assert!(!contention.paused, "earlier time in the run queue does not count");
+        assert!(
+            !contention.paused,
+            "earlier time in the run queue does not count"
+        );
         let mut pauses = Vec::new();
         for _ in 0..9 {
             now = contention.check_at;
@@ -184,7 +219,10 @@ mod tests {
         assert_eq!(pauses, [10, 20, 40, 80, 160, 320, 640, 1000, 1000]);
         now = contention.check_at;
         contention.check(now, waited + TRIAL / CONTENDED);
-        assert!(!contention.paused, "the time in the run queue is at the limit");
+        assert!(
+            !contention.paused,
+            "the time in the run queue is at the limit"
+        );
         assert_eq!(contention.pause, TRIAL);
     }
 

@@ -14,33 +14,53 @@ const GUARD: Duration = Duration::from_secs(60);
 
 #[test]
 fn each_datagram_of_a_run_states_when_it_has_arrived() {
-    let Pair { mut left, mut right, a, b } = pair(SocketOptions::default());
+    let Pair {
+        mut left,
+        mut right,
+        a,
+        b,
+    } = pair(SocketOptions::default());
     send(&mut left, a, right.local_address(b), 5, 100);
     let mut received = ReceiveBatch::new();
     receive_all(&mut right, b, 5, &mut received);
     let now = right.clock.now();
-    assert!(received.iter().all(|received| received.arrived.is_some_and(|at| at <= now)));
+    assert!(
+        received
+            .iter()
+            .all(|received| received.arrived.is_some_and(|at| at <= now))
+    );
 }
 
 #[test]
 fn a_stamp_from_before_the_last_read_or_from_the_future_is_not_believed() {
     let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
     let arrival = |seconds: u64| monotonic(seconds * 1_000_000, (at(10), 1_000_000_000), at(7));
-    assert_eq!([998, 996, 1005].map(arrival), [Some(at(8)), None, Some(at(10))]);
+    assert_eq!(
+        [998, 996, 1005].map(arrival),
+        [Some(at(8)), None, Some(at(10))]
+    );
 }
 
 #[test]
 fn a_sandbox_that_forbids_a_batched_call_leads_to_the_portable_datapath() {
-    for (call, name, error) in
-        [(libc::SYS_recvmmsg, "recvmmsg", libc::EPERM), (libc::SYS_sendmmsg, "sendmmsg", libc::ENOSYS)]
-    {
+    for (call, name, error) in [
+        (libc::SYS_recvmmsg, "recvmmsg", libc::EPERM),
+        (libc::SYS_sendmmsg, "sendmmsg", libc::ENOSYS),
+    ] {
         let confined = move || {
             forbid_in_this_thread(&[call], error);
-            let why = Linux::open(Setup::new(Clock::new())).expect_err("the call is forbidden").to_string();
-            assert!(why.contains(name) && why.contains("datapath = \"portable\""), "{why}");
+            let why = Linux::open(Setup::new(Clock::new()))
+                .expect_err("the call is forbidden")
+                .to_string();
+            assert!(
+                why.contains(name) && why.contains("datapath = \"portable\""),
+                "{why}"
+            );
             assert_eq!(Provider::default().name(), "portable");
         };
-        std::thread::spawn(confined).join().expect("the thread does not panic");
+        std::thread::spawn(confined)
+            .join()
+            .expect("the thread does not panic");
     }
 }
 
@@ -50,15 +70,25 @@ fn a_wait_ends_at_its_deadline_without_epoll_pwait2() {
         forbid_in_this_thread(&[libc::SYS_epoll_pwait2], libc::ENOSYS);
         let mut datapath = single(Duration::ZERO).0;
         let deadline = datapath.clock.now() + Duration::from_millis(1);
-        assert_eq!(datapath.wait(Some(deadline)).expect("the system can wait"), Wake::Deadline);
+        assert_eq!(
+            datapath.wait(Some(deadline)).expect("the system can wait"),
+            Wake::Deadline
+        );
     };
-    std::thread::spawn(confined).join().expect("the thread does not panic");
+    std::thread::spawn(confined)
+        .join()
+        .expect("the thread does not panic");
 }
 
 #[test]
 fn a_wait_tells_which_sockets_are_empty() {
     let (mut datapath, id) = single(Duration::ZERO);
-    assert_eq!(datapath.wait(Some(Instant::ZERO)).expect("the sockets can be polled"), Wake::Deadline);
+    assert_eq!(
+        datapath
+            .wait(Some(Instant::ZERO))
+            .expect("the sockets can be polled"),
+        Wake::Deadline
+    );
     assert!(!datapath.readable(id));
 }
 
@@ -75,12 +105,19 @@ fn forbid_in_this_thread(calls: &[libc::c_long], error: i32) {
     }
     filter.push(step(RETURN, 0, libc::SECCOMP_RET_ALLOW));
     filter.push(step(RETURN, 0, libc::SECCOMP_RET_ERRNO | error as u32));
-    let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+    let program = libc::sock_fprog {
+        len: filter.len() as u16,
+        filter: filter.as_mut_ptr(),
+    };
     // SAFETY: the program points to a filter that outlives the call. It applies to this thread
     // only.
     let installed = unsafe {
         libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
-            && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) == 0
+            && libc::prctl(
+                libc::PR_SET_SECCOMP,
+                libc::SECCOMP_MODE_FILTER,
+                &raw const program,
+            ) == 0
     };
     assert!(installed, "{}", io::Error::last_os_error());
 }
@@ -91,14 +128,31 @@ fn runs_are_invisible_to_receivers() {
         let clock = Clock::new();
         let make = |runs| {
             let mut setup = Setup::new(clock);
-            let id = setup.add_socket(bind(), SocketOptions { runs, ..SocketOptions::default() });
+            let id = setup.add_socket(
+                bind(),
+                SocketOptions {
+                    runs,
+                    ..SocketOptions::default()
+                },
+            );
             (Linux::open(setup).expect("the sockets are valid"), id)
         };
-        let ((mut left, a), (mut right, b)) = (make(sends), make(receives));
-        require!("udp-segment", holds((left.sockets.all()[0].segment_max() > 0) == sends, "this kernel sends no runs"));
+        let (mut left, a) = make(sends);
+        let (mut right, b) = make(receives);
+        require!(
+            "udp-segment",
+            holds(
+                (left.sockets.all()[0].segment_max() > 0) == sends,
+                "this kernel sends no runs"
+            )
+        );
         // The last datagram of the run is shorter, and the next one is longer again.
         let lens = [[100; 63].as_slice(), &[7], &[100; 10], &[0]].concat();
-        let contents: Vec<Bytes> = lens.iter().enumerate().map(|(i, &len)| Bytes::from(vec![i as u8; len])).collect();
+        let contents: Vec<Bytes> = lens
+            .iter()
+            .enumerate()
+            .map(|(i, &len)| Bytes::from(vec![i as u8; len]))
+            .collect();
         let mut batch = TransmitBatch::new();
         for packet in &contents {
             batch.push(a, right.local_address(b), packet.clone());
@@ -107,17 +161,32 @@ fn runs_are_invisible_to_receivers() {
         let mut received = ReceiveBatch::new();
         receive_all(&mut right, b, contents.len(), &mut received);
         assert!(received.iter().map(|received| received.bytes).eq(&contents));
-        let (left, right) = (left.counters(a), right.counters(b));
-        assert_eq!((left.transmitted_datagrams, right.received_datagrams), (75, 75));
+        let left = left.counters(a);
+        let right = right.counters(b);
+        assert_eq!(
+            (left.transmitted_datagrams, right.received_datagrams),
+            (75, 75)
+        );
         assert_eq!(left.transmitted_buffers, if sends { 3 } else { 75 });
-        assert_eq!(right.received_buffers, if sends && receives { 3 } else { 75 });
+        assert_eq!(
+            right.received_buffers,
+            if sends && receives { 3 } else { 75 }
+        );
         assert_eq!(left.runs_split, 0);
     }
 }
 
 #[test]
 fn too_long_datagrams_in_a_run_are_counted_one_by_one() {
-    let Pair { mut left, mut right, a, b } = pair(SocketOptions { datagram_max: 100, ..SocketOptions::default() });
+    let Pair {
+        mut left,
+        mut right,
+        a,
+        b,
+    } = pair(SocketOptions {
+        datagram_max: 100,
+        ..SocketOptions::default()
+    });
     let mut batch = TransmitBatch::new();
     for len in [101, 101, 100] {
         batch.push(a, right.local_address(b), Bytes::from(vec![1; len]));
@@ -125,12 +194,19 @@ fn too_long_datagrams_in_a_run_are_counted_one_by_one() {
     left.transmit(&mut batch).expect("the sockets are usable");
     let mut received = ReceiveBatch::new();
     receive_all(&mut right, b, 1, &mut received);
-    assert_eq!((right.counters(b).received_datagrams, right.counters(b).datagrams_dropped_too_long), (1, 2));
+    assert_eq!(
+        (
+            right.counters(b).received_datagrams,
+            right.counters(b).datagrams_dropped_too_long
+        ),
+        (1, 2)
+    );
 }
 
 #[test]
 fn refusals_on_a_connected_socket_lose_no_other_datagrams() {
-    let (connected, other) = (bind(), bind());
+    let connected = bind();
+    let other = bind();
     let closed = closed_port();
     connected.connect(closed).expect("the address is valid");
     let mut setup = Setup::new(Clock::new());
@@ -144,8 +220,15 @@ fn refusals_on_a_connected_socket_lose_no_other_datagrams() {
     for i in 0..10 {
         let mut batch = TransmitBatch::new();
         batch.push_many(a, &[closed, open], Bytes::from(vec![i]));
-        datapath.transmit(&mut batch).expect("the sockets are usable");
-        assert_eq!(datapath.receive(a, 10, &mut received).expect("the socket is usable"), 0);
+        datapath
+            .transmit(&mut batch)
+            .expect("the sockets are usable");
+        assert_eq!(
+            datapath
+                .receive(a, 10, &mut received)
+                .expect("the socket is usable"),
+            0
+        );
     }
     receive_all(&mut datapath, b, 10, &mut received);
     assert!(received.iter().map(|received| received.bytes[0]).eq(0..10));
@@ -160,13 +243,28 @@ fn deferred_datagrams_do_not_end_a_wait() {
         datapath.defer(id, true);
         send(&mut datapath, id, own, 1, 5);
         let soon = datapath.clock.now() + Duration::from_micros(300);
-        assert_eq!(datapath.wait(Some(soon)).expect("the sockets can be polled"), Wake::Deadline);
+        assert_eq!(
+            datapath
+                .wait(Some(soon))
+                .expect("the sockets can be polled"),
+            Wake::Deadline
+        );
         assert!(datapath.readable(id));
-        assert_eq!(datapath.receive(id, 9, &mut received).expect("the socket is usable"), 1);
+        assert_eq!(
+            datapath
+                .receive(id, 9, &mut received)
+                .expect("the socket is usable"),
+            1
+        );
         send(&mut datapath, id, own, 1, 5);
         datapath.defer(id, false);
         wait_readable(&mut datapath);
-        assert_eq!(datapath.receive(id, 9, &mut received).expect("the socket is usable"), 1);
+        assert_eq!(
+            datapath
+                .receive(id, 9, &mut received)
+                .expect("the socket is usable"),
+            1
+        );
         assert_eq!(received.len(), 2 * round);
     }
 }
@@ -186,9 +284,24 @@ fn faults_apply_to_real_sockets() {
     use crate::fault::{Faults, Faulty};
 
     let Pair { left, right, a, b } = pair(SocketOptions::default());
-    let (to, protector) = (right.local_address(b), right.clock.now() + GUARD);
-    let mut left = Faulty::new(left.sender(), 1, Faults { transmit_duplication: 1.0, ..Faults::NONE });
-    let mut right = Faulty::<Box<dyn Datapath>>::new(Box::new(right), 2, Faults { receive_loss: 0.5, ..Faults::NONE });
+    let to = right.local_address(b);
+    let protector = right.clock.now() + GUARD;
+    let mut left = Faulty::new(
+        left.sender(),
+        1,
+        Faults {
+            transmit_duplication: 1.0,
+            ..Faults::NONE
+        },
+    );
+    let mut right = Faulty::<Box<dyn Datapath>>::new(
+        Box::new(right),
+        2,
+        Faults {
+            receive_loss: 0.5,
+            ..Faults::NONE
+        },
+    );
     let mut batch = TransmitBatch::new();
     batch.push_many(a, &[to; 100], Bytes::from_static(b"twice"));
     left.transmit(&mut batch).expect("the sockets are usable");
@@ -196,8 +309,16 @@ fn faults_apply_to_real_sockets() {
     let mut received = ReceiveBatch::new();
     let mut taken = 0;
     while taken < 200 {
-        assert_eq!(right.inner_mut().wait(Some(protector)).expect("the sockets can be polled"), Wake::Readable);
-        taken += right.receive(b, 30, &mut received).expect("the socket is usable");
+        assert_eq!(
+            right
+                .inner_mut()
+                .wait(Some(protector))
+                .expect("the sockets can be polled"),
+            Wake::Readable
+        );
+        taken += right
+            .receive(b, 30, &mut received)
+            .expect("the socket is usable");
     }
     let lost = right.fault_counters(b).received_datagrams_lost;
     assert!(lost > 0);
@@ -218,7 +339,8 @@ fn pair(options: SocketOptions) -> Pair {
         let id = setup.add_socket(bind(), options);
         (Linux::open(setup).expect("the sockets are valid"), id)
     };
-    let ((left, a), (right, b)) = (make(), make());
+    let (left, a) = make();
+    let (right, b) = make();
     Pair { left, right, a, b }
 }
 
@@ -244,19 +366,28 @@ fn send(datapath: &mut impl Datapath, socket: SocketId, to: Address, count: usiz
     for _ in 0..count {
         batch.push(socket, to, Bytes::from(vec![7; len]));
     }
-    datapath.transmit(&mut batch).expect("the sockets are usable");
+    datapath
+        .transmit(&mut batch)
+        .expect("the sockets are usable");
 }
 
 fn wait_readable(datapath: &mut Linux) {
     let protector = datapath.clock.now() + GUARD;
-    assert_eq!(datapath.wait(Some(protector)).expect("the sockets can be polled"), Wake::Readable);
+    assert_eq!(
+        datapath
+            .wait(Some(protector))
+            .expect("the sockets can be polled"),
+        Wake::Readable
+    );
 }
 
 /// Receives until `batch` has `count` datagrams, and checks that there are no more.
 fn receive_all(datapath: &mut Linux, socket: SocketId, count: usize, batch: &mut ReceiveBatch) {
     while batch.len() < count {
         wait_readable(datapath);
-        datapath.receive(socket, count + 1, batch).expect("the socket is usable");
+        datapath
+            .receive(socket, count + 1, batch)
+            .expect("the socket is usable");
     }
     assert_eq!(batch.len(), count);
 }

@@ -16,8 +16,19 @@ const LINK_CREATE: i32 = 28;
 unsafe fn bpf<T>(command: i32, attributes: &mut T) -> io::Result<RawFd> {
     // SAFETY: the kernel accesses only the given number of bytes. The caller vouches for their
     // contents.
-    let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attributes), size_of::<T>()) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as RawFd) }
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            command,
+            std::ptr::from_mut(attributes),
+            size_of::<T>(),
+        )
+    };
+    if result < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(result as RawFd)
+    }
 }
 
 /// # Safety
@@ -38,8 +49,17 @@ pub(crate) struct Instruction {
 
 impl Instruction {
     pub(crate) fn new(opcode: u8, target: u8, source: u8, offset: i16, immediate: i32) -> Self {
-        let registers = if cfg!(target_endian = "little") { source << 4 | target } else { target << 4 | source };
-        Self { opcode, registers, offset, immediate }
+        let registers = if cfg!(target_endian = "little") {
+            source << 4 | target
+        } else {
+            target << 4 | source
+        };
+        Self {
+            opcode,
+            registers,
+            offset,
+            immediate,
+        }
     }
 
     pub(crate) fn set_offset(&mut self, offset: i16) {
@@ -66,20 +86,35 @@ struct Element {
 
 impl<const KEY_LEN: usize> Map<KEY_LEN> {
     pub(crate) fn create(kind: MapKind, capacity: u32) -> io::Result<Self> {
-        let mut attributes = [kind as u32, KEY_LEN as u32, size_of::<u32>() as u32, capacity];
+        let mut attributes = [
+            kind as u32,
+            KEY_LEN as u32,
+            size_of::<u32>() as u32,
+            capacity,
+        ];
         // SAFETY: the attributes hold no address.
         unsafe { create(MAP_CREATE, &mut attributes) }.map(Self)
     }
 
     pub(crate) fn insert(&self, key: [u8; KEY_LEN], value: u32) -> io::Result<()> {
         let value = (&raw const value) as u64;
-        let mut element = Element { map: self.0.as_raw_fd(), padding: 0, key: key.as_ptr() as u64, value };
+        let mut element = Element {
+            map: self.0.as_raw_fd(),
+            padding: 0,
+            key: key.as_ptr() as u64,
+            value,
+        };
         // SAFETY: the kernel reads a key and a value of the sizes with which the map was created.
         unsafe { bpf(MAP_UPDATE_ELEM, &mut element) }.map(drop)
     }
 
     pub(crate) fn remove(&self, key: [u8; KEY_LEN]) -> io::Result<()> {
-        let mut element = Element { map: self.0.as_raw_fd(), padding: 0, key: key.as_ptr() as u64, value: 0 };
+        let mut element = Element {
+            map: self.0.as_raw_fd(),
+            padding: 0,
+            key: key.as_ptr() as u64,
+            value: 0,
+        };
         // SAFETY: the kernel reads a key of the size with which the map was created.
         unsafe { bpf(MAP_DELETE_ELEM, &mut element) }.map(drop)
     }
@@ -124,7 +159,12 @@ pub(crate) fn attach_xdp_program(program: BorrowedFd<'_>, interface: u32) -> io:
     const ATTACH_TYPE_XDP: u32 = 37;
     const XDP_FLAGS_DRV_MODE: u32 = 4;
 
-    let mut attributes = [program.as_raw_fd().cast_unsigned(), interface, ATTACH_TYPE_XDP, XDP_FLAGS_DRV_MODE];
+    let mut attributes = [
+        program.as_raw_fd().cast_unsigned(),
+        interface,
+        ATTACH_TYPE_XDP,
+        XDP_FLAGS_DRV_MODE,
+    ];
     // SAFETY: the attributes hold no address.
     unsafe { create(LINK_CREATE, &mut attributes) }
 }

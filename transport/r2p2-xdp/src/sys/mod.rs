@@ -26,15 +26,26 @@ pub(crate) fn receive_queues(interface: &str) -> io::Result<u32> {
         combined: u32,
     }
 
-    let mut channels = Channels { command: ETHTOOL_GCHANNELS, ..Channels::default() };
+    let mut channels = Channels {
+        command: ETHTOOL_GCHANNELS,
+        ..Channels::default()
+    };
     // SAFETY: the structure consists of integers and a pointer, which may all be zero.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    for (to, byte) in request.ifr_name[..libc::IFNAMSIZ - 1].iter_mut().zip(interface.bytes()) {
+    for (to, byte) in request.ifr_name[..libc::IFNAMSIZ - 1]
+        .iter_mut()
+        .zip(interface.bytes())
+    {
         *to = byte as libc::c_char;
     }
     request.ifr_ifru.ifru_data = (&raw mut channels).cast();
 
-    let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
+    let socket = socket_with(
+        AddressFamily::INET,
+        SocketType::DGRAM,
+        SocketFlags::CLOEXEC,
+        None,
+    )?;
     // SAFETY: for this command the kernel writes one `struct ethtool_channels` through the pointer.
     if unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) } < 0 {
         return Err(io::Error::last_os_error());

@@ -50,7 +50,11 @@ impl<T: Entry> Ring<T> {
         capacity: u32,
     ) -> io::Result<Self> {
         let len = offsets.desc as usize + capacity as usize * size_of::<T>();
-        let memory = MmapOptions::new().offset(position).len(len).populate().map_raw(&socket)?;
+        let memory = MmapOptions::new()
+            .offset(position)
+            .len(len)
+            .populate()
+            .map_raw(&socket)?;
         Ok(Self::new(memory, offsets, capacity))
     }
 
@@ -60,13 +64,24 @@ impl<T: Entry> Ring<T> {
         };
         assert!(capacity.is_power_of_two());
         assert!(fits(offsets.producer, 4, 4) && fits(offsets.consumer, 4, 4));
-        assert!(fits(offsets.desc, capacity as usize * size_of::<T>(), align_of::<T>()));
-        Self { memory, offsets, capacity, entries: PhantomData }
+        assert!(fits(
+            offsets.desc,
+            capacity as usize * size_of::<T>(),
+            align_of::<T>()
+        ));
+        Self {
+            memory,
+            offsets,
+            capacity,
+            entries: PhantomData,
+        }
     }
 
     #[inline]
     pub(super) fn len(&self) -> u32 {
-        self.producer().load(Ordering::Acquire).wrapping_sub(self.consumer().load(Ordering::Acquire))
+        self.producer()
+            .load(Ordering::Acquire)
+            .wrapping_sub(self.consumer().load(Ordering::Acquire))
     }
 
     /// # Panics
@@ -77,7 +92,8 @@ impl<T: Entry> Ring<T> {
         let index = self.producer().load(Ordering::Relaxed);
         // SAFETY: the ring is not full, so the producer owns this entry.
         unsafe { self.entry(index).write(entry) };
-        self.producer().store(index.wrapping_add(1), Ordering::Release);
+        self.producer()
+            .store(index.wrapping_add(1), Ordering::Release);
     }
 
     #[inline]
@@ -88,7 +104,8 @@ impl<T: Entry> Ring<T> {
         let index = self.consumer().load(Ordering::Relaxed);
         // SAFETY: the ring is not empty, so the consumer owns this entry. Any contents are valid.
         let entry = unsafe { self.entry(index).read() };
-        self.consumer().store(index.wrapping_add(1), Ordering::Release);
+        self.consumer()
+            .store(index.wrapping_add(1), Ordering::Release);
         Some(entry)
     }
 
@@ -103,11 +120,15 @@ impl<T: Entry> Ring<T> {
     }
 
     fn entry(&self, index: u32) -> *mut T {
-        self.at::<T>(self.offsets.desc).wrapping_add((index & (self.capacity - 1)) as usize)
+        self.at::<T>(self.offsets.desc)
+            .wrapping_add((index & (self.capacity - 1)) as usize)
     }
 
     fn at<U>(&self, offset: u64) -> *mut U {
-        self.memory.as_mut_ptr().wrapping_add(offset as usize).cast()
+        self.memory
+            .as_mut_ptr()
+            .wrapping_add(offset as usize)
+            .cast()
     }
 }
 
@@ -118,7 +139,12 @@ mod tests {
     use super::*;
 
     fn ring_at(index: u32) -> Ring<u64> {
-        let offsets = XdpRingOffset { producer: 0, consumer: 64, desc: 128, flags: None };
+        let offsets = XdpRingOffset {
+            producer: 0,
+            consumer: 64,
+            desc: 128,
+            flags: None,
+        };
         let ring = Ring::new(MmapMut::map_anon(128 + 4 * 8).unwrap().into(), offsets, 4);
         ring.producer().store(index, Ordering::Relaxed);
         ring.consumer().store(index, Ordering::Relaxed);

@@ -16,7 +16,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use memmap2::{Advice, MmapMut, MmapRaw};
 use rustix::io::Errno;
 use rustix::net::xdp::{
-    self, SocketAddrXdp, SocketAddrXdpFlags, SocketAddrXdpWithSharedUmem, XdpUmemReg, XdpUmemRegFlags,
+    self, SocketAddrXdp, SocketAddrXdpFlags, SocketAddrXdpWithSharedUmem, XdpUmemReg,
+    XdpUmemRegFlags,
 };
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, sockopt};
 
@@ -34,7 +35,12 @@ const TRANSMIT_FRAMES: u32 = 512;
 pub(crate) const UMEM_SIZE: usize = (RECEIVE_FRAMES + TRANSMIT_FRAMES) as usize * FRAME_SIZE;
 
 fn socket() -> io::Result<OwnedFd> {
-    Ok(rustix::net::socket_with(AddressFamily::XDP, SocketType::RAW, SocketFlags::CLOEXEC, None)?)
+    Ok(rustix::net::socket_with(
+        AddressFamily::XDP,
+        SocketType::RAW,
+        SocketFlags::CLOEXEC,
+        None,
+    )?)
 }
 
 /// One queue of an interface, with its UMEM.
@@ -74,19 +80,51 @@ impl Queue {
         sockopt::set_xdp_tx_ring_size(&socket, 2 * TRANSMIT_FRAMES)?;
         // The default holds fewer frames than the ring. With less than this, a burst only waits
         // sooner.
-        _ = sockopt::set_socket_send_buffer_size_force(&socket, 2 * TRANSMIT_FRAMES as usize * FRAME_SIZE);
+        _ = sockopt::set_socket_send_buffer_size_force(
+            &socket,
+            2 * TRANSMIT_FRAMES as usize * FRAME_SIZE,
+        );
 
         let offsets = sockopt::xdp_mmap_offsets(&socket)?;
-        let mut fill = Ring::map(socket.as_fd(), xdp::XDP_UMEM_PGOFF_FILL_RING, offsets.fr, fill_capacity)?;
-        let completed = Ring::map(socket.as_fd(), xdp::XDP_UMEM_PGOFF_COMPLETION_RING, offsets.cr, TRANSMIT_FRAMES)?;
-        let ring = Ring::map(socket.as_fd(), xdp::XDP_PGOFF_TX_RING, offsets.tx, 2 * TRANSMIT_FRAMES)?;
+        let mut fill = Ring::map(
+            socket.as_fd(),
+            xdp::XDP_UMEM_PGOFF_FILL_RING,
+            offsets.fr,
+            fill_capacity,
+        )?;
+        let completed = Ring::map(
+            socket.as_fd(),
+            xdp::XDP_UMEM_PGOFF_COMPLETION_RING,
+            offsets.cr,
+            TRANSMIT_FRAMES,
+        )?;
+        let ring = Ring::map(
+            socket.as_fd(),
+            xdp::XDP_PGOFF_TX_RING,
+            offsets.tx,
+            2 * TRANSMIT_FRAMES,
+        )?;
 
         let mut frames = (0..UMEM_SIZE as u64).step_by(FRAME_SIZE);
         let free = frames.by_ref().take(TRANSMIT_FRAMES as usize).collect();
         frames.for_each(|offset| fill.push(offset));
 
-        let queue = Arc::new(Self { socket, interface, number, umem, fill: Mutex::new(fill) });
-        Ok((Arc::clone(&queue), Transmitter { queue, ring, completed, free }))
+        let queue = Arc::new(Self {
+            socket,
+            interface,
+            number,
+            umem,
+            fill: Mutex::new(fill),
+        });
+        Ok((
+            Arc::clone(&queue),
+            Transmitter {
+                queue,
+                ring,
+                completed,
+                free,
+            },
+        ))
     }
 
     /// Takes over the queue. It may be called again after `EBUSY`.
@@ -99,7 +137,10 @@ impl Queue {
     /// Returns a pointer to `len` bytes of one frame.
     fn bytes(&self, offset: u64, len: usize) -> *mut [u8] {
         assert!(offset < UMEM_SIZE as u64 && len <= FRAME_SIZE - offset as usize % FRAME_SIZE);
-        std::ptr::slice_from_raw_parts_mut(self.umem.as_mut_ptr().wrapping_add(offset as usize), len)
+        std::ptr::slice_from_raw_parts_mut(
+            self.umem.as_mut_ptr().wrapping_add(offset as usize),
+            len,
+        )
     }
 }
 
@@ -117,11 +158,30 @@ impl Receiver {
         let socket = socket()?;
         sockopt::set_xdp_rx_ring_size(&socket, RECEIVE_RING)?;
         let offsets = sockopt::xdp_mmap_offsets(&socket)?;
-        let ring = Ring::map(socket.as_fd(), xdp::XDP_PGOFF_RX_RING, offsets.rx, RECEIVE_RING)?;
+        let ring = Ring::map(
+            socket.as_fd(),
+            xdp::XDP_PGOFF_RX_RING,
+            offsets.rx,
+            RECEIVE_RING,
+        )?;
 
-        let addr = SocketAddrXdp::new(SocketAddrXdpFlags::XDP_SHARED_UMEM, queue.interface, queue.number);
-        rustix::net::bind(&socket, &SocketAddrXdpWithSharedUmem { addr, shared_umem_fd: queue.socket.as_fd() })?;
-        Ok(Self { socket, queue: Arc::clone(queue), ring })
+        let addr = SocketAddrXdp::new(
+            SocketAddrXdpFlags::XDP_SHARED_UMEM,
+            queue.interface,
+            queue.number,
+        );
+        rustix::net::bind(
+            &socket,
+            &SocketAddrXdpWithSharedUmem {
+                addr,
+                shared_umem_fd: queue.socket.as_fd(),
+            },
+        )?;
+        Ok(Self {
+            socket,
+            queue: Arc::clone(queue),
+            ring,
+        })
     }
 
     #[inline]
@@ -136,9 +196,15 @@ impl Receiver {
             return 0;
         }
 
-        let mut fill = self.queue.fill.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut fill = self
+            .queue
+            .fill
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         for taken in 0..budget {
-            let Some(Descriptor { offset, len, .. }) = self.ring.pop() else { return taken };
+            let Some(Descriptor { offset, len, .. }) = self.ring.pop() else {
+                return taken;
+            };
             // SAFETY: the frame is ours until it is in the fill ring, and `handle` cannot keep the
             // slice.
             handle(unsafe { &*self.queue.bytes(offset, len as usize) });
@@ -150,7 +216,9 @@ impl Receiver {
     /// Returns how many frames the kernel has dropped, because this ring was full or no frame was
     /// free.
     pub(crate) fn dropped(&self) -> u64 {
-        sockopt::xdp_statistics(&self.socket).map_or(0, |stats| stats.rx_dropped + stats.rx_ring_full.unwrap_or(0))
+        sockopt::xdp_statistics(&self.socket).map_or(0, |stats| {
+            stats.rx_dropped + stats.rx_ring_full.unwrap_or(0)
+        })
     }
 }
 
@@ -177,13 +245,19 @@ impl Transmitter {
         if self.free.is_empty() {
             self.reclaim();
         }
-        let Some(offset) = self.free.pop() else { return false };
+        let Some(offset) = self.free.pop() else {
+            return false;
+        };
 
         // SAFETY: the frame is ours until it is in the ring, and `write` cannot keep the slice.
         let len = write(unsafe { &mut *self.queue.bytes(offset, FRAME_SIZE) });
         // The kernel would never return a frame with an invalid length.
         assert!((1..=FRAME_SIZE).contains(&len));
-        self.ring.push(Descriptor { offset, len: len as u32, options: 0 });
+        self.ring.push(Descriptor {
+            offset,
+            len: len as u32,
+            options: 0,
+        });
         true
     }
 

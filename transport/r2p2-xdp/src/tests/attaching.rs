@@ -22,50 +22,75 @@ fn error(interface: &str) -> String {
 
 #[test]
 fn each_error_names_its_remedy() {
-    let Some((_switch, [host])) = network(1) else { return };
+    let Some((_switch, [host])) = network(1) else {
+        return;
+    };
     host.ip("link add bridge0 type bridge");
 
-    assert!(host.run(|| error("eth7")).contains("eth7: it does not exist"));
-    assert!(host.run(|| error("lo")).contains("not an Ethernet interface"));
+    assert!(
+        host.run(|| error("eth7"))
+            .contains("eth7: it does not exist")
+    );
+    assert!(
+        host.run(|| error("lo"))
+            .contains("not an Ethernet interface")
+    );
     assert!(host.run(|| error("bridge0")).contains("has no native XDP"));
     let unprivileged = host.run(|| {
         drop_capabilities(CapabilitySet::NET_RAW | CapabilitySet::BPF | CapabilitySet::SYS_ADMIN);
         error("eth0")
     });
-    assert!(unprivileged.contains("does not have CAP_NET_RAW, CAP_BPF.") && unprivileged.contains("setcap"));
+    assert!(
+        unprivileged.contains("does not have CAP_NET_RAW, CAP_BPF.")
+            && unprivileged.contains("setcap")
+    );
     assert!(!host.ip("link show eth0").contains("xdp"));
 }
 
 #[test]
 #[ignore = "second tier"]
 fn an_interface_has_one_user_and_is_free_when_that_has_gone() {
-    let Some((_switch, [host])) = network(1) else { return };
+    let Some((_switch, [host])) = network(1) else {
+        return;
+    };
     let other_process = host.run(|| Device::attach("eth0")).unwrap();
     assert!(host.ip("link show eth0").contains("xdp"));
     assert!(host.run(|| error("eth0")).contains("another process"));
 
     drop(other_process);
-    until("the program is detached", || !host.ip("link show eth0").contains("xdp"));
+    until("the program is detached", || {
+        !host.ip("link show eth0").contains("xdp")
+    });
     host.run(xdp);
 }
 
 #[test]
 #[ignore = "second tier"]
 fn the_limit_on_locked_memory_is_named() {
-    let Some((_switch, [host])) = network(4) else { return };
+    let Some((_switch, [host])) = network(4) else {
+        return;
+    };
     let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
-    prerequisites::require!("xdp", prerequisites::holds(limit.is_some_and(|bytes| bytes < 64 << 20), "no low limit"));
+    prerequisites::require!(
+        "xdp",
+        prerequisites::holds(limit.is_some_and(|bytes| bytes < 64 << 20), "no low limit")
+    );
 
     let error = host.run(|| {
         drop_capabilities(CapabilitySet::IPC_LOCK);
         error("eth0")
     });
-    assert!(error.contains("68 MiB of locked memory") && error.contains("LimitMEMLOCK"), "{error}");
+    assert!(
+        error.contains("68 MiB of locked memory") && error.contains("LimitMEMLOCK"),
+        "{error}"
+    );
 }
 
 #[test]
 fn the_rings_outlive_their_datapaths_and_the_capabilities() {
-    let Some((_switch, [host, other])) = network(1) else { return };
+    let Some((_switch, [host, other])) = network(1) else {
+        return;
+    };
     let mut client = Peer::kernel(&other);
 
     host.run(|| {
@@ -101,7 +126,9 @@ fn the_rings_outlive_their_datapaths_and_the_capabilities() {
 
 #[test]
 fn a_new_interface_is_served_by_the_sockets() {
-    let Some((switch, [host, other])) = network(1) else { return };
+    let Some((switch, [host, other])) = network(1) else {
+        return;
+    };
     let mut node = Peer::xdp(&host);
     let mut client = Peer::kernel(&other);
     node.warm_up(at(2), &mut client, FIRST);
@@ -116,7 +143,11 @@ fn a_new_interface_is_served_by_the_sockets() {
             if !node.poll(FIRST).is_empty() {
                 node.send(at(2), &[b"pong"]);
             }
-            replies = if client.poll(FIRST).is_empty() { 0 } else { replies + 1 };
+            replies = if client.poll(FIRST).is_empty() {
+                0
+            } else {
+                replies + 1
+            };
             replies == 50
         });
     };

@@ -12,7 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use r2p2::Address;
 use r2p2_udp::{
-    Clock, Datapath, Provider, ReceiveBatch, Setup, SocketCounters, SocketId, SocketOptions, TransmitBatch,
+    Clock, Datapath, Provider, ReceiveBatch, Setup, SocketCounters, SocketId, SocketOptions,
+    TransmitBatch,
 };
 use socket2::{Domain, Socket, Type};
 
@@ -66,8 +67,12 @@ fn bind(address: impl Into<SocketAddr>) -> UdpSocket {
 fn join() -> UdpSocket {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).unwrap();
     socket.set_reuse_address(true).unwrap();
-    socket.bind(&SocketAddr::from((GROUP, PORT + 1)).into()).unwrap();
-    socket.join_multicast_v4(&GROUP, &Ipv4Addr::UNSPECIFIED).unwrap();
+    socket
+        .bind(&SocketAddr::from((GROUP, PORT + 1)).into())
+        .unwrap();
+    socket
+        .join_multicast_v4(&GROUP, &Ipv4Addr::UNSPECIFIED)
+        .unwrap();
     socket.into()
 }
 
@@ -82,7 +87,13 @@ impl Peer {
     fn open(provider: &Provider, sockets: impl IntoIterator<Item = UdpSocket>) -> Self {
         let mut setup = Setup::new(clock());
         for socket in sockets {
-            setup.add_socket(socket, SocketOptions { datagram_max: 9000, ..SocketOptions::default() });
+            setup.add_socket(
+                socket,
+                SocketOptions {
+                    datagram_max: 9000,
+                    ..SocketOptions::default()
+                },
+            );
         }
         Self(provider.open(setup).unwrap())
     }
@@ -108,7 +119,9 @@ impl Peer {
     /// Returns what `socket` has received, after a wait of up to 5 ms.
     fn poll(&mut self, socket: SocketId) -> ReceiveBatch {
         let mut batch = ReceiveBatch::new();
-        self.0.wait(Some(clock().now() + Duration::from_millis(5))).unwrap();
+        self.0
+            .wait(Some(clock().now() + Duration::from_millis(5)))
+            .unwrap();
         if self.0.readable(socket) {
             self.0.receive(socket, 10_000, &mut batch).unwrap();
         }
@@ -120,7 +133,11 @@ impl Peer {
     fn expect(&mut self, socket: SocketId, payload: &[u8]) -> Address {
         let mut sender = None;
         until("the datagram arrives", || {
-            sender = self.poll(socket).iter().find(|received| received.bytes == payload).map(|received| received.from);
+            sender = self
+                .poll(socket)
+                .iter()
+                .find(|received| received.bytes == payload)
+                .map(|received| received.from);
             sender.is_some()
         });
         sender.unwrap()
@@ -134,7 +151,10 @@ impl Peer {
             number += 1;
             let before = self.counters().ring_transmitted_datagrams;
             self.send(to, &[&number.to_be_bytes()]);
-            let has_arrived = receiver.poll(socket).iter().any(|received| received.bytes == number.to_be_bytes());
+            let has_arrived = receiver
+                .poll(socket)
+                .iter()
+                .any(|received| received.bytes == number.to_be_bytes());
             has_arrived && self.counters().ring_transmitted_datagrams > before
         });
     }

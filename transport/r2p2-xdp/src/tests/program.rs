@@ -12,7 +12,9 @@ use crate::sys::bpf::test_run;
 
 #[test]
 fn only_whole_udp_datagrams_for_a_claimed_address_are_redirected() {
-    let Some((_switch, [host])) = network(1) else { return };
+    let Some((_switch, [host])) = network(1) else {
+        return;
+    };
     let device = Arc::new(host.run(|| Device::attach("eth0")).unwrap());
     let run = |frame: &mut [u8]| test_run(device.program().as_fd(), frame).unwrap();
     let assert_passes = |what: &str, original: &[u8]| {
@@ -52,7 +54,10 @@ fn only_whole_udp_datagrams_for_a_claimed_address_are_redirected() {
         assert_passes(what, &frame);
     }
     assert_passes("a truncated header", &valid[..HEADERS_LEN - 1]);
-    assert_passes("a jumbo frame", &frame(HEADERS, &[7; FRAME_MAX - HEADERS_LEN + 1]));
+    assert_passes(
+        "a jumbo frame",
+        &frame(HEADERS, &[7; FRAME_MAX - HEADERS_LEN + 1]),
+    );
 
     drop(rings);
     assert_passes("after the release", &valid);

@@ -17,7 +17,9 @@ pub(crate) struct Host {
 impl Host {
     fn new() -> io::Result<Self> {
         let create = || enter_namespace(None).and_then(|()| File::open("/proc/thread-self/ns/net"));
-        Ok(Self { namespace: on_thread(create)? })
+        Ok(Self {
+            namespace: on_thread(create)?,
+        })
     }
 
     /// Calls `work` on a new thread in this namespace.
@@ -30,14 +32,21 @@ impl Host {
 
     /// Runs `ip` with these arguments, and returns its output.
     pub(crate) fn ip(&self, arguments: &str) -> String {
-        let output = self.run(|| Command::new("ip").args(arguments.split(' ')).output()).unwrap();
-        assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = self
+            .run(|| Command::new("ip").args(arguments.split(' ')).output())
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "ip {arguments}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         String::from_utf8(output.stdout).unwrap()
     }
 }
 
 fn on_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| panic::resume_unwind(panic))
+    thread::scope(|scope| scope.spawn(work).join())
+        .unwrap_or_else(|panic| panic::resume_unwind(panic))
 }
 
 /// A bridge in a namespace of its own.
@@ -68,8 +77,11 @@ impl Switch {
     pub(crate) fn connect(&self, host: &Host, number: u8) {
         let queues = format!("numtxqueues {0} numrxqueues {0}", self.queues);
         let namespace = format!("/proc/{}/fd/{}", process::id(), host.namespace.as_raw_fd());
-        let peer = format!("name eth0 {queues} address 02:00:00:00:00:{number:02x} netns {namespace}");
-        self.host.ip(&format!("link add port{number} up {queues} master bridge type veth peer {peer}"));
+        let peer =
+            format!("name eth0 {queues} address 02:00:00:00:00:{number:02x} netns {namespace}");
+        self.host.ip(&format!(
+            "link add port{number} up {queues} master bridge type veth peer {peer}"
+        ));
 
         host.ip(&format!("address add {}/24 dev eth0", address(number)));
         host.ip("link set eth0 up");

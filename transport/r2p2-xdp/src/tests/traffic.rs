@@ -14,7 +14,9 @@ const SECOND: SocketId = SocketId(1);
 /// The kernel verifies both checksums of a frame that comes from a ring.
 #[test]
 fn datagrams_of_every_length_use_the_rings_in_both_directions() {
-    let Some((_switch, [host, other])) = network(1) else { return };
+    let Some((_switch, [host, other])) = network(1) else {
+        return;
+    };
     let mut node = Peer::xdp(&host);
     let mut client = Peer::kernel(&other);
     node.warm_up(at(2), &mut client, FIRST);
@@ -30,12 +32,18 @@ fn datagrams_of_every_length_use_the_rings_in_both_directions() {
 
     assert_eq!(node.counters().ring_received_datagrams, 1473);
     let refreshes = clock().now().since(start).as_secs() + 1;
-    assert!(node.counters().ring_transmitted_datagrams >= 1473 - refreshes, "{:?}", node.counters());
+    assert!(
+        node.counters().ring_transmitted_datagrams >= 1473 - refreshes,
+        "{:?}",
+        node.counters()
+    );
 }
 
 #[test]
 fn the_socket_carries_runs_fragments_local_peers_and_ipv6() {
-    let Some((_switch, [host, other])) = network(1) else { return };
+    let Some((_switch, [host, other])) = network(1) else {
+        return;
+    };
     let any = if host.ip("-6 address").is_empty() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
@@ -52,13 +60,25 @@ fn the_socket_carries_runs_fragments_local_peers_and_ipv6() {
     client.expect(FIRST, &[4; 5000]);
     client.send(at(1), &[&[5; 5000]]);
     node.expect(FIRST, &[5; 5000]);
-    let loopback = if any.is_ipv6() { Address::v6(Ipv6Addr::LOCALHOST, PORT) } else { at(1) };
-    for local in [at(1), at(1), Address::v4(Ipv4Addr::LOCALHOST, PORT), loopback] {
+    let loopback = if any.is_ipv6() {
+        Address::v6(Ipv6Addr::LOCALHOST, PORT)
+    } else {
+        at(1)
+    };
+    for local in [
+        at(1),
+        at(1),
+        Address::v4(Ipv4Addr::LOCALHOST, PORT),
+        loopback,
+    ] {
         node.send(local, &[b"local"]);
         node.expect(FIRST, b"local");
     }
 
-    assert_eq!(node.counters().ring_transmitted_datagrams, before.ring_transmitted_datagrams);
+    assert_eq!(
+        node.counters().ring_transmitted_datagrams,
+        before.ring_transmitted_datagrams
+    );
     assert_eq!(node.counters().ring_received_datagrams, 0);
     client.send(at(1), &[b"small"]);
     node.expect(FIRST, b"small");
@@ -67,7 +87,9 @@ fn the_socket_carries_runs_fragments_local_peers_and_ipv6() {
 
 #[test]
 fn a_batch_may_have_more_datagrams_than_the_ring() {
-    let Some((_switch, [host, other])) = network(1) else { return };
+    let Some((_switch, [host, other])) = network(1) else {
+        return;
+    };
     let mut node = Peer::xdp(&host);
     let mut receiver = Peer::xdp(&other);
     node.warm_up(at(2), &mut receiver, FIRST);
@@ -75,24 +97,42 @@ fn a_batch_may_have_more_datagrams_than_the_ring() {
 
     // Growing lengths form no run.
     let payloads: Vec<_> = (9..1000).map(|len| vec![0; len]).collect();
-    node.send(at(2), &payloads.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    node.send(
+        at(2),
+        &payloads.iter().map(Vec::as_slice).collect::<Vec<_>>(),
+    );
 
     let mut lengths = Vec::new();
     until("all datagrams arrive", || {
-        lengths.extend(receiver.poll(FIRST).iter().map(|received| received.bytes.len()).filter(|len| *len > 8));
+        lengths.extend(
+            receiver
+                .poll(FIRST)
+                .iter()
+                .map(|received| received.bytes.len())
+                .filter(|len| *len > 8),
+        );
         lengths.len() >= payloads.len()
     });
     assert!(lengths.into_iter().eq(9..1000));
-    assert_eq!(node.counters().transmitted_datagrams - before.transmitted_datagrams, 991);
+    assert_eq!(
+        node.counters().transmitted_datagrams - before.transmitted_datagrams,
+        991
+    );
 }
 
 #[test]
 fn all_receive_queues_are_redirected() {
-    let Some((_switch, [host, other])) = network(4) else { return };
+    let Some((_switch, [host, other])) = network(4) else {
+        return;
+    };
     let mut node = Peer::xdp(&host);
 
     for port in 0..64_u16 {
-        other.run(|| bind((address(2), 9000 + port)).send_to(&port.to_be_bytes(), at(1)).unwrap());
+        other.run(|| {
+            bind((address(2), 9000 + port))
+                .send_to(&port.to_be_bytes(), at(1))
+                .unwrap()
+        });
         node.expect(FIRST, &port.to_be_bytes());
     }
     assert_eq!(node.counters().ring_received_datagrams, 64);
@@ -101,8 +141,15 @@ fn all_receive_queues_are_redirected() {
 #[test]
 fn a_flood_of_one_port_takes_no_frames_from_another() {
     const FLOOD: u64 = 12_000;
-    let Some((_switch, [host, other])) = network(1) else { return };
-    let mut node = host.run(|| Peer::open(&xdp(), (PORT..PORT + 4).map(|port| bind((address(1), port)))));
+    let Some((_switch, [host, other])) = network(1) else {
+        return;
+    };
+    let mut node = host.run(|| {
+        Peer::open(
+            &xdp(),
+            (PORT..PORT + 4).map(|port| bind((address(1), port))),
+        )
+    });
     let mut attacker = Peer::xdp(&other);
     attacker.warm_up(at(1), &mut node, FIRST);
     let before = node.counters().ring_received_datagrams;
@@ -114,13 +161,18 @@ fn a_flood_of_one_port_takes_no_frames_from_another() {
     node.expect(SECOND, b"heartbeat");
 
     assert_eq!(node.poll(FIRST).len(), RECEIVE_RING as usize);
-    assert_eq!(node.counters().ring_received_datagrams - before, u64::from(RECEIVE_RING));
+    assert_eq!(
+        node.counters().ring_received_datagrams - before,
+        u64::from(RECEIVE_RING)
+    );
     assert!(node.counters().datagrams_dropped_kernel > FLOOD / 2);
 }
 
 #[test]
 fn a_socket_and_its_ring_share_the_budget() {
-    let Some((_switch, [host, other])) = network(1) else { return };
+    let Some((_switch, [host, other])) = network(1) else {
+        return;
+    };
     let mut node = Peer::xdp(&host);
     let mut remote = Peer::kernel(&other);
     let mut local = host.run(|| Peer::open(&Provider::default(), [bind((address(1), 0))]));
@@ -133,12 +185,20 @@ fn a_socket_and_its_ring_share_the_budget() {
     }
     let mut batch = ReceiveBatch::new();
     assert_eq!(node.0.receive(FIRST, 20, &mut batch).unwrap(), 20);
-    assert_eq!(batch.iter().filter(|received| received.bytes == b"remote").count(), 10);
+    assert_eq!(
+        batch
+            .iter()
+            .filter(|received| received.bytes == b"remote")
+            .count(),
+        10
+    );
 }
 
 #[test]
 fn a_group_goes_to_the_kernel_while_the_host_has_another_member() {
-    let Some((_switch, [host, other])) = network(1) else { return };
+    let Some((_switch, [host, other])) = network(1) else {
+        return;
+    };
     let group = Address::v4(GROUP, PORT + 1);
     let mut node = host.run(|| Peer::open(&xdp(), [bind(at(1)), join()]));
     let mut sender = Peer::xdp(&other);
@@ -165,9 +225,13 @@ fn a_group_goes_to_the_kernel_while_the_host_has_another_member() {
 
 #[test]
 fn frames_go_through_a_router_and_have_the_chosen_source() {
-    let Some((_switch, [host, router, remote])) = network(1) else { return };
+    let Some((_switch, [host, router, remote])) = network(1) else {
+        return;
+    };
     let far = Ipv4Addr::new(10, 8, 0, 3);
-    router.run(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")).unwrap();
+    router
+        .run(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "1"))
+        .unwrap();
     router.ip("address add 10.8.0.2/24 dev eth0");
     remote.ip("address flush dev eth0");
     remote.ip("address add 10.8.0.3/24 dev eth0");
@@ -185,7 +249,11 @@ fn frames_go_through_a_router_and_have_the_chosen_source() {
     let before = node.counters().ring_transmitted_datagrams;
     node.send(Address::v4(far, PORT), &[&[1; 1200]]);
     client.expect(FIRST, &[1; 1200]);
-    assert_eq!(node.counters().ring_transmitted_datagrams, before, "the kernel has to fragment it");
+    assert_eq!(
+        node.counters().ring_transmitted_datagrams,
+        before,
+        "the kernel has to fragment it"
+    );
 
     until("the new address is redirected", || {
         client.send(at(11), &[b"request"]);
@@ -198,7 +266,9 @@ fn frames_go_through_a_router_and_have_the_chosen_source() {
 #[test]
 #[ignore = "second tier"]
 fn a_new_mac_address_of_a_neighbour_is_discovered() {
-    let Some((_switch, [host, other])) = network(1) else { return };
+    let Some((_switch, [host, other])) = network(1) else {
+        return;
+    };
     host.ip("ntable change name arp_cache dev eth0 base_reachable 200 delay_probe 200 retrans 100");
     let mut node = Peer::xdp(&host);
     let mut client = Peer::kernel(&other);
@@ -211,7 +281,9 @@ fn a_new_mac_address_of_a_neighbour_is_discovered() {
 
 #[test]
 fn two_threads_share_the_transmit_ring() {
-    let Some((_switch, [host, other])) = network(1) else { return };
+    let Some((_switch, [host, other])) = network(1) else {
+        return;
+    };
     let mut node = Peer::xdp(&host);
     let mut receiver = Peer::xdp(&other);
     node.warm_up(at(2), &mut receiver, FIRST);
@@ -232,7 +304,11 @@ fn two_threads_share_the_transmit_ring() {
     let mut payloads = Vec::new();
     until("all datagrams arrive", || {
         let batch = receiver.poll(FIRST);
-        payloads.extend(batch.iter().filter_map(|received| <[u8; 2]>::try_from(received.bytes).ok()));
+        payloads.extend(
+            batch
+                .iter()
+                .filter_map(|received| <[u8; 2]>::try_from(received.bytes).ok()),
+        );
         payloads.len() >= 512
     });
     payloads.sort_unstable();

@@ -227,7 +227,10 @@ impl Default for ClientConfig {
             nonce_seed: None,
             // One incomplete reply for each operation in flight, because a single server may send
             // them all.
-            reassembly: ReassemblyLimits { slots_per_peer: 1024, ..ReassemblyLimits::default() },
+            reassembly: ReassemblyLimits {
+                slots_per_peer: 1024,
+                ..ReassemblyLimits::default()
+            },
         }
     }
 }
@@ -236,13 +239,17 @@ impl ClientConfig {
     /// Returns whether the client sends to the servers by multicast, and can use probes to test
     /// which of them the multicast reaches.
     pub(super) fn has_multicast(&self) -> bool {
-        self.probing.as_ref().is_some_and(|probing| probing.delivery == Delivery::Multicast)
+        self.probing
+            .as_ref()
+            .is_some_and(|probing| probing.delivery == Delivery::Multicast)
     }
 
     /// Returns whether packets for the group may pass through a gateway or router, whose failure
     /// shows only in late replies.
     pub(super) fn may_have_forwarder(&self) -> bool {
-        self.probing.as_ref().is_none_or(|probing| probing.delivery == Delivery::Forwarder)
+        self.probing
+            .as_ref()
+            .is_none_or(|probing| probing.delivery == Delivery::Forwarder)
     }
 
     /// Returns the configuration with every value in its documented range.
@@ -250,24 +257,30 @@ impl ClientConfig {
         self.retransmit_min = self.retransmit_min.max(Duration::from_micros(1));
         self.retransmit_min = self.retransmit_min.min(WAIT_CEILING);
         self.retransmit_max = self.retransmit_max.clamp(self.retransmit_min, WAIT_CEILING);
-        self.retransmit_initial = self.retransmit_initial.clamp(self.retransmit_min, self.retransmit_max);
+        self.retransmit_initial = self
+            .retransmit_initial
+            .clamp(self.retransmit_min, self.retransmit_max);
         self.rid_count = self.rid_count.clamp(RIDS_FLOOR, RIDS).next_power_of_two();
         // A free rid always exists, and it was last used long ago.
         self.outstanding_max = self.outstanding_max.clamp(1, self.rid_count / 2);
         self.held_max = self.held_max.clamp(1, HELD_CEILING);
-        self.admin_max = self.admin_max.clamp(1, ADMIN_CEILING.min(self.rid_count / 4));
+        self.admin_max = self
+            .admin_max
+            .clamp(1, ADMIN_CEILING.min(self.rid_count / 4));
         self.transmits_max = self.transmits_max.max(1);
         self.congestion_control &= self.sessions;
         self.bundle_max = self.bundle_max.clamp(1, BUNDLE_MAX.into());
         self.seq_window = self.seq_window.max(1);
         // The servers may end any session after `EXPIRY_MAX`. With a longer expiry, the client
         // would count on a session that has ended, and on its locks.
-        self.session_expiry =
-            self.session_expiry.map(|expiry| expiry.clamp(SessionTerms::EXPIRY_MIN, SessionTerms::EXPIRY_MAX));
+        self.session_expiry = self
+            .session_expiry
+            .map(|expiry| expiry.clamp(SessionTerms::EXPIRY_MIN, SessionTerms::EXPIRY_MAX));
         self.packet_max = self.packet_max.clamp(PACKET_FLOOR, UDP_PAYLOAD_CEILING);
         // Every packet carries at least this much, except the first one of a request with a
         // handshake.
-        let message_ceiling = usize::from(u16::MAX - 1) * (self.packet_max - Extensions::HEADER_LEN_MAX);
+        let message_ceiling =
+            usize::from(u16::MAX - 1) * (self.packet_max - Extensions::HEADER_LEN_MAX);
         self.request_max = self.request_max.min(message_ceiling);
         self.client_hello.truncate(message_ceiling);
         self.reassembly.message_max = self.reply_max;
@@ -308,19 +321,38 @@ mod tests {
         assert_eq!(config.retransmit_min, Duration::from_micros(1));
         assert_eq!(config.retransmit_initial, config.retransmit_min);
         assert_eq!(config.retransmit_max, config.retransmit_min);
-        assert_eq!((config.outstanding_max, config.held_max, config.admin_max), (1, 1, 1));
+        assert_eq!(
+            (config.outstanding_max, config.held_max, config.admin_max),
+            (1, 1, 1)
+        );
         assert_eq!((config.transmits_max, config.seq_window), (1, 1));
         assert_eq!(config.packet_max, PACKET_FLOOR);
-        assert_eq!(config.request_max, 65_534 * (PACKET_FLOOR - Extensions::HEADER_LEN_MAX));
+        assert_eq!(
+            config.request_max,
+            65_534 * (PACKET_FLOOR - Extensions::HEADER_LEN_MAX)
+        );
         assert_eq!(config.reassembly.message_max, 77);
     }
 
     #[test]
     fn a_session_expiry_is_one_that_all_servers_honour() {
-        let expiry =
-            |session_expiry| ClientConfig { session_expiry, ..ClientConfig::default() }.sanitized().session_expiry;
+        let expiry = |session_expiry| {
+            ClientConfig {
+                session_expiry,
+                ..ClientConfig::default()
+            }
+            .sanitized()
+            .session_expiry
+        };
         let wanted = [None, Some(Duration::ZERO), Some(Duration::from_secs(3600))];
-        assert_eq!(wanted.map(expiry), [None, Some(Duration::from_millis(100)), Some(Duration::from_secs(120))]);
+        assert_eq!(
+            wanted.map(expiry),
+            [
+                None,
+                Some(Duration::from_millis(100)),
+                Some(Duration::from_secs(120))
+            ]
+        );
     }
 
     #[test]

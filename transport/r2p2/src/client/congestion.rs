@@ -80,7 +80,11 @@ impl Length {
     }
 
     pub(crate) const fn of(len: usize, config: &ClientConfig) -> Self {
-        if len + OVERHEAD <= config.packet_max { Self::Short } else { Self::Long }
+        if len + OVERHEAD <= config.packet_max {
+            Self::Short
+        } else {
+            Self::Long
+        }
     }
 
     /// Returns the maximum body length in bytes of a short request, which is one that fits in a
@@ -227,7 +231,14 @@ pub(crate) struct Congestion {
 
 impl Congestion {
     pub(crate) fn new(config: &ClientConfig) -> Self {
-        let window = |unit: usize, max| Window::new(WindowLimits { unit, initial: INITIAL * unit, min: 1, max });
+        let window = |unit: usize, max| {
+            Window::new(WindowLimits {
+                unit,
+                initial: INITIAL * unit,
+                min: 1,
+                max,
+            })
+        };
         Self {
             is_enabled: config.congestion_control,
             nodes: window(OPERATION, config.outstanding_max * OPERATION),
@@ -273,15 +284,20 @@ impl Congestion {
     pub(crate) fn admits(&mut self, now: Instant, length: Length, len: usize) -> bool {
         !self.is_enabled
             || now >= self.resume[length as usize]
-                && self.nodes.admits(now, self.operations * OPERATION, OPERATION)
-                && self.network.admits(now, self.bytes[length as usize], self.cost(len))
+                && self
+                    .nodes
+                    .admits(now, self.operations * OPERATION, OPERATION)
+                && self
+                    .network
+                    .admits(now, self.bytes[length as usize], self.cost(len))
     }
 
     /// Returns whether more is in flight than the congestion windows now permit. Bytes in flight
     /// are counted separately for single-packet and multi-packet requests, and `claim` selects
     /// which of the two counts is checked.
     pub(crate) const fn is_overfull(&self, claim: Claim) -> bool {
-        self.operations * OPERATION > self.nodes.size() || self.bytes[claim.length as usize] > self.network.size()
+        self.operations * OPERATION > self.nodes.size()
+            || self.bytes[claim.length as usize] > self.network.size()
     }
 
     /// Returns the time until which congestion control pauses the sending of requests of this
@@ -310,7 +326,12 @@ impl Congestion {
         if !follows {
             self.burst = now..now + BURST;
         }
-        let mut claim = Claim { length, bytes: self.cost(len), paced: Duration::ZERO, follows };
+        let mut claim = Claim {
+            length,
+            bytes: self.cost(len),
+            paced: Duration::ZERO,
+            follows,
+        };
         if length == Length::Long {
             // Each long request occupies a narrow link for longer. Replies of near and distant
             // nodes arrive in groups, so the next requests wait behind each other, which is no
@@ -333,7 +354,11 @@ impl Congestion {
     pub(crate) fn pacing(&self, claim: Claim, left: Duration) -> Duration {
         match claim.length {
             Length::Short => Duration::ZERO,
-            Length::Long => self.network.pause(claim.bytes, self.round_trip).min(PACING_MAX).min(left / 4),
+            Length::Long => self
+                .network
+                .pause(claim.bytes, self.round_trip)
+                .min(PACING_MAX)
+                .min(left / 4),
         }
     }
 
@@ -341,9 +366,27 @@ impl Congestion {
     /// `claim` is the space that each operation of the request occupied in the windows; a request
     /// that opens a session has none.
     #[inline]
-    pub(crate) fn answered(&mut self, now: Instant, claim: Option<Claim>, sample: Sample, rng: &mut impl Rng) {
-        let Sample { from, sent, arrived, timing, operations, len, was_retransmitted, copies } = sample;
-        let of_all = |one: InFlight| InFlight { cost: one.cost * operations, ..one };
+    pub(crate) fn answered(
+        &mut self,
+        now: Instant,
+        claim: Option<Claim>,
+        sample: Sample,
+        rng: &mut impl Rng,
+    ) {
+        let Sample {
+            from,
+            sent,
+            arrived,
+            timing,
+            operations,
+            len,
+            was_retransmitted,
+            copies,
+        } = sample;
+        let of_all = |one: InFlight| InFlight {
+            cost: one.cost * operations,
+            ..one
+        };
         let in_nodes = timing.and_then(|timing| timing.mark.excess());
         let bytes = claim.map_or(0, |claim| claim.bytes);
         let ahead = Ahead {
@@ -359,7 +402,8 @@ impl Congestion {
             self.overloaded = Some(now);
         }
         if claim.is_some() || in_nodes.is_some() {
-            self.nodes.acknowledged(now, of_all(self.in_nodes(sent)), in_nodes);
+            self.nodes
+                .acknowledged(now, of_all(self.in_nodes(sent)), in_nodes);
         }
         let Some(claim) = claim else { return };
         if !was_retransmitted {
@@ -367,7 +411,8 @@ impl Congestion {
         }
         self.round_trip = self.measured;
         self.reply_len = (7 * self.reply_len + len.min(usize::from(UNASKED_PACKETS) * PACKET)) / 8;
-        self.network.acknowledged(now, of_all(self.in_network(claim, sent)), in_network);
+        self.network
+            .acknowledged(now, of_all(self.in_network(claim, sent)), in_network);
         self.pause(now, claim, operations, rng);
     }
 
@@ -377,7 +422,11 @@ impl Congestion {
     pub(crate) fn room_to_pull(&mut self, now: Instant, pulled: usize) -> usize {
         let window = (self.network.size() / PACKET).max(1);
         let least = window.div_ceil(4).min(Pull::PACKETS_MAX);
-        if self.network.admits(now, pulled * PACKET, least * PACKET) { least } else { 0 }
+        if self.network.admits(now, pulled * PACKET, least * PACKET) {
+            least
+        } else {
+            0
+        }
     }
 
     /// Updates the network's congestion window after the round trip `flight` with the server
@@ -395,8 +444,15 @@ impl Congestion {
         pulled: usize,
     ) {
         let message = self.of_flight(flight, pulled);
-        let queue =
-            arrived.and_then(|arrived| self.observe(now, from, arrived.since(flight.sent), PACKET, Ahead::default()));
+        let queue = arrived.and_then(|arrived| {
+            self.observe(
+                now,
+                from,
+                arrived.since(flight.sent),
+                PACKET,
+                Ahead::default(),
+            )
+        });
         if queue.is_some() {
             (self.link_queue, self.overloaded) = (Some(now), Some(now));
         }
@@ -416,7 +472,13 @@ impl Congestion {
         if lost >= OVERFLOW_PACKETS && 4 * lost >= flight.packets {
             self.network.refused(now, message);
         } else if let Some(spare) = self.network.size().checked_sub(claim.bytes) {
-            self.network.lost(now, InFlight { cost: spare.min(lost * PACKET), ..message });
+            self.network.lost(
+                now,
+                InFlight {
+                    cost: spare.min(lost * PACKET),
+                    ..message
+                },
+            );
         }
     }
 
@@ -440,12 +502,28 @@ impl Congestion {
     /// The wait grows with the round-trip time and the queueing delay of that query. The request's
     /// log entry, its acknowledgements and the reply all pass through the same network queue, and a
     /// full queue drops them repeatedly.
-    pub(crate) fn await_reply(&mut self, now: Instant, node: Address, claim: Claim, sent: Instant) -> Duration {
-        let (path, round_trip) = (self.paths.iter().find(|path| path.node == node), now.since(sent));
-        let queue = round_trip.saturating_sub(path.and_then(|path| path.delay.base()).unwrap_or(round_trip));
+    pub(crate) fn await_reply(
+        &mut self,
+        now: Instant,
+        node: Address,
+        claim: Claim,
+        sent: Instant,
+    ) -> Duration {
+        let path = self.paths.iter().find(|path| path.node == node);
+        let round_trip = now.since(sent);
+        let queue = round_trip.saturating_sub(
+            path.and_then(|path| path.delay.base())
+                .unwrap_or(round_trip),
+        );
         if queue > LONG_QUEUE {
             self.overloaded = Some(now);
-            self.network.refused(now, InFlight { sent, ..self.in_network(claim, sent) });
+            self.network.refused(
+                now,
+                InFlight {
+                    sent,
+                    ..self.in_network(claim, sent)
+                },
+            );
         }
         (round_trip * 2 + queue * 16).min(PAUSE_MAX)
     }
@@ -459,13 +537,25 @@ impl Congestion {
     /// Treats it as congestion that an operation has reached its deadline without a reply. Servers
     /// that are far behind give no other signal. The operation was sent at `sent`, and `claim` is
     /// the room that it took in the congestion windows.
-    pub(crate) fn gave_up(&mut self, now: Instant, claim: Claim, sent: Instant, rng: &mut impl Rng) {
+    pub(crate) fn gave_up(
+        &mut self,
+        now: Instant,
+        claim: Claim,
+        sent: Instant,
+        rng: &mut impl Rng,
+    ) {
         // The pause is a multiple of the round trip. Failure that this prevents: no reply arrives
         // any more, and the pause stays as short as the round trip before the overload.
         (self.gave_up, self.round_trip) = (Some(now), now.since(sent));
         // The first such operation causes no pause, because the next one has to fence it.
         let message = self.in_nodes(sent);
-        self.nodes.refused(now, InFlight { total: message.total.max(2 * OPERATION), ..message });
+        self.nodes.refused(
+            now,
+            InFlight {
+                total: message.total.max(2 * OPERATION),
+                ..message
+            },
+        );
         self.pause(now, claim, 1, rng);
     }
 
@@ -494,14 +584,21 @@ impl Congestion {
     fn pause(&mut self, now: Instant, claim: Claim, operations: usize, rng: &mut impl Rng) {
         let for_nodes = self.nodes.pause(operations * OPERATION, self.round_trip);
         let bytes = claim.bytes + (operations - 1) * claim.bytes.saturating_sub(OVERHEAD);
-        let for_network = self.network.pause(bytes, self.round_trip).saturating_sub(claim.paced);
+        let for_network = self
+            .network
+            .pause(bytes, self.round_trip)
+            .saturating_sub(claim.paced);
         if for_nodes.is_zero() && for_network.is_zero() {
             return;
         }
         // Clients that were marked together must not return together.
         let jitter = rng.random_range(512..1536);
         for (resume, length) in self.resume.iter_mut().zip([Length::Short, Length::Long]) {
-            let pause = if length == claim.length { for_nodes.max(for_network) } else { for_nodes };
+            let pause = if length == claim.length {
+                for_nodes.max(for_network)
+            } else {
+                for_nodes
+            };
             *resume = (*resume).max(now + pause * jitter / 1024);
         }
     }
@@ -518,7 +615,10 @@ impl Congestion {
     /// outside the client, so only that wait reveals the overload.
     #[inline]
     pub(crate) fn pressure(&self, now: Instant) -> Pressure {
-        Pressure { in_network: self.link_queue.is_some_and(|at| now.since(at) < MEMORY), in_client: self.has_held_long }
+        Pressure {
+            in_network: self.link_queue.is_some_and(|at| now.since(at) < MEMORY),
+            in_client: self.has_held_long,
+        }
     }
 
     /// Returns whether the servers or the network have lately shown a queue. A missing reply is
@@ -542,13 +642,18 @@ impl Congestion {
     /// totals of `claims`. Each item describes one request in flight: the window space that it
     /// occupies, and its number of operations.
     pub(crate) fn check(&self, claims: impl Iterator<Item = (Claim, usize)>) -> Result<(), String> {
-        let (mut operations, mut bytes) = (0, [0; 2]);
+        let mut operations = 0;
+        let mut bytes = [0; 2];
         for (claim, count) in claims {
             operations += count;
             bytes[claim.length as usize] += claim.bytes;
         }
         let stated = (self.operations, self.bytes);
-        invariant!(stated == (operations, bytes), "the windows count {stated:?}, not {:?}", (operations, bytes));
+        invariant!(
+            stated == (operations, bytes),
+            "the windows count {stated:?}, not {:?}",
+            (operations, bytes)
+        );
         Ok(())
     }
 
@@ -557,16 +662,28 @@ impl Congestion {
     }
 
     const fn in_nodes(&self, sent: Instant) -> InFlight {
-        InFlight { sent, cost: OPERATION, total: self.operations * OPERATION }
+        InFlight {
+            sent,
+            cost: OPERATION,
+            total: self.operations * OPERATION,
+        }
     }
 
     fn in_network(&self, claim: Claim, sent: Instant) -> InFlight {
-        InFlight { sent: sent + claim.paced, cost: claim.bytes, total: self.bytes[0] + self.bytes[1] }
+        InFlight {
+            sent: sent + claim.paced,
+            cost: claim.bytes,
+            total: self.bytes[0] + self.bytes[1],
+        }
     }
 
     fn of_flight(&self, Flight { sent, packets }: Flight, pulled: usize) -> InFlight {
         let cost = packets * PACKET;
-        InFlight { sent, cost, total: cost + pulled * PACKET + self.bytes[0] + self.bytes[1] }
+        InFlight {
+            sent,
+            cost,
+            total: cost + pulled * PACKET + self.bytes[0] + self.bytes[1],
+        }
     }
 
     /// Records `delay`, the network's share of a round trip to `node`. Returns the excess queueing
@@ -583,15 +700,25 @@ impl Congestion {
         bytes: usize,
         ahead: Ahead,
     ) -> Option<Duration> {
-        let at = self.paths.iter().position(|path| path.node == node).unwrap_or_else(|| self.add_path(node));
+        let at = self
+            .paths
+            .iter()
+            .position(|path| path.node == node)
+            .unwrap_or_else(|| self.add_path(node));
         let before = self.paths[at].delay.base();
         // The copies take no time on a fast link, so they must not lower the base. Failure that
         // this prevents: a lone client without multicast uses a quarter of a narrow link.
-        let delay = delay - before.map_or(Duration::ZERO, |base| delay.saturating_sub(base).min(ahead.copies));
+        let delay = delay
+            - before.map_or(Duration::ZERO, |base| {
+                delay.saturating_sub(base).min(ahead.copies)
+            });
         let excess = self.paths[at].delay.observe(now, delay);
         if self.paths[at].delay.base() != before {
             let bases = || self.paths.iter().filter_map(|path| path.delay.base());
-            self.spread = bases().max().zip(bases().min()).map_or(Duration::ZERO, |(most, least)| most - least);
+            self.spread = bases()
+                .max()
+                .zip(bases().min())
+                .map_or(Duration::ZERO, |(most, least)| most - least);
         }
         let path = &mut self.paths[at];
         path.is_measured |= !path.delay.has_waited();
@@ -600,7 +727,8 @@ impl Congestion {
         if path.is_measured && !(ahead.has_requests && path.delay.has_waited()) {
             self.waited = path.delay.has_waited().then_some(now);
         }
-        let (excess, base) = (excess?, path.delay.base()?);
+        let excess = excess?;
+        let base = path.delay.base()?;
         let has_lost = self.lost.is_some_and(|at| now.since(at) < MEMORY);
         // A replier at another site shows a delay that the others do not.
         self.waited.filter(|at| now.since(*at) < CONFIRMED_FOR)?;
@@ -618,7 +746,11 @@ impl Congestion {
             self.paths.remove(0);
         }
         let base = self.paths.iter().filter_map(|path| path.delay.base()).min();
-        self.paths.push(Path { node, delay: PathDelay::like(base), is_measured: false });
+        self.paths.push(Path {
+            node,
+            delay: PathDelay::like(base),
+            is_measured: false,
+        });
         self.paths.len() - 1
     }
 }

@@ -55,28 +55,44 @@ impl Held {
 
     /// Returns the ticket of the unsent operation that was submitted first.
     pub(crate) fn oldest(&self) -> Option<Ticket> {
-        self.queues.iter().filter_map(|queue| Some(queue.front()?.1.ticket)).min()
+        self.queues
+            .iter()
+            .filter_map(|queue| Some(queue.front()?.1.ticket))
+            .min()
     }
 
     /// Returns the oldest unsent operation of this length class: single-packet or multi-packet.
     fn oldest_of(&self, length: Length) -> Option<(Class, &Operation)> {
-        self.queues[length as usize].front().map(|(class, operation, _)| (*class, operation))
+        self.queues[length as usize]
+            .front()
+            .map(|(class, operation, _)| (*class, operation))
     }
 
     /// Returns the next unsent operation for which the congestion windows have room. That is the
     /// oldest one, unless a single-packet operation may overtake a multi-packet one.
     #[inline]
-    pub(crate) fn choose_next(&mut self, now: Instant, sender: &mut Sender, config: &ClientConfig) -> Option<Ticket> {
+    pub(crate) fn choose_next(
+        &mut self,
+        now: Instant,
+        sender: &mut Sender,
+        config: &ClientConfig,
+    ) -> Option<Ticket> {
         let [short, long] = [Length::Short, Length::Long].map(|length| {
             let (class, operation) = self.oldest_of(length)?;
             let len = operation.body.len();
-            sender.admits(now, class, length, len, config).then_some((operation.ticket, len))
+            sender
+                .admits(now, class, length, len, config)
+                .then_some((operation.ticket, len))
         });
-        let Some((long, len)) = long else { return short.map(|(short, _)| short) };
+        let Some((long, len)) = long else {
+            return short.map(|(short, _)| short);
+        };
         match short {
             // Older short ones count too. Failure that this prevents: a long one is the oldest only
             // just before it is shed, and still has to wait for its turn.
-            Some((short, _)) if short < long || self.turns.is_short_next(Length::packets(len, config)) => {
+            Some((short, _))
+                if short < long || self.turns.is_short_next(Length::packets(len, config)) =>
+            {
                 self.turns.short_passed();
                 Some(short)
             }
@@ -103,7 +119,10 @@ impl Held {
         if !self.is_held_back {
             return None;
         }
-        let end = |length| Some(congestion.resume(length)).filter(|at| now < *at && self.oldest_of(length).is_some());
+        let end = |length| {
+            Some(congestion.resume(length))
+                .filter(|at| now < *at && self.oldest_of(length).is_some())
+        };
         match (end(Length::Short), end(Length::Long)) {
             (Some(short), Some(long)) => Some(short.min(long)),
             (short, long) => short.or(long),
@@ -129,7 +148,9 @@ impl Held {
             let is_early = now < operation.deadline;
             let reason = match congestion.is_enabled() {
                 _ if !is_early => NotExecuted::NeverSent,
-                true if is_overloaded(now, since, congestion, answered, &cx.config) => NotExecuted::Overloaded,
+                true if is_overloaded(now, since, congestion, answered, &cx.config) => {
+                    NotExecuted::Overloaded
+                }
                 true if congestion.has_given_up(since) => NotExecuted::NeverSent,
                 _ => {
                     self.postpone_next();
@@ -146,14 +167,27 @@ impl Held {
     #[inline]
     pub(crate) fn next_timer(&self) -> Option<(Instant, &Operation)> {
         let &(wake, ticket) = self.timers.front()?;
-        self.locate(ticket).map(|(length, at)| (wake, &self.queues[length][at].1))
+        self.locate(ticket)
+            .map(|(length, at)| (wake, &self.queues[length][at].1))
     }
 
     /// Postpones the earliest timer of an unsent operation until that operation's deadline, so that
     /// the operation keeps waiting.
     fn postpone_next(&mut self) {
-        let Some((length, at)) = self.timers.pop_front().and_then(|(_, ticket)| self.locate(ticket)) else { return };
-        let (_, Operation { ticket, deadline, .. }, ref mut wake) = self.queues[length][at];
+        let Some((length, at)) = self
+            .timers
+            .pop_front()
+            .and_then(|(_, ticket)| self.locate(ticket))
+        else {
+            return;
+        };
+        let (
+            _,
+            Operation {
+                ticket, deadline, ..
+            },
+            ref mut wake,
+        ) = self.queues[length][at];
         *wake = deadline;
         self.arm((deadline, ticket));
     }
@@ -162,7 +196,8 @@ impl Held {
     pub(crate) fn remove(&mut self, ticket: Ticket) -> Option<(Class, Operation)> {
         let (length, at) = self.locate(ticket)?;
         let (class, operation, wake) = self.queues[length].remove(at)?;
-        self.timers.remove(search(&self.timers, |timer| *timer, (wake, ticket))?);
+        self.timers
+            .remove(search(&self.timers, |timer| *timer, (wake, ticket))?);
         Some((class, operation))
     }
 
@@ -170,16 +205,27 @@ impl Held {
     /// checks that no timer is later than its operation's deadline.
     pub(crate) fn check(&self) -> Result<(), String> {
         let all = || self.queues.iter().flatten();
-        let mut timers: Vec<_> = all().map(|(_, operation, wake)| (*wake, operation.ticket)).collect();
+        let mut timers: Vec<_> = all()
+            .map(|(_, operation, wake)| (*wake, operation.ticket))
+            .collect();
         timers.sort_unstable();
-        invariant!(self.timers == timers, "the held operations have other timers than {:?}", self.timers);
-        invariant!(all().all(|(_, of, wake)| *wake <= of.deadline), "a held operation has no timer by its deadline");
+        invariant!(
+            self.timers == timers,
+            "the held operations have other timers than {:?}",
+            self.timers
+        );
+        invariant!(
+            all().all(|(_, of, wake)| *wake <= of.deadline),
+            "a held operation has no timer by its deadline"
+        );
         Ok(())
     }
 
     fn arm(&mut self, timer: (Instant, Ticket)) {
         match self.timers.back() {
-            Some(last) if *last > timer => self.timers.insert(self.timers.partition_point(|of| *of < timer), timer),
+            Some(last) if *last > timer => self
+                .timers
+                .insert(self.timers.partition_point(|of| *of < timer), timer),
             _ => self.timers.push_back(timer),
         }
     }
@@ -187,7 +233,12 @@ impl Held {
     /// Returns the index of the queue that holds the operation `ticket`, and the operation's
     /// position in it.
     fn locate(&self, ticket: Ticket) -> Option<(usize, usize)> {
-        (0..2).find_map(|length| Some((length, search(&self.queues[length], |held| held.1.ticket, ticket)?)))
+        (0..2).find_map(|length| {
+            Some((
+                length,
+                search(&self.queues[length], |held| held.1.ticket, ticket)?,
+            ))
+        })
     }
 }
 
@@ -210,7 +261,11 @@ pub(crate) fn is_overloaded(
 
 /// Returns the position of `wanted` in a queue that is sorted by `key`. It usually is the first.
 fn search<T, K: Ord>(queue: &VecDeque<T>, key: impl Fn(&T) -> K, wanted: K) -> Option<usize> {
-    if key(queue.front()?) == wanted { Some(0) } else { queue.binary_search_by_key(&wanted, key).ok() }
+    if key(queue.front()?) == wanted {
+        Some(0)
+    } else {
+        queue.binary_search_by_key(&wanted, key).ok()
+    }
 }
 
 #[cfg(test)]
@@ -219,16 +274,37 @@ mod tests {
 
     #[test]
     fn operations_leave_by_ticket_and_their_timers_fire_by_age() {
-        let (mut held, at) = (Held::default(), Instant::from_nanos);
-        for (ticket, since, length) in [(1, 20, Length::Long), (2, 30, Length::Short), (3, 10, Length::Short)] {
-            held.push(length, Class::Write, Operation::new(Ticket(ticket), "".into(), at(since), at(since + 100)));
+        let mut held = Held::default();
+        let at = Instant::from_nanos;
+        for (ticket, since, length) in [
+            (1, 20, Length::Long),
+            (2, 30, Length::Short),
+            (3, 10, Length::Short),
+        ] {
+            held.push(
+                length,
+                Class::Write,
+                Operation::new(Ticket(ticket), "".into(), at(since), at(since + 100)),
+            );
         }
-        let next = |held: &Held| held.next_timer().map(|(wake, of)| (wake.as_nanos(), of.ticket.0));
-        assert_eq!((held.oldest(), next(&held)), (Some(Ticket(1)), Some((60, 3))));
+        let next = |held: &Held| {
+            held.next_timer()
+                .map(|(wake, of)| (wake.as_nanos(), of.ticket.0))
+        };
+        assert_eq!(
+            (held.oldest(), next(&held)),
+            (Some(Ticket(1)), Some((60, 3)))
+        );
         assert_eq!(held.oldest_of(Length::Short).unwrap().1.ticket, Ticket(2));
         held.postpone_next();
         assert_eq!((next(&held), held.check()), (Some((70, 1)), Ok(())));
-        assert_eq!([2, 2, 1].map(|ticket| held.remove(Ticket(ticket)).is_some()), [true, false, true]);
-        assert_eq!((next(&held), held.len(), held.check()), (Some((110, 3)), 1, Ok(())));
+        assert_eq!(
+            [2, 2, 1].map(|ticket| held.remove(Ticket(ticket)).is_some()),
+            [true, false, true]
+        );
+        assert_eq!(
+            (next(&held), held.len(), held.check()),
+            (Some((110, 3)), 1, Ok(()))
+        );
     }
 }

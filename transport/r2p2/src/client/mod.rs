@@ -42,7 +42,9 @@ use crate::{Address, Instant};
 
 pub use config::{ActsFor, ClientConfig, Delivery, Probing, Route};
 pub use counters::ClientCounters;
-pub use outcome::{Class, ClientOutput, Completion, KeyRefusal, NotExecuted, Outcome, SubmitError, Target, Ticket};
+pub use outcome::{
+    Class, ClientOutput, Completion, KeyRefusal, NotExecuted, Outcome, SubmitError, Target, Ticket,
+};
 pub use receiver::{NewestEntry, NewestEpoch};
 pub use session::Event;
 
@@ -161,7 +163,12 @@ impl Client {
     /// [`SubmitError::TooLarge`] if the body is longer than `request_max`. [`SubmitError::Full`] if
     /// `held_max` operations are held, or if the caller has not taken `outstanding_max + held_max`
     /// completions.
-    pub fn submit(&mut self, now: Instant, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub fn submit(
+        &mut self,
+        now: Instant,
+        class: Class,
+        body: Bytes,
+    ) -> Result<Ticket, SubmitError> {
         self.submit_since(now, now, class, body)
     }
 
@@ -180,32 +187,51 @@ impl Client {
         body: Bytes,
     ) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
-        if self.held.len() >= self.cx.config.held_max || self.cx.output.is_neglected(&self.cx.config) {
+        if self.held.len() >= self.cx.config.held_max
+            || self.cx.output.is_neglected(&self.cx.config)
+        {
             self.cx.counters.refused_full += 1;
-            return Err(SubmitError::Full { limit: self.cx.config.held_max });
+            return Err(SubmitError::Full {
+                limit: self.cx.config.held_max,
+            });
         }
 
         let length = Length::of(body.len(), &self.cx.config);
         let is_old = since < now && now.since(since) >= self.cx.config.timeout / 2;
         let is_next = !is_old && self.held.len() == 0 && self.prepare_to_send(now);
-        let is_admitted = is_next && self.sender.admits(now, class, length, body.len(), &self.cx.config);
+        let is_admitted = is_next
+            && self
+                .sender
+                .admits(now, class, length, body.len(), &self.cx.config);
         if is_next {
             self.held.set_held_back(!is_admitted);
         }
 
         self.cx.counters.submitted += 1;
-        let operation = self.cx.new_operation(body, since, since + self.cx.config.timeout);
+        let operation = self
+            .cx
+            .new_operation(body, since, since + self.cx.config.timeout);
         let ticket = operation.ticket;
         if is_admitted {
-            self.sender.send_operation(now, class, operation, &mut self.sessions, &mut self.cx);
+            self.sender
+                .send_operation(now, class, operation, &mut self.sessions, &mut self.cx);
         } else {
             self.held.push(length, class, operation);
         }
 
         if is_old {
-            let is_overloaded =
-                held::is_overloaded(now, since, self.sender.congestion(), self.receiver.answered(), &self.cx.config);
-            let reason = if is_overloaded { NotExecuted::Overloaded } else { NotExecuted::NeverSent };
+            let is_overloaded = held::is_overloaded(
+                now,
+                since,
+                self.sender.congestion(),
+                self.receiver.answered(),
+                &self.cx.config,
+            );
+            let reason = if is_overloaded {
+                NotExecuted::Overloaded
+            } else {
+                NotExecuted::NeverSent
+            };
             self.cx.counters.shed += 1;
             self.end_held(ticket, reason);
         }
@@ -221,19 +247,41 @@ impl Client {
     /// [`SubmitError::TooLarge`] if the body is longer than `request_max`. [`SubmitError::Full`] if
     /// `admin_max` admin requests are in flight or too many packets wait for the caller. Admin
     /// requests are never held.
-    pub fn submit_admin(&mut self, now: Instant, node: Address, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub fn submit_admin(
+        &mut self,
+        now: Instant,
+        node: Address,
+        body: Bytes,
+    ) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
         if self.sender.requests().admin_in_flight() >= self.cx.config.admin_max
             || self.cx.output.is_congested(&self.cx.config)
         {
             self.cx.counters.refused_full += 1;
-            return Err(SubmitError::Full { limit: self.cx.config.admin_max });
+            return Err(SubmitError::Full {
+                limit: self.cx.config.admin_max,
+            });
         }
 
         self.cx.counters.submitted += 1;
-        let role = Role::Admin { node, nonce: self.cx.nonces.take() };
-        let operation = self.cx.new_operation(body, now, now + self.cx.config.timeout);
-        Ok(self.sender.send_alone(now, role, Class::Read, operation, &self.sessions, &mut self.cx).ticket())
+        let role = Role::Admin {
+            node,
+            nonce: self.cx.nonces.take(),
+        };
+        let operation = self
+            .cx
+            .new_operation(body, now, now + self.cx.config.timeout);
+        Ok(self
+            .sender
+            .send_alone(
+                now,
+                role,
+                Class::Read,
+                operation,
+                &self.sessions,
+                &mut self.cx,
+            )
+            .ticket())
     }
 
     /// Cancels an operation. Its outcome is `Unknown`, or `NotExecuted(NeverSent)` if it had not
@@ -245,9 +293,12 @@ impl Client {
 
         let requests = self.sender.requests();
         let has_completion = |request: &Request| request.role().has_completion();
-        let found = requests.find_ticket(ticket).filter(|(id, _)| requests.find(*id).is_some_and(has_completion));
+        let found = requests
+            .find_ticket(ticket)
+            .filter(|(id, _)| requests.find(*id).is_some_and(has_completion));
         let Some((id, at)) = found else { return false };
-        self.sender.give_up(now, id, at, &mut self.sessions, &mut self.cx);
+        self.sender
+            .give_up(now, id, at, &mut self.sessions, &mut self.cx);
         true
     }
 
@@ -262,7 +313,12 @@ impl Client {
             return;
         }
 
-        tracing::debug!(?now, ?nodes, in_flight = self.sender.requests().in_flight(), "node addresses changed");
+        tracing::debug!(
+            ?now,
+            ?nodes,
+            in_flight = self.sender.requests().in_flight(),
+            "node addresses changed"
+        );
         self.cx.counters.nodes_changed += 1;
         self.cx.config.nodes = nodes.to_vec();
         self.sender.redirect(now, &self.sessions, &mut self.cx);
@@ -281,8 +337,19 @@ impl Client {
 
         if before != 0 && !mutated!(SessionCarriedOver) {
             guard!("client-session-of-replaced-cluster");
-            tracing::debug!(?now, before, cluster, in_flight = self.sender.requests().in_flight(), "another cluster");
-            self.sender.end_all(Role::has_session, &Outcome::ClusterReplaced, &mut self.sessions, &mut self.cx);
+            tracing::debug!(
+                ?now,
+                before,
+                cluster,
+                in_flight = self.sender.requests().in_flight(),
+                "another cluster"
+            );
+            self.sender.end_all(
+                Role::has_session,
+                &Outcome::ClusterReplaced,
+                &mut self.sessions,
+                &mut self.cx,
+            );
             self.sessions.forget_all();
             self.sender.routing_mut().forget_leader();
             self.receiver.forget_epoch();
@@ -351,7 +418,9 @@ impl Client {
     /// Keeps the session alive now, and opens one if there is none. The client keeps trying until
     /// [`session_used`](Self::session_used) has reached `now`, or until it is closed.
     pub fn renew(&mut self, now: Instant) {
-        self.sessions.updates.set_renewal(self.cx.config.sessions.then_some(now));
+        self.sessions
+            .updates
+            .set_renewal(self.cx.config.sessions.then_some(now));
     }
 
     // Calls of the driver.
@@ -365,7 +434,13 @@ impl Client {
     /// Like [`handle_datagram`](Self::handle_datagram), for a datagram that has waited in its
     /// socket since it `arrived`. The client would otherwise mistake that wait for a queue in the
     /// network.
-    pub fn handle_waiting_datagram(&mut self, now: Instant, arrived: Instant, from: Address, packet: &[u8]) {
+    pub fn handle_waiting_datagram(
+        &mut self,
+        now: Instant,
+        arrived: Instant,
+        from: Address,
+        packet: &[u8],
+    ) {
         self.cx.counters.packets_received += 1;
         let packet = match Packet::new_checked(packet) {
             Ok(packet) => packet,
@@ -377,10 +452,25 @@ impl Client {
             Err(error) => return self.cx.counters.rejected.count(&error.into()),
         };
 
-        let datagram = Datagram { now, arrived, from, header, payload };
-        let Self { held, sender, receiver, sessions, cx, .. } = self;
+        let datagram = Datagram {
+            now,
+            arrived,
+            from,
+            header,
+            payload,
+        };
+        let Self {
+            held,
+            sender,
+            receiver,
+            sessions,
+            cx,
+            ..
+        } = self;
         match header.kind {
-            MessageType::Response => receiver.handle_response(&datagram, held, sender, sessions, cx),
+            MessageType::Response => {
+                receiver.handle_response(&datagram, held, sender, sessions, cx)
+            }
             MessageType::Drop => sender.handle_drop(now, header, sessions, cx),
             MessageType::Ack => match sender.handle_ack(&datagram, sessions, cx) {
                 true => cx.counters.acks += 1,
@@ -399,12 +489,17 @@ impl Client {
     /// incomplete replies. The call has no effect if nothing is due.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.cx.reassembler.expire(now);
-        self.sender.handle_timeout(now, &mut self.sessions, &mut self.cx);
+        self.sender
+            .handle_timeout(now, &mut self.sessions, &mut self.cx);
         self.shed(now);
 
         self.send_due_update(now);
-        self.sender.send_due_sack(now, &mut self.sessions, &mut self.cx);
-        let is_lost = self.sessions.updates.report_lost_contact(now, &self.sessions.table);
+        self.sender
+            .send_due_sack(now, &mut self.sessions, &mut self.cx);
+        let is_lost = self
+            .sessions
+            .updates
+            .report_lost_contact(now, &self.sessions.table);
         self.cx.counters.contacts_lost += u64::from(is_lost);
     }
 
@@ -444,16 +539,21 @@ impl Client {
     /// Returns the ticket of the operation in flight that `packet` refers to by its request id and,
     /// in a session, its sequence number.
     pub fn ticket_of(&self, packet: &Header) -> Option<Ticket> {
-        let (id, at) = self.sender.requests().find_rid(packet.rid, |request| match request.role() {
-            Role::Session { .. } => request.position_named(&packet.extensions),
-            _ => Some(0),
-        })?;
+        let (id, at) =
+            self.sender
+                .requests()
+                .find_rid(packet.rid, |request| match request.role() {
+                    Role::Session { .. } => request.position_named(&packet.extensions),
+                    _ => Some(0),
+                })?;
         Some(self.sender.requests().find(id)?.operations()[at].ticket)
     }
 
     /// Returns the number of operations and admin requests that have not completed.
     pub fn outstanding(&self) -> usize {
-        self.held.len() + self.sender.requests().in_flight() + self.sender.requests().admin_in_flight()
+        self.held.len()
+            + self.sender.requests().in_flight()
+            + self.sender.requests().admin_in_flight()
     }
 
     /// Returns how many of the outstanding operations have not been sent.
@@ -476,7 +576,10 @@ impl Client {
     /// Returns the time until which the client holds back some or all new operations, because it is
     /// backing off from an overload. That time is at most 1.5 s after its last operation has ended.
     pub fn paused_until(&self) -> Instant {
-        self.sender.congestion().resume(Length::Short).max(self.sender.congestion().resume(Length::Long))
+        self.sender
+            .congestion()
+            .resume(Length::Short)
+            .max(self.sender.congestion().resume(Length::Long))
     }
 
     /// Returns the id of the open session, or `None` without one.
@@ -525,7 +628,10 @@ impl Client {
     /// not learnt the cluster's id yet.
     pub fn waits_for_cluster(&self) -> bool {
         let is_waiting = self.held.len() > 0 || self.is_renewing();
-        self.cx.config.sessions && self.cx.config.needs_cluster && self.cx.cluster == 0 && is_waiting
+        self.cx.config.sessions
+            && self.cx.config.needs_cluster
+            && self.cx.cluster == 0
+            && is_waiting
     }
 
     /// Returns the highest version number (epoch) of the cluster's membership that any reply has
@@ -564,7 +670,8 @@ impl Client {
     /// The client does not measure the round trips of admin requests, because they go to different
     /// nodes. A caller that sends many of them to one node can measure the round trip itself.
     pub fn set_admin_wait(&mut self, wait: Duration) {
-        self.sender.set_admin_wait(wait.min(self.cx.config.retransmit_max));
+        self.sender
+            .set_admin_wait(wait.min(self.cx.config.retransmit_max));
     }
 
     /// Returns the current estimate of the retransmission timeout.
@@ -597,7 +704,11 @@ impl Client {
         self.held.check()?;
         self.sender.check(&self.sessions, &self.cx.config)?;
         self.cx.reassembler.check()?;
-        invariant!(self.held.len() <= self.cx.config.held_max, "{} operations are held", self.held.len());
+        invariant!(
+            self.held.len() <= self.cx.config.held_max,
+            "{} operations are held",
+            self.held.len()
+        );
         Ok(())
     }
 
@@ -607,7 +718,10 @@ impl Client {
         let limit = self.cx.config.request_max;
         if body.len() > limit {
             self.cx.counters.refused_too_large += 1;
-            return Err(SubmitError::TooLarge { len: body.len(), limit });
+            return Err(SubmitError::TooLarge {
+                len: body.len(),
+                limit,
+            });
         }
         Ok(())
     }
@@ -627,8 +741,13 @@ impl Client {
         if self.cx.config.needs_cluster && self.cx.cluster == 0 {
             return false;
         }
-        match self.session().and_then(|client| self.sessions.table.get(client)) {
-            Some(session) if !session.is_idle(now, &self.cx.config) => session.has_room(self.cx.config.seq_window),
+        match self
+            .session()
+            .and_then(|client| self.sessions.table.get(client))
+        {
+            Some(session) if !session.is_idle(now, &self.cx.config) => {
+                session.has_room(self.cx.config.seq_window)
+            }
             _ => {
                 self.obtain_session(now);
                 false
@@ -641,19 +760,24 @@ impl Client {
     fn send_held(&mut self, now: Instant) {
         self.held.set_held_back(false);
         while self.held.len() > 0 && self.prepare_to_send(now) {
-            let next = self.held.choose_next(now, &mut self.sender, &self.cx.config);
+            let next = self
+                .held
+                .choose_next(now, &mut self.sender, &self.cx.config);
             let Some((class, operation)) = next.and_then(|ticket| self.held.remove(ticket)) else {
                 self.held.set_held_back(true);
                 return;
             };
-            self.sender.send_operation(now, class, operation, &mut self.sessions, &mut self.cx);
+            self.sender
+                .send_operation(now, class, operation, &mut self.sessions, &mut self.cx);
         }
     }
 
     /// Fails the unsent operations that have waited too long.
     fn shed(&mut self, now: Instant) {
         let answered = self.receiver.answered();
-        while let Some((ticket, reason)) = self.held.next_to_shed(now, self.sender.congestion(), answered, &mut self.cx)
+        while let Some((ticket, reason)) =
+            self.held
+                .next_to_shed(now, self.sender.congestion(), answered, &mut self.cx)
         {
             self.end_held(ticket, reason);
         }
@@ -662,13 +786,28 @@ impl Client {
     /// Ends the operation `ticket` as not executed, if it has not been sent yet. Returns whether it
     /// did.
     fn end_held(&mut self, ticket: Ticket, reason: NotExecuted) -> bool {
-        let Some((_, Operation { submitted, .. })) = self.held.remove(ticket) else { return false };
-        if let Some(opening) = self.sessions.table.opening().filter(|_| self.held.len() == 0) {
-            self.sender.end_request(opening, &Outcome::Unknown, &mut self.sessions, &mut self.cx);
+        let Some((_, Operation { submitted, .. })) = self.held.remove(ticket) else {
+            return false;
+        };
+        if let Some(opening) = self
+            .sessions
+            .table
+            .opening()
+            .filter(|_| self.held.len() == 0)
+        {
+            self.sender
+                .end_request(opening, &Outcome::Unknown, &mut self.sessions, &mut self.cx);
         }
 
         let outcome = Outcome::NotExecuted(reason);
-        let completion = Completion { ticket, outcome, entry_index: None, from: None, attempts: 0, submitted };
+        let completion = Completion {
+            ticket,
+            outcome,
+            entry_index: None,
+            from: None,
+            attempts: 0,
+            submitted,
+        };
         self.cx.output.complete(completion, &mut self.cx.counters);
         true
     }
@@ -683,7 +822,14 @@ impl Client {
         match self.sessions.table.current() {
             Current::Opening(_) => return,
             // The end of the last session empties the inbox, which must not hit the next session.
-            Current::Closed if guard!("client-opening-while-closing", self.sessions.updates.is_closing()) => return,
+            Current::Closed
+                if guard!(
+                    "client-opening-while-closing",
+                    self.sessions.updates.is_closing()
+                ) =>
+            {
+                return;
+            }
             Current::Closed => {}
             // Leases may depend on the session, and only the servers know whether it has ended.
             // [Keep-alives take effect and their replies are lost, and the client drops its locks.]
@@ -703,10 +849,23 @@ impl Client {
         }
 
         // A caller may give two clients the same seed, to repeat a run.
-        let role = Role::Open { nonce: self.cx.rng.random::<u64>() ^ self.cx.config.nonce_seed.unwrap_or(0) };
+        let role = Role::Open {
+            nonce: self.cx.rng.random::<u64>() ^ self.cx.config.nonce_seed.unwrap_or(0),
+        };
         // The request ends when no held operation needs the session any longer; see `end_held`.
-        let operation = self.cx.new_operation(self.cx.config.client_hello.clone(), now, Instant::FAR_FUTURE);
-        let id = self.sender.send_alone(now, role, Class::Write, operation, &self.sessions, &mut self.cx);
+        let operation = self.cx.new_operation(
+            self.cx.config.client_hello.clone(),
+            now,
+            Instant::FAR_FUTURE,
+        );
+        let id = self.sender.send_alone(
+            now,
+            role,
+            Class::Write,
+            operation,
+            &self.sessions,
+            &mut self.cx,
+        );
         self.sessions.table.requested(id);
     }
 
@@ -735,10 +894,22 @@ impl Client {
     }
 
     fn send_update(&mut self, now: Instant, client: u64, fate: Fate) {
-        let (role, body) = self.sessions.updates.compose(client, self.cx.nonces.take_update(), fate);
-        let operation = self.cx.new_operation(body, now, now + self.cx.config.timeout);
+        let (role, body) =
+            self.sessions
+                .updates
+                .compose(client, self.cx.nonces.take_update(), fate);
+        let operation = self
+            .cx
+            .new_operation(body, now, now + self.cx.config.timeout);
         self.cx.counters.session_updates += 1;
-        let id = self.sender.send_alone(now, role, Class::Write, operation, &self.sessions, &mut self.cx);
+        let id = self.sender.send_alone(
+            now,
+            role,
+            Class::Write,
+            operation,
+            &self.sessions,
+            &mut self.cx,
+        );
         self.sessions.updates.sent(now, id, fate);
     }
 
@@ -749,7 +920,8 @@ impl Client {
         // The end of the session must not overtake operations that were submitted before it.
         self.sender.send_unsent(now, &self.sessions, &mut self.cx);
         if let Some(id) = self.sessions.updates.in_flight() {
-            self.sender.end_request(id, &Outcome::Unknown, &mut self.sessions, &mut self.cx);
+            self.sender
+                .end_request(id, &Outcome::Unknown, &mut self.sessions, &mut self.cx);
         }
         self.sessions.table.leave(client);
         self.send_update(now, client, fate);
@@ -758,7 +930,12 @@ impl Client {
     /// Gives up the client's session, and ends every operation in flight with an unknown outcome.
     /// Administrative requests, which need no session, continue.
     fn abandon_session(&mut self) {
-        self.sender.end_all(|role| !role.is_admin(), &Outcome::Unknown, &mut self.sessions, &mut self.cx);
+        self.sender.end_all(
+            |role| !role.is_admin(),
+            &Outcome::Unknown,
+            &mut self.sessions,
+            &mut self.cx,
+        );
         if let Some(client) = self.session() {
             self.sessions.lose(client);
         }
@@ -768,10 +945,16 @@ impl Client {
 
     /// Returns the earliest timer of all parts, and what the client does then.
     fn next_timeout(&self, now: Instant) -> (Instant, &'static str) {
-        let partial = self.cx.reassembler.next_expiry().map(|at| (at, "forget partial reply"));
+        let partial = self
+            .cx
+            .reassembler
+            .next_expiry()
+            .map(|at| (at, "forget partial reply"));
         let mut next = match (self.sender.requests().next_timer(), partial) {
             (Some(request), Some(partial)) => request.min(partial),
-            (one, other) => one.or(other).unwrap_or((Instant::FAR_FUTURE, "nothing outstanding")),
+            (one, other) => one
+                .or(other)
+                .unwrap_or((Instant::FAR_FUTURE, "nothing outstanding")),
         };
 
         let mut consider = |at: Option<Instant>, why| {
@@ -780,15 +963,24 @@ impl Client {
             }
         };
         let Sessions { table, updates } = &self.sessions;
-        consider(self.held.next_timer().map(|(at, _)| at), "give up held operation");
+        consider(
+            self.held.next_timer().map(|(at, _)| at),
+            "give up held operation",
+        );
         // Only a shortcut: neither timer exists without an expiry.
         if self.cx.config.session_expiry.is_some() {
             consider(updates.contact_lost_at(table), "report lost contact");
             consider(updates.keep_alive_at(table), "keep the session alive");
         }
         consider(updates.sack_at(), "name missing messages");
-        consider(self.cx.output.next_paced(), "send the next packet of a long request");
-        consider(self.held.pause_end(now, self.sender.congestion()), "end the pause");
+        consider(
+            self.cx.output.next_paced(),
+            "send the next packet of a long request",
+        );
+        consider(
+            self.held.pause_end(now, self.sender.congestion()),
+            "end the pause",
+        );
         next
     }
 }

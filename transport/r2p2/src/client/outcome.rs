@@ -89,7 +89,11 @@ impl Outcome {
     /// Converts a reply's `status` and `body` into the outcome of the operation. Returns `None` for
     /// the status NOT LEADER, because the operation is then still pending.
     #[inline]
-    pub(super) fn of_reply(status: Option<ReplyStatus>, body: Bytes, request_max: usize) -> Option<Self> {
+    pub(super) fn of_reply(
+        status: Option<ReplyStatus>,
+        body: Bytes,
+        request_max: usize,
+    ) -> Option<Self> {
         Some(match status {
             None => Self::Ok(body),
             Some(ReplyStatus::ServiceError) => Self::ServiceError(body),
@@ -98,7 +102,9 @@ impl Outcome {
             }
             Some(ReplyStatus::Expired) => Self::Expired,
             Some(ReplyStatus::ReplyGone) => Self::ReplyGone,
-            Some(ReplyStatus::TooLarge) => Self::TooLarge { limit: stated_limit(&body).unwrap_or(request_max) },
+            Some(ReplyStatus::TooLarge) => Self::TooLarge {
+                limit: stated_limit(&body).unwrap_or(request_max),
+            },
             Some(ReplyStatus::NotLeader) => return None,
         })
     }
@@ -179,7 +185,10 @@ pub enum ClientOutput {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum SubmitError {
     /// Too many operations are waiting.
-    #[error("the limit of {limit} waiting operations is reached; take completions before submitting more")]
+    #[error(
+        "the limit of {limit} waiting operations is reached; take completions before submitting \
+         more"
+    )]
     Full {
         /// The limit that applies: `held_max` for operations that wait in the client, or
         /// `admin_max` for administrative requests in flight.

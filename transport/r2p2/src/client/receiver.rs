@@ -60,7 +60,13 @@ impl Receiver {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
-        let &Datagram { now, arrived, from, header, payload } = datagram;
+        let &Datagram {
+            now,
+            arrived,
+            from,
+            header,
+            payload,
+        } = datagram;
         let extensions = &header.extensions;
         let is_of_cluster = extensions.session.is_none() || cx.is_of_cluster(extensions);
         if extensions.bundle.is_some() {
@@ -72,25 +78,57 @@ impl Receiver {
         }
 
         let position = |request: &Request| request.position_named(extensions);
-        let found = if is_of_cluster { sender.requests().find_rid(header.rid, position) } else { None };
+        let found = if is_of_cluster {
+            sender.requests().find_rid(header.rid, position)
+        } else {
+            None
+        };
         let Some((id, at)) = found else {
             handle_unmatched(datagram, is_of_cluster, sender, sessions, cx);
             return;
         };
 
         let (id, began) = sender.note_reply(id, at, arrived);
-        let response = |extensions, len| Response { now, arrived: began, from, extensions, operations: 1, len };
+        let response = |extensions, len| Response {
+            now,
+            arrived: began,
+            from,
+            extensions,
+            operations: 1,
+            len,
+        };
         if header.first && header.last {
             match cx.reassembler.pass_through(header, payload) {
-                Ok(body) => self.handle_reply(id, &response(extensions, body.len()), body, held, sender, sessions, cx),
+                Ok(body) => self.handle_reply(
+                    id,
+                    &response(extensions, body.len()),
+                    body,
+                    held,
+                    sender,
+                    sessions,
+                    cx,
+                ),
                 Err(reject) => cx.counters.rejected.count(&reject),
             }
             return;
         }
 
         match cx.reassembler.assemble(now, from, header, payload) {
-            Ok(Progress::Complete(Message { extensions, body, .. }, _)) => {
-                self.handle_reply(id, &response(&extensions, body.len()), body, held, sender, sessions, cx);
+            Ok(Progress::Complete(
+                Message {
+                    extensions, body, ..
+                },
+                _,
+            )) => {
+                self.handle_reply(
+                    id,
+                    &response(&extensions, body.len()),
+                    body,
+                    held,
+                    sender,
+                    sessions,
+                    cx,
+                );
             }
             Ok(Progress::Copy) if sender.downloads().began(id).is_some() => {}
             Ok(_) => sender.handle_part(id, datagram),
@@ -132,16 +170,27 @@ impl Receiver {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
-        let &Datagram { now, arrived, from, header, payload } = datagram;
+        let &Datagram {
+            now,
+            arrived,
+            from,
+            header,
+            payload,
+        } = datagram;
         let extensions = &header.extensions;
         sender.bundles_mut().shared(header.rid);
-        let (Some(session), Some(count)) = (extensions.session, extensions.bundle.map(usize::from)) else { return };
+        let (Some(session), Some(count)) = (extensions.session, extensions.bundle.map(usize::from))
+        else {
+            return;
+        };
 
         let body = Bytes::copy_from_slice(payload);
         let reply_max = cx.config.reply_max;
         let position = |request: &Request, item: &Item| {
             let is_usable = item.rid == request.rid() && item.body.len() <= reply_max;
-            request.position_of(session.client, session.seq + u64::from(item.offset)).filter(|_| is_usable)
+            request
+                .position_of(session.client, session.seq + u64::from(item.offset))
+                .filter(|_| is_usable)
         };
 
         let mut next = items.next();
@@ -149,14 +198,24 @@ impl Receiver {
         let mut is_first = true;
         // Direct reads of several bundles may share the packet.
         while let Some(item) = &next {
-            let Some((id, _)) = sender.requests().find_rid(item.rid, |request| position(request, item)) else {
+            let Some((id, _)) = sender
+                .requests()
+                .find_rid(item.rid, |request| position(request, item))
+            else {
                 cx.counters.responses_late += 1;
                 next = items.next();
                 left -= 1;
                 continue;
             };
 
-            let response = Response { now, arrived, from, extensions, operations: count, len: item.body.len() };
+            let response = Response {
+                now,
+                arrived,
+                from,
+                extensions,
+                operations: count,
+                len: item.body.len(),
+            };
             sender.note_answered(id, left);
             if std::mem::take(&mut is_first) {
                 self.take_signals(id, &response, sender, sessions, cx);
@@ -164,13 +223,17 @@ impl Receiver {
             self.conclude(id, &response, sender, sessions, cx, |request| {
                 let at = position(request, next.as_ref()?)?;
                 left -= 1;
-                std::mem::replace(&mut next, items.next()).map(|item| (at, item.status, body.slice(item.body)))
+                std::mem::replace(&mut next, items.next())
+                    .map(|item| (at, item.status, body.slice(item.body)))
             });
         }
     }
 
     /// Processes a complete reply to the only operation of the request `id`.
-    #[expect(clippy::too_many_arguments, reason = "the parts of the client are borrowed separately")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "the parts of the client are borrowed separately"
+    )]
     fn handle_reply(
         &mut self,
         id: RequestId,
@@ -209,8 +272,13 @@ impl Receiver {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
-        let Some(request) = sender.requests().find(id) else { return };
-        let client = response.extensions.session.map_or(0, |session| session.client);
+        let Some(request) = sender.requests().find(id) else {
+            return;
+        };
+        let client = response
+            .extensions
+            .session
+            .map_or(0, |session| session.client);
         if response.extensions.status.is_some() || !sessions.open(client, request.first_sent()) {
             cx.counters.responses_mismatched += 1;
             return;
@@ -247,7 +315,11 @@ impl Receiver {
         if let Some(epoch) = response.extensions.epoch
             && self.newest.is_none_or(|newest| epoch >= newest.epoch)
         {
-            self.newest = Some(NewestEpoch { epoch, node: response.from, at: response.now });
+            self.newest = Some(NewestEpoch {
+                epoch,
+                node: response.from,
+                at: response.now,
+            });
         }
     }
 
@@ -271,8 +343,15 @@ impl Receiver {
         cx: &mut Context,
         mut next: impl FnMut(&Request) -> Option<(usize, Option<ReplyStatus>, Bytes)>,
     ) {
-        let &Response { now, from, extensions, .. } = response;
-        let Some(request) = sender.requests().find(id) else { return };
+        let &Response {
+            now,
+            from,
+            extensions,
+            ..
+        } = response;
+        let Some(request) = sender.requests().find(id) else {
+            return;
+        };
         let role = request.role();
         let sent = request.first_sent();
         let was_direct = request.was_direct();
@@ -288,17 +367,30 @@ impl Receiver {
                 ordered = Some(request.operations()[at].seq);
             }
             // The servers keep no details for each session, so only the first reply has them.
-            let has_details = status == Some(ReplyStatus::Refused) && self.rejection.starts_with(&body);
-            let body = if has_details { self.rejection.clone() } else { body };
+            let has_details =
+                status == Some(ReplyStatus::Refused) && self.rejection.starts_with(&body);
+            let body = if has_details {
+                self.rejection.clone()
+            } else {
+                body
+            };
             Some((at, Outcome::of_reply(status, body, request_max)?))
         });
 
         match role {
-            Role::Update { client, closes: false, .. } if has_expired => {
+            Role::Update {
+                client,
+                closes: false,
+                ..
+            } if has_expired => {
                 cx.counters.sessions_expired += 1;
                 sessions.lose(client);
             }
-            Role::Update { client, acknowledged, .. } if sessions.table.id() == Some(client) => {
+            Role::Update {
+                client,
+                acknowledged,
+                ..
+            } if sessions.table.id() == Some(client) => {
                 sessions.updates.confirm(acknowledged);
                 sessions.table.ordered(client, 0, sent);
             }
@@ -308,10 +400,17 @@ impl Receiver {
                     self.note_entry(cx.cluster, index);
                 }
                 // The reply to a direct read may arrive after its retransmission to all nodes.
-                if let Some(seq) = ordered.filter(|_| !guard!("client-direct-read-not-ordered", was_direct)) {
+                if let Some(seq) =
+                    ordered.filter(|_| !guard!("client-direct-read-not-ordered", was_direct))
+                {
                     sessions.table.ordered(client, seq, sent);
                 }
-                if has_expired && !guard!("client-expiry-of-earlier-session", sessions.table.id() != Some(client)) {
+                if has_expired
+                    && !guard!(
+                        "client-expiry-of-earlier-session",
+                        sessions.table.id() != Some(client)
+                    )
+                {
                     tracing::debug!(?now, client, "the session has expired on the servers");
                     cx.counters.sessions_expired += 1;
                     sessions.lose(client);
@@ -337,9 +436,17 @@ fn handle_unmatched(
         return;
     }
 
-    let was_sent = |named: wire::Session| sessions.table.get(named.client).is_some_and(|s| s.has_taken(named.seq));
+    let was_sent = |named: wire::Session| {
+        sessions
+            .table
+            .get(named.client)
+            .is_some_and(|s| s.has_taken(named.seq))
+    };
     let same_rid = sender.requests().find_rid(header.rid, |_| Some(0));
-    guard!("client-reply-to-other-operation", is_of_cluster && same_rid.is_some());
+    guard!(
+        "client-reply-to-other-operation",
+        is_of_cluster && same_rid.is_some()
+    );
     match same_rid {
         None if sender.requests().was_issued(header.rid) => cx.counters.responses_late += 1,
         None => cx.counters.responses_unknown += 1,

@@ -44,7 +44,10 @@ impl PathDelay {
     /// similar path. Without this, a first sample that meets a queue would be mistaken for the
     /// base.
     pub fn like(base: Option<Duration>) -> Self {
-        Self { base, ..Self::default() }
+        Self {
+            base,
+            ..Self::default()
+        }
     }
 
     /// Records a round-trip time. If the path has a [`StandingQueue`], returns by how much the
@@ -58,14 +61,25 @@ impl PathDelay {
         let base = self.base.map_or(round_trip, |base| base.min(round_trip));
         self.base = Some(base);
         // A long path has more hops, and so more jitter.
-        let excess = self.queue.observe(now, (round_trip - base).saturating_sub(base / 8));
+        let excess = self
+            .queue
+            .observe(now, (round_trip - base).saturating_sub(base / 8));
         if self.queue.since().is_none() {
             self.trend = None;
             return None;
         }
-        let begun = Trend { period: (now, round_trip), all: (0, round_trip), steady: (0, round_trip) };
-        let Some(base) = self.trend.get_or_insert(begun).distance(now, round_trip) else { return excess };
-        *self = Self { base: Some(base), ..Self::default() };
+        let begun = Trend {
+            period: (now, round_trip),
+            all: (0, round_trip),
+            steady: (0, round_trip),
+        };
+        let Some(base) = self.trend.get_or_insert(begun).distance(now, round_trip) else {
+            return excess;
+        };
+        *self = Self {
+            base: Some(base),
+            ..Self::default()
+        };
         None
     }
 
@@ -94,7 +108,11 @@ impl Trend {
         self.period = (now, round_trip);
         self.all = (self.all.0 + 1, self.all.1.min(least));
         let is_steady = least.abs_diff(self.steady.1) <= TARGET_DELAY / 4 + least / 32;
-        self.steady = if is_steady { (self.steady.0 + 1, self.steady.1) } else { (1, least) };
+        self.steady = if is_steady {
+            (self.steady.0 + 1, self.steady.1)
+        } else {
+            (1, least)
+        };
         (self.steady.0 >= STEADY_PERIODS || self.all.0 >= PERIODS_MAX).then_some(self.all.1)
     }
 }
@@ -110,7 +128,10 @@ mod tests {
     #[test]
     fn distance_is_no_queue() {
         let mut path = PathDelay::default();
-        assert!((0..100).all(|step| path.observe(Instant::ZERO + ms(10 * step), ms(80 + step.min(12))).is_none()));
+        assert!((0..100).all(|step| {
+            path.observe(Instant::ZERO + ms(10 * step), ms(80 + step.min(12)))
+                .is_none()
+        }));
         let excess = [1000, 1020].map(|at| path.observe(Instant::ZERO + ms(at), ms(95)));
         assert_eq!((excess, path.base()), ([None, Some(ms(3))], Some(ms(80))));
     }
@@ -120,10 +141,16 @@ mod tests {
         let last_queue = |delay: fn(u64) -> u64| {
             let mut path = PathDelay::default();
             path.observe(Instant::ZERO, ms(1));
-            let has_queue = |at: &u64| path.observe(Instant::ZERO + ms(*at), ms(delay(*at))).is_some();
+            let has_queue = |at: &u64| {
+                path.observe(Instant::ZERO + ms(*at), ms(delay(*at)))
+                    .is_some()
+            };
             ((0..1250).step_by(10).filter(has_queue).last(), path.base())
         };
         assert_eq!(last_queue(|at| 30 + at % 20), (Some(190), Some(ms(30))));
-        assert_eq!(last_queue(|at| 30 + at / 50 % 2 * 5), (Some(1190), Some(ms(30))));
+        assert_eq!(
+            last_queue(|at| 30 + at / 50 % 2 * 5),
+            (Some(1190), Some(ms(30)))
+        );
     }
 }

@@ -43,9 +43,20 @@ mod tests {
 
     #[test]
     fn one_short_wait_shows_that_the_queue_has_drained() {
-        let (mut queue, ms) = (StandingQueue::default(), Duration::from_millis);
-        let mut excess = |at, wait| queue.observe(Instant::ZERO + ms(at), ms(wait)).map(|excess| excess.as_millis());
-        assert_eq!([excess(0, 9), excess(19, 9), excess(20, 5)], [None, None, Some(3)]);
-        assert_eq!([excess(21, 2), excess(22, 9), excess(41, 9), excess(42, 9)], [None, None, None, Some(7)]);
+        let mut queue = StandingQueue::default();
+        let ms = Duration::from_millis;
+        let mut excess = |at, wait| {
+            queue
+                .observe(Instant::ZERO + ms(at), ms(wait))
+                .map(|excess| excess.as_millis())
+        };
+        assert_eq!(
+            [excess(0, 9), excess(19, 9), excess(20, 5)],
+            [None, None, Some(3)]
+        );
+        assert_eq!(
+            [excess(21, 2), excess(22, 9), excess(41, 9), excess(42, 9)],
+            [None, None, None, Some(7)]
+        );
     }
 }

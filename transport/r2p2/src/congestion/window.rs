@@ -81,7 +81,15 @@ impl Window {
         let min = limits.min.max(1) as f64;
         let max = (limits.max as f64).max(min);
         let size = (limits.initial as f64).clamp(min, max);
-        Self { unit: limits.unit.max(1) as f64, min, max, size, filled: None, shrunk: None, loss: None }
+        Self {
+            unit: limits.unit.max(1) as f64,
+            min,
+            max,
+            size,
+            filled: None,
+            shrunk: None,
+            loss: None,
+        }
     }
 
     /// Returns the size of the congestion window, rounded down.
@@ -109,11 +117,15 @@ impl Window {
     #[inline]
     pub fn acknowledged(&mut self, now: Instant, message: InFlight, queue: Option<Duration>) {
         if let Some(excess) = queue {
-            let share = excess.as_secs_f64() / now.since(message.sent).max(TARGET_DELAY).as_secs_f64();
+            let share =
+                excess.as_secs_f64() / now.since(message.sent).max(TARGET_DELAY).as_secs_f64();
             // A sender of a few short messages has little to do with the queue. Its many samples
             // would make it pause before the senders of long ones have slowed down.
-            let weight =
-                if self.size > message.cost as f64 { (message.total as f64 / self.unit).min(1.0) } else { 1.0 };
+            let weight = if self.size > message.cost as f64 {
+                (message.total as f64 / self.unit).min(1.0)
+            } else {
+                1.0
+            };
             return self.shrink(now, message, 1.0 - share.min(0.5) * weight);
         }
         let cost = message.cost as f64;
@@ -170,7 +182,11 @@ impl Window {
     fn step_max(&self, cost: f64) -> f64 {
         let message = cost.max(self.unit);
         let messages = self.size / message;
-        let divisor = if self.size < self.unit { 20.0 } else { 10.0 * (messages * messages.sqrt()).sqrt().max(1.0) };
+        let divisor = if self.size < self.unit {
+            20.0
+        } else {
+            10.0 * (messages * messages.sqrt()).sqrt().max(1.0)
+        };
         (message * self.unit).sqrt() / divisor
     }
 
@@ -192,7 +208,12 @@ mod tests {
     const UNIT: usize = 1000;
 
     fn window(initial: usize) -> Window {
-        Window::new(WindowLimits { unit: UNIT, initial, min: 1, max: 100 * UNIT })
+        Window::new(WindowLimits {
+            unit: UNIT,
+            initial,
+            min: 1,
+            max: 100 * UNIT,
+        })
     }
 
     fn at(millis: u64) -> Instant {
@@ -200,10 +221,24 @@ mod tests {
     }
 
     /// Fills the window at `sent`, and ends each message of that flight 10 ms later with `end`.
-    fn flight(window: &mut Window, sent: u64, end: impl Fn(&mut Window, Instant, InFlight)) -> usize {
-        let count = (0..).find(|count| !window.admits(at(sent), count * UNIT, UNIT)).unwrap();
+    fn flight(
+        window: &mut Window,
+        sent: u64,
+        end: impl Fn(&mut Window, Instant, InFlight),
+    ) -> usize {
+        let count = (0..)
+            .find(|count| !window.admits(at(sent), count * UNIT, UNIT))
+            .unwrap();
         for left in (1..=count).rev() {
-            end(window, at(sent + 10), InFlight { sent: at(sent), cost: UNIT, total: left * UNIT });
+            end(
+                window,
+                at(sent + 10),
+                InFlight {
+                    sent: at(sent),
+                    cost: UNIT,
+                    total: left * UNIT,
+                },
+            );
         }
         window.size()
     }
@@ -215,10 +250,15 @@ mod tests {
     #[test]
     fn it_doubles_at_first_and_then_grows_slowly_until_a_calm_second() {
         let mut window = window(10 * UNIT);
-        assert_eq!([0, 10].map(|sent| flight(&mut window, sent, calm)), [20_000, 40_000]);
+        assert_eq!(
+            [0, 10].map(|sent| flight(&mut window, sent, calm)),
+            [20_000, 40_000]
+        );
         assert_eq!(flight(&mut window, 20, Window::refused), 20_000);
         assert!((20_200..=20_220).contains(&flight(&mut window, 30, calm)));
-        assert!([1020, 1030, 1040].map(|sent| flight(&mut window, sent, calm) / UNIT) == [25, 31, 39]);
+        assert!(
+            [1020, 1030, 1040].map(|sent| flight(&mut window, sent, calm) / UNIT) == [25, 31, 39]
+        );
     }
 
     #[test]
@@ -226,7 +266,15 @@ mod tests {
         let mut window = window(10 * UNIT);
         for sent in 0..100 {
             assert!(window.admits(at(sent), 0, UNIT));
-            calm(&mut window, at(sent + 1), InFlight { sent: at(sent), cost: UNIT, total: UNIT });
+            calm(
+                &mut window,
+                at(sent + 1),
+                InFlight {
+                    sent: at(sent),
+                    cost: UNIT,
+                    total: UNIT,
+                },
+            );
         }
         assert_eq!(window.size(), 10 * UNIT);
     }
@@ -239,14 +287,28 @@ mod tests {
                 window.acknowledged(now, message, Some(Duration::from_millis(millis)))
             }
         };
-        assert_eq!([flight(&mut window, 0, queue(1)), flight(&mut window, 10, queue(9))], [36_000, 18_000]);
+        assert_eq!(
+            [
+                flight(&mut window, 0, queue(1)),
+                flight(&mut window, 10, queue(9))
+            ],
+            [36_000, 18_000]
+        );
     }
 
     #[test]
     fn few_short_messages_shrink_it_less() {
         let sizes = [100, UNIT].map(|total| {
             let mut window = window(UNIT);
-            window.acknowledged(at(10), InFlight { sent: at(0), cost: 100, total }, Some(Duration::from_millis(9)));
+            window.acknowledged(
+                at(10),
+                InFlight {
+                    sent: at(0),
+                    cost: 100,
+                    total,
+                },
+                Some(Duration::from_millis(9)),
+            );
             window.size()
         });
         assert_eq!(sizes, [950, 500]);
@@ -255,18 +317,32 @@ mod tests {
     #[test]
     fn losses_halve_it_at_most_and_cause_no_pause() {
         let mut window = window(8 * UNIT);
-        assert_eq!([0, 10, 20, 30].map(|sent| flight(&mut window, sent, Window::lost)), [4000, 2000, 1000, 1000]);
-        assert_eq!(window.pause(5 * UNIT, Duration::from_millis(10)), Duration::ZERO);
+        assert_eq!(
+            [0, 10, 20, 30].map(|sent| flight(&mut window, sent, Window::lost)),
+            [4000, 2000, 1000, 1000]
+        );
+        assert_eq!(
+            window.pause(5 * UNIT, Duration::from_millis(10)),
+            Duration::ZERO
+        );
     }
 
     #[test]
     fn below_one_message_the_sender_pauses_for_at_most_a_second() {
-        let (mut window, round_trip) = (window(UNIT), Duration::from_millis(10));
+        let mut window = window(UNIT);
+        let round_trip = Duration::from_millis(10);
         let mut pauses = (0..12).map(|turn| {
             flight(&mut window, 10 * turn, Window::refused);
             (window.pause(UNIT, round_trip).as_secs_f64() * 1000.0).round() as u64
         });
-        assert_eq!((pauses.next(), pauses.next(), pauses.last()), (Some(10), Some(30), Some(1000)));
-        assert_eq!(flight(&mut window, 5000, calm), 51, "a long pause is no calm");
+        assert_eq!(
+            (pauses.next(), pauses.next(), pauses.last()),
+            (Some(10), Some(30), Some(1000))
+        );
+        assert_eq!(
+            flight(&mut window, 5000, calm),
+            51,
+            "a long pause is no calm"
+        );
     }
 }

@@ -80,16 +80,30 @@ impl Inbox {
     /// [`WINDOW`].
     pub fn with_window(window: u64) -> Self {
         let window = window.clamp(64, WINDOW).next_power_of_two();
-        Self { window, streams: BTreeMap::new(), serial: 0, counters: InboxCounters::default() }
+        Self {
+            window,
+            streams: BTreeMap::new(),
+            serial: 0,
+            counters: InboxCounters::default(),
+        }
     }
 
     /// Processes a FEEDBACK packet, in which the server at `from` lists requests that it has
     /// answered. `answered` is the header extension that numbers the items in `payload`. Passes the
     /// items that were not seen before to `take`, oldest first.
-    pub fn accept(&mut self, from: Address, answered: Answered, payload: &[u8], take: &mut dyn FnMut(Feedback)) {
+    pub fn accept(
+        &mut self,
+        from: Address,
+        answered: Answered,
+        payload: &[u8],
+        take: &mut dyn FnMut(Feedback),
+    ) {
         let items = payload.chunks_exact(Feedback::LEN);
         let len = items.len() as u64;
-        if !items.remainder().is_empty() || len > answered.count || answered.count >= u64::MAX - WINDOW {
+        if !items.remainder().is_empty()
+            || len > answered.count
+            || answered.count >= u64::MAX - WINDOW
+        {
             self.counters.feedback_unreadable += 1;
             return;
         }
@@ -100,17 +114,25 @@ impl Inbox {
         self.serial += 1;
         let serial = self.serial;
         let counters = &mut self.counters;
-        let stream = self.streams.entry((from, answered.epoch)).or_insert_with(|| Stream {
-            // Numbers before the first packet received do not count as lost.
-            highest: first - 1,
-            seen: [u64::MAX; WORDS],
-            used: serial,
-        });
+        let stream = self
+            .streams
+            .entry((from, answered.epoch))
+            .or_insert_with(|| Stream {
+                // Numbers before the first packet received do not count as lost.
+                highest: first - 1,
+                seen: [u64::MAX; WORDS],
+                used: serial,
+            });
         stream.used = serial;
         for (number, item) in (first..).zip(items) {
-            let Ok(item) = Feedback::parse(item) else { continue };
+            let Ok(item) = Feedback::parse(item) else {
+                continue;
+            };
             if stream.is_new(number, self.window, &mut counters.feedback_lost) {
-                verify!(stream.has(number, self.window), "a number that has counted is remembered");
+                verify!(
+                    stream.has(number, self.window),
+                    "a number that has counted is remembered"
+                );
                 counters.feedback_accepted += 1;
                 take(item);
             } else {
@@ -143,8 +165,17 @@ impl Inbox {
     /// server `from`, while it has more than `STREAMS_PER_SENDER`.
     fn forget_streams(&mut self, from: Address) {
         let range = || (from, 0)..=(from, u64::MAX);
-        while self.streams.range(range()).nth(STREAMS_PER_SENDER).is_some() {
-            let oldest = self.streams.range(range()).min_by_key(|(_, stream)| stream.used).map(|(key, _)| *key);
+        while self
+            .streams
+            .range(range())
+            .nth(STREAMS_PER_SENDER)
+            .is_some()
+        {
+            let oldest = self
+                .streams
+                .range(range())
+                .min_by_key(|(_, stream)| stream.used)
+                .map(|(key, _)| *key);
             if let Some(oldest) = oldest {
                 self.streams.remove(&oldest);
             }
@@ -173,9 +204,13 @@ impl Stream {
                 // The whole window moves: every number in it that was never received is lost, and
                 // so is every number between the old and the new window.
                 // A damaged number can be anything, so the sum may exceed 64 bits.
-                let unseen =
-                    self.seen[..(window / 64) as usize].iter().map(|word| u64::from(word.count_zeros())).sum::<u64>();
-                *lost = lost.saturating_add(unseen).saturating_add(number - self.highest - window);
+                let unseen = self.seen[..(window / 64) as usize]
+                    .iter()
+                    .map(|word| u64::from(word.count_zeros()))
+                    .sum::<u64>();
+                *lost = lost
+                    .saturating_add(unseen)
+                    .saturating_add(number - self.highest - window);
                 self.seen = [0; WORDS];
             } else {
                 for passed in self.highest + 1..=number {

@@ -36,7 +36,13 @@ impl Outbox {
     /// `epoch` identifies that numbering. It must differ from earlier epochs whenever the numbering
     /// restarts, and between several outboxes that send from one address.
     pub const fn new(epoch: u64) -> Self {
-        Self { epoch, count: 0, recent: VecDeque::new(), fresh: 0, untold: 0 }
+        Self {
+            epoch,
+            count: 0,
+            recent: VecDeque::new(),
+            fresh: 0,
+            untold: 0,
+        }
     }
 
     /// Records that a request was answered or refused, so that it no longer occupies this server.
@@ -80,7 +86,12 @@ impl Outbox {
     pub fn registration(&self, leaves: bool) -> Bytes {
         let sent = self.recent.len() - self.fresh;
         let repeated = sent.min(REPEATED);
-        self.packet(self.count - self.fresh as u64, sent - repeated..sent, !leaves, leaves)
+        self.packet(
+            self.count - self.fresh as u64,
+            sent - repeated..sent,
+            !leaves,
+            leaves,
+        )
     }
 
     /// Returns the number of answered requests that were never reported to the gateway or router,
@@ -89,8 +100,19 @@ impl Outbox {
         self.untold
     }
 
-    fn packet(&self, count: u64, items: std::ops::Range<usize>, registers: bool, leaves: bool) -> Bytes {
-        let answered = Answered { epoch: self.epoch, count, registers, leaves };
+    fn packet(
+        &self,
+        count: u64,
+        items: std::ops::Range<usize>,
+        registers: bool,
+        leaves: bool,
+    ) -> Bytes {
+        let answered = Answered {
+            epoch: self.epoch,
+            count,
+            registers,
+            leaves,
+        };
         write_answered(&answered, self.recent.range(items))
     }
 }

@@ -15,7 +15,10 @@ const SERVER: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 9), 5);
 fn item(number: u64) -> Feedback {
     let [.., a, b, high, low] = number.to_be_bytes();
     let client = Address::v4(Ipv4Addr::new(10, 0, a, b), 1000);
-    Feedback { rid: u16::from_be_bytes([high, low]), client }
+    Feedback {
+        rid: u16::from_be_bytes([high, low]),
+        client,
+    }
 }
 
 fn flush(outbox: &mut Outbox) -> Vec<Bytes> {
@@ -28,33 +31,48 @@ fn accept(inbox: &mut Inbox, from: Address, packet: &Bytes) -> Vec<Feedback> {
     let packet = Packet::new_checked(&packet[..]).unwrap();
     let answered = Answered::of(&packet).unwrap().unwrap();
     let mut taken = Vec::new();
-    inbox.accept(from, answered, packet.payload(), &mut |item| taken.push(item));
+    inbox.accept(from, answered, packet.payload(), &mut |item| {
+        taken.push(item)
+    });
     taken
 }
 
 #[test]
 fn one_packet_has_all_new_items_and_repeats_old_ones() {
-    let (mut outbox, mut inbox) = (Outbox::new(7), Inbox::new());
+    let mut outbox = Outbox::new(7);
+    let mut inbox = Inbox::new();
     assert!(flush(&mut outbox).is_empty());
     for number in 0..40 {
         outbox.answered(item(number));
     }
     let packets = flush(&mut outbox);
     assert_eq!(packets.len(), 1);
-    assert!(accept(&mut inbox, SERVER, &packets[0]).into_iter().eq((0..40).map(item)));
-    assert!(flush(&mut outbox).is_empty(), "no request was answered since");
+    assert!(
+        accept(&mut inbox, SERVER, &packets[0])
+            .into_iter()
+            .eq((0..40).map(item))
+    );
+    assert!(
+        flush(&mut outbox).is_empty(),
+        "no request was answered since"
+    );
     outbox.answered(item(40));
     let packets = flush(&mut outbox);
     assert_eq!(accept(&mut inbox, SERVER, &packets[0]), [item(40)]);
     assert_eq!(
         *inbox.counters(),
-        InboxCounters { feedback_accepted: 41, feedback_duplicated: 16, ..InboxCounters::default() }
+        InboxCounters {
+            feedback_accepted: 41,
+            feedback_duplicated: 16,
+            ..InboxCounters::default()
+        }
     );
 }
 
 #[test]
 fn items_past_the_packet_and_queue_limits() {
-    let (mut outbox, mut inbox) = (Outbox::new(7), Inbox::new());
+    let mut outbox = Outbox::new(7);
+    let mut inbox = Inbox::new();
     let total = FRESH_MAX as u64 + 1;
     for number in 0..total {
         outbox.answered(item(number));
@@ -62,7 +80,10 @@ fn items_past_the_packet_and_queue_limits() {
     assert_eq!(outbox.untold(), 1);
     let packets = flush(&mut outbox);
     assert!(packets.iter().all(|packet| packet.len() <= 1472));
-    let heard: Vec<_> = packets.iter().flat_map(|packet| accept(&mut inbox, SERVER, packet)).collect();
+    let heard: Vec<_> = packets
+        .iter()
+        .flat_map(|packet| accept(&mut inbox, SERVER, packet))
+        .collect();
     // The item that exceeded the queue limit is among the repeated items.
     assert!(heard.into_iter().eq((0..total).map(item)));
     assert!(accept(&mut inbox, SERVER, &outbox.registration(false)).is_empty());
@@ -70,7 +91,8 @@ fn items_past_the_packet_and_queue_limits() {
 
 #[test]
 fn the_next_packet_repeats_the_items_of_a_lost_one() {
-    let (mut outbox, mut inbox) = (Outbox::new(7), Inbox::new());
+    let mut outbox = Outbox::new(7);
+    let mut inbox = Inbox::new();
     outbox.answered(item(0));
     assert_eq!(accept(&mut inbox, SERVER, &flush(&mut outbox)[0]).len(), 1);
     for number in 1..=REPEATED as u64 {
@@ -82,7 +104,15 @@ fn the_next_packet_repeats_the_items_of_a_lost_one() {
     assert!(heard.into_iter().eq((1..=REPEATED as u64).map(item)));
     let packet = Packet::new_checked(&registration[..]).unwrap();
     let answered = Answered::of(&packet).unwrap().unwrap();
-    assert_eq!(answered, Answered { epoch: 7, count: REPEATED as u64 + 1, registers: false, leaves: true });
+    assert_eq!(
+        answered,
+        Answered {
+            epoch: 7,
+            count: REPEATED as u64 + 1,
+            registers: false,
+            leaves: true
+        }
+    );
 }
 
 #[test]
@@ -91,7 +121,12 @@ fn missing_numbers_count_as_lost_when_they_leave_the_window() {
     let mut hear = |number: u64| {
         let mut payload = [0; Feedback::LEN];
         item(number).emit(&mut payload);
-        let answered = Answered { epoch: 1, count: number, registers: false, leaves: false };
+        let answered = Answered {
+            epoch: 1,
+            count: number,
+            registers: false,
+            leaves: false,
+        };
         let mut taken = 0;
         inbox.accept(SERVER, answered, &payload, &mut |_| taken += 1);
         (taken, inbox.counters().feedback_lost)
@@ -115,11 +150,22 @@ fn stream_count_at_the_limit_and_one_past_it() {
         })
         .collect();
     let (last, others) = packets.split_last().unwrap();
-    assert!(others.iter().all(|packet| accept(&mut inbox, SERVER, packet).len() == 1));
-    assert!(others.iter().all(|packet| accept(&mut inbox, SERVER, packet).is_empty()));
+    assert!(
+        others
+            .iter()
+            .all(|packet| accept(&mut inbox, SERVER, packet).len() == 1)
+    );
+    assert!(
+        others
+            .iter()
+            .all(|packet| accept(&mut inbox, SERVER, packet).is_empty())
+    );
     assert_eq!(accept(&mut inbox, SERVER, last).len(), 1);
     assert_eq!(inbox.streams(), STREAMS_PER_SENDER);
-    assert!(accept(&mut inbox, SERVER, &others[1]).is_empty(), "only the oldest stream was removed");
+    assert!(
+        accept(&mut inbox, SERVER, &others[1]).is_empty(),
+        "only the oldest stream was removed"
+    );
     inbox.forget(SERVER);
     assert_eq!(inbox.streams(), 0);
 }
@@ -128,7 +174,12 @@ fn stream_count_at_the_limit_and_one_past_it() {
 fn malformed_bodies_are_counted() {
     let mut inbox = Inbox::new();
     let mut none = |_| panic!("a malformed body has no items");
-    let answered = |count| Answered { epoch: 1, count, registers: false, leaves: false };
+    let answered = |count| Answered {
+        epoch: 1,
+        count,
+        registers: false,
+        leaves: false,
+    };
     for (count, len) in [(5, 7), (5, 9), (0, 8), (1, 16), (u64::MAX, 8)] {
         inbox.accept(SERVER, answered(count), &vec![0; len], &mut none);
     }
@@ -163,7 +214,8 @@ proptest! {
     /// Every item that arrives is passed on, and none is passed on twice.
     #[test]
     fn passes_on_each_item_exactly_once(batches in prop::collection::vec((0..60u64, any_fate()), 0..60)) {
-        let (mut outbox, mut inbox) = (Outbox::new(3), Inbox::new());
+        let mut outbox = Outbox::new(3);
+        let mut inbox = Inbox::new();
         let mut heard: BTreeMap<Feedback, u32> = BTreeMap::new();
         let mut arrived: std::collections::BTreeSet<Feedback> = std::collections::BTreeSet::new();
         let mut later: Vec<(usize, Bytes)> = Vec::new();

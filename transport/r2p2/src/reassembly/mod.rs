@@ -63,7 +63,10 @@ type Serial = u64;
 
 /// Result of adding one packet to a multi-packet message.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one, and a box would allocate for it")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the large variant is the usual one, and a box would allocate for it"
+)]
 pub(crate) enum Progress {
     /// The packet completed this message. The `Instant` is the arrival time of the message's
     /// earliest packet.
@@ -100,7 +103,12 @@ impl Reassembler {
     ///
     /// [`Reject`] if the packet is malformed or contradicts earlier packets, if its message is too
     /// long, or if the digest of the message does not match. No input causes a panic.
-    pub fn accept(&mut self, now: Instant, from: Address, packet: &[u8]) -> Result<Option<Message>, Reject> {
+    pub fn accept(
+        &mut self,
+        now: Instant,
+        from: Address,
+        packet: &[u8],
+    ) -> Result<Option<Message>, Reject> {
         let packet = Packet::new_checked(packet)?;
         let header = Header::parse(&packet)?;
         self.accept_parsed(now, from, &header, packet.payload())
@@ -117,7 +125,10 @@ impl Reassembler {
         payload: &[u8],
     ) -> Result<Option<Message>, Reject> {
         if header.first && header.last {
-            return Ok(Some(Message::of(header, self.pass_through(header, payload)?)));
+            return Ok(Some(Message::of(
+                header,
+                self.pass_through(header, payload)?,
+            )));
         }
         match self.assemble(now, from, header, payload)? {
             Progress::Complete(message, _) => Ok(Some(message)),
@@ -178,19 +189,56 @@ impl Reassembler {
     ///
     /// A description of the first invariant that does not hold, which is a bug in the reassembler.
     pub fn check(&self) -> Result<(), String> {
-        let (slots, limits) = (&self.slots, &self.limits);
+        let slots = &self.slots;
+        let limits = &self.limits;
         for (serial, slot) in slots {
-            let has_peer = self.by_peer.get(&slot.key.from).is_some_and(|peer| peer.contains(serial));
-            invariant!(has_peer && self.by_key.get(&slot.key) == Some(serial), "{:?} is not indexed", slot.key);
-            invariant!(slot.is_consistent(), "the packets of {:?} are miscounted", slot.key);
+            let has_peer = self
+                .by_peer
+                .get(&slot.key.from)
+                .is_some_and(|peer| peer.contains(serial));
+            invariant!(
+                has_peer && self.by_key.get(&slot.key) == Some(serial),
+                "{:?} is not indexed",
+                slot.key
+            );
+            invariant!(
+                slot.is_consistent(),
+                "the packets of {:?} are miscounted",
+                slot.key
+            );
         }
-        let indexed = [self.by_key.len(), self.by_peer.values().map(BTreeSet::len).sum()];
-        invariant!(indexed == [slots.len(); 2], "{indexed:?} of {} incomplete messages are indexed", slots.len());
-        let is_bounded = self.by_peer.values().all(|peer| (1..=limits.slots_per_peer).contains(&peer.len()));
-        invariant!(is_bounded && slots.len() <= limits.slots_max, "too many messages are incomplete");
-        invariant!(self.shares.are(slots.values().map(|slot| (slot.key.client_key, 1))), "slots are miscounted");
-        let is_summed = self.bytes.are(slots.values().map(|slot| (slot.key.client_key, slot.charge())));
-        invariant!(is_summed && self.held_bytes() <= limits.bytes_max, "slots count as {} bytes", self.held_bytes());
+        let indexed = [
+            self.by_key.len(),
+            self.by_peer.values().map(BTreeSet::len).sum(),
+        ];
+        invariant!(
+            indexed == [slots.len(); 2],
+            "{indexed:?} of {} incomplete messages are indexed",
+            slots.len()
+        );
+        let is_bounded = self
+            .by_peer
+            .values()
+            .all(|peer| (1..=limits.slots_per_peer).contains(&peer.len()));
+        invariant!(
+            is_bounded && slots.len() <= limits.slots_max,
+            "too many messages are incomplete"
+        );
+        invariant!(
+            self.shares
+                .are(slots.values().map(|slot| (slot.key.client_key, 1))),
+            "slots are miscounted"
+        );
+        let is_summed = self.bytes.are(
+            slots
+                .values()
+                .map(|slot| (slot.key.client_key, slot.charge())),
+        );
+        invariant!(
+            is_summed && self.held_bytes() <= limits.bytes_max,
+            "slots count as {} bytes",
+            self.held_bytes()
+        );
         Ok(())
     }
 }
@@ -227,14 +275,22 @@ impl Reassembler {
     /// Returns which packets have arrived of the incomplete message from `from` to which `header`
     /// belongs. `None` if that message is not held, or was refused for its length.
     pub(crate) fn arrived(&self, from: Address, header: &Header) -> Option<Arrived<'_>> {
-        self.slots.get(self.by_key.get(&Key::new(from, header))?).filter(|slot| !slot.too_long).map(Slot::arrived)
+        self.slots
+            .get(self.by_key.get(&Key::new(from, header))?)
+            .filter(|slot| !slot.too_long)
+            .map(Slot::arrived)
     }
 
     /// Restarts the expiry time of the incomplete message from `from` to which `header` belongs,
     /// because its missing packets are still being requested.
     pub(crate) fn renew(&mut self, now: Instant, from: Address, header: &Header) {
-        let Some(serial) = self.by_key.get_mut(&Key::new(from, header)) else { return };
-        let (Some(mut slot), Some(peer)) = (self.slots.remove(serial), self.by_peer.get_mut(&from)) else { return };
+        let Some(serial) = self.by_key.get_mut(&Key::new(from, header)) else {
+            return;
+        };
+        let (Some(mut slot), Some(peer)) = (self.slots.remove(serial), self.by_peer.get_mut(&from))
+        else {
+            return;
+        };
         peer.remove(serial);
         (*serial, slot.renewed) = (self.next_serial, now);
         self.next_serial += 1;
@@ -257,16 +313,26 @@ impl Reassembler {
     #[inline]
     pub fn check_whole(&self, header: &Header, body: &[u8]) -> Result<(), Reject> {
         if body.len() > self.limits.message_max && body.len() > self.limits.len_max(header) {
-            return Err(Reject::MessageTooLong { len: body.len(), limit: self.limits.len_max(header) });
+            return Err(Reject::MessageTooLong {
+                len: body.len(),
+                limit: self.limits.len_max(header),
+            });
         }
         self.check_digest(&header.extensions, body)
     }
 
     #[inline]
     fn check_digest(&self, extensions: &Extensions, body: &[u8]) -> Result<(), Reject> {
-        let Some(stated) = extensions.digest else { return Ok(()) };
-        let session = extensions.session.map(|session| (session.client, session.seq));
-        if guard!("r2p2-digest-mismatch", digest(&self.digest_key, session, body) != stated) {
+        let Some(stated) = extensions.digest else {
+            return Ok(());
+        };
+        let session = extensions
+            .session
+            .map(|session| (session.client, session.seq));
+        if guard!(
+            "r2p2-digest-mismatch",
+            digest(&self.digest_key, session, body) != stated
+        ) {
             Err(Reject::DigestMismatch)
         } else {
             Ok(())
@@ -277,12 +343,18 @@ impl Reassembler {
     /// the incomplete message `serial`; see [`COPY_AGE_MAX`]. Always false for a message with a
     /// session, which is identified uniquely.
     fn starts_anew(&self, now: Instant, serial: Serial, piece: Piece<'_>) -> bool {
-        let Some(slot) = self.slots.get(&serial).filter(|slot| slot.key.is_plain() && piece.header.first) else {
+        let Some(slot) = self
+            .slots
+            .get(&serial)
+            .filter(|slot| slot.key.is_plain() && piece.header.first)
+        else {
             return false;
         };
         let differs = slot.has_first() && !slot.too_long && !slot.has_same_first(piece);
-        guard!("r2p2-stale-partial-message", now.since(slot.started) > COPY_AGE_MAX)
-            || guard!("r2p2-other-first-packet", differs)
+        guard!(
+            "r2p2-stale-partial-message",
+            now.since(slot.started) > COPY_AGE_MAX
+        ) || guard!("r2p2-other-first-packet", differs)
     }
 
     /// Creates a slot for a new message.
@@ -321,7 +393,8 @@ impl Reassembler {
         if slot.too_long {
             return Err(Reject::RestOfTooLong);
         }
-        slot.check(piece).inspect_err(|_| guard!("r2p2-contradicting-packet"))?;
+        slot.check(piece)
+            .inspect_err(|_| guard!("r2p2-contradicting-packet"))?;
         slot.advance_first_unacked(piece.header);
         if slot.has(piece) {
             self.counters.copies += 1;
@@ -333,31 +406,63 @@ impl Reassembler {
         let too_long = if len > limit {
             Some(Reject::MessageTooLong { len, limit })
         } else if needed > self.limits.bytes_max {
-            Some(Reject::BytesFull { needed, limit: self.limits.bytes_max })
+            Some(Reject::BytesFull {
+                needed,
+                limit: self.limits.bytes_max,
+            })
         } else {
             None
         };
         if let Some(reject) = too_long {
             slot.refuse_rest();
-            self.bytes.change(slot.key.client_key, before, slot.charge());
+            self.bytes
+                .change(slot.key.client_key, before, slot.charge());
             return Err(reject);
         }
 
         self.make_room(serial, before, needed);
-        let Some(slot) = self.slots.get_mut(&serial) else { return Ok(Progress::Partial) };
+        let Some(slot) = self.slots.get_mut(&serial) else {
+            return Ok(Progress::Partial);
+        };
         slot.insert(piece, limit);
-        verify!(slot.charge() <= needed, "charge_with is an upper bound on the charge after insert");
-        let (complete, started) = (slot.complete(), slot.started);
-        self.bytes.change(slot.key.client_key, before, slot.charge());
+        verify!(
+            slot.charge() <= needed,
+            "charge_with is an upper bound on the charge after insert"
+        );
+        let complete = slot.complete();
+        let started = slot.started;
+        self.bytes
+            .change(slot.key.client_key, before, slot.charge());
 
         let Some((head, body)) = complete else {
-            return Ok(if piece.header.first { Progress::Started } else { Progress::Partial });
+            return Ok(if piece.header.first {
+                Progress::Started
+            } else {
+                Progress::Partial
+            });
         };
         self.remove(serial);
         self.check_digest(&head.extensions, &body)?;
-        verify!(body.len() == len, "a complete message has the bytes of each packet once");
-        let MessageHead { kind, policy, rid, extensions } = head;
-        Ok(Progress::Complete(Message { kind, policy, rid, extensions, body: body.into() }, started))
+        verify!(
+            body.len() == len,
+            "a complete message has the bytes of each packet once"
+        );
+        let MessageHead {
+            kind,
+            policy,
+            rid,
+            extensions,
+        } = head;
+        Ok(Progress::Complete(
+            Message {
+                kind,
+                policy,
+                rid,
+                extensions,
+                body: body.into(),
+            },
+            started,
+        ))
     }
 
     /// Drops other incomplete messages, oldest first, until the memory limit lets the message
@@ -365,7 +470,10 @@ impl Reassembler {
     fn make_room(&mut self, serial: Serial, before: usize, needed: usize) {
         while self.bytes.total() - before + needed > self.limits.bytes_max {
             let Some(oldest) = self.dispensable(serial, &self.bytes) else {
-                verify!(needed > self.limits.bytes_max, "all held bytes belong to slots");
+                verify!(
+                    needed > self.limits.bytes_max,
+                    "all held bytes belong to slots"
+                );
                 break;
             };
             self.remove(oldest);
@@ -378,7 +486,9 @@ impl Reassembler {
     /// with at least average usage, and otherwise takes the oldest of all.
     fn dispensable(&self, spared: Serial, scarce: &Shares) -> Option<Serial> {
         let mut others = self.slots.iter().filter(|(serial, _)| **serial != spared);
-        let heavy = others.clone().find(|(_, slot)| scarce.is_heavy(slot.key.client_key));
+        let heavy = others
+            .clone()
+            .find(|(_, slot)| scarce.is_heavy(slot.key.client_key));
         heavy.or_else(|| others.next()).map(|(serial, _)| *serial)
     }
 

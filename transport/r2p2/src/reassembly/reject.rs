@@ -87,7 +87,11 @@ impl Reject {
     ///
     /// If `index` is not less than [`COUNT`](Self::COUNT).
     pub const fn name(index: usize) -> &'static str {
-        if index < ParseError::COUNT { ParseError::NAMES[index] } else { NAMES[index - ParseError::COUNT] }
+        if index < ParseError::COUNT {
+            ParseError::NAMES[index]
+        } else {
+            NAMES[index - ParseError::COUNT]
+        }
     }
 }
 
@@ -111,7 +115,10 @@ impl Rejects {
 
     /// Returns every reason's name and count, in a fixed order.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
-        self.0.into_iter().enumerate().map(|(index, count)| (Reject::name(index), count))
+        self.0
+            .into_iter()
+            .enumerate()
+            .map(|(index, count)| (Reject::name(index), count))
     }
 }
 
@@ -138,7 +145,10 @@ mod tests {
         let all = [
             Reject::Parse(ParseError::Truncated { len: 0 }),
             Reject::Parse(ParseError::BadMagic(0)),
-            Reject::Parse(ParseError::BadHeaderSize { header_size: 0, len: 0 }),
+            Reject::Parse(ParseError::BadHeaderSize {
+                header_size: 0,
+                len: 0,
+            }),
             Reject::Parse(ParseError::UnknownType(0)),
             Reject::Parse(ParseError::UnknownPolicy(0)),
             Reject::Parse(ParseError::BadFlags(0)),
@@ -149,13 +159,22 @@ mod tests {
             Reject::Parse(ParseError::BadFeedback { len: 0 }),
             Reject::MessageTooLong { len: 0, limit: 0 },
             Reject::RestOfTooLong,
-            Reject::BytesFull { needed: 0, limit: 0 },
-            Reject::TotalMismatch { stated: 0, known: 0 },
+            Reject::BytesFull {
+                needed: 0,
+                limit: 0,
+            },
+            Reject::TotalMismatch {
+                stated: 0,
+                known: 0,
+            },
             Reject::IndexBeyondTotal { index: 0, total: 0 },
             Reject::LengthMismatch { len: 0, others: 0 },
             Reject::DigestMismatch,
         ];
-        assert_eq!(all.map(|reject| reject.index()), std::array::from_fn(|index| index));
+        assert_eq!(
+            all.map(|reject| reject.index()),
+            std::array::from_fn(|index| index)
+        );
         assert_eq!(all.len(), Reject::COUNT);
         for reject in all {
             if let Reject::Parse(error) = reject {

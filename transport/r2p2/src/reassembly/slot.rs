@@ -24,10 +24,20 @@ pub(super) struct Key {
 
 impl Key {
     pub(super) fn new(from: Address, header: &Header) -> Self {
-        let session = header.extensions.session.map(|session| (session.client, session.seq));
+        let session = header
+            .extensions
+            .session
+            .map(|session| (session.client, session.seq));
         let entry_index = header.extensions.entry_index;
         let client_key = header.extensions.key.map_or(0, |key| key.number);
-        Self { from, kind: header.kind, rid: header.rid, session, entry_index, client_key }
+        Self {
+            from,
+            kind: header.kind,
+            rid: header.rid,
+            session,
+            entry_index,
+            client_key,
+        }
     }
 
     /// Returns whether the message with this key belongs to no client session. The sender of such a
@@ -111,7 +121,11 @@ pub(super) struct Piece<'a> {
 
 impl Piece<'_> {
     fn index(&self) -> u32 {
-        if self.header.first { 0 } else { self.header.order.into() }
+        if self.header.first {
+            0
+        } else {
+            self.header.order.into()
+        }
     }
 
     fn total(&self) -> Option<u32> {
@@ -148,7 +162,8 @@ impl Slot {
     /// Returns whether `piece`, a first packet of a message, is a duplicate of the first packet
     /// that this incomplete message already has.
     pub(super) fn has_same_first(&self, piece: Piece<'_>) -> bool {
-        self.head.is_some_and(|head| head.extensions.digest == piece.header.extensions.digest)
+        self.head
+            .is_some_and(|head| head.extensions.digest == piece.header.extensions.digest)
             && self.total == piece.total()
             && self.first_len == piece.body.len()
             && self.assembled.get(..self.first_len) == Some(piece.body)
@@ -164,7 +179,11 @@ impl Slot {
     }
 
     pub(super) fn arrived(&self) -> Arrived<'_> {
-        Arrived { next: self.next, later: &self.waiting, known: self.total.unwrap_or(self.total_least) }
+        Arrived {
+            next: self.next,
+            later: &self.waiting,
+            known: self.total.unwrap_or(self.total_least),
+        }
     }
 
     /// Checks whether the packet is consistent with the packets received before.
@@ -172,17 +191,27 @@ impl Slot {
         let index = piece.index();
         if let Some(stated) = piece.total() {
             let known = self.total.unwrap_or(self.total_least);
-            let agrees = if self.total.is_some() { stated == known } else { stated >= known };
+            let agrees = if self.total.is_some() {
+                stated == known
+            } else {
+                stated >= known
+            };
             if !agrees {
                 return Err(Reject::TotalMismatch { stated, known });
             }
         } else if let Some(total) = self.total {
             if index >= total {
-                return Err(Reject::IndexBeyondTotal { index: piece.header.order, total });
+                return Err(Reject::IndexBeyondTotal {
+                    index: piece.header.order,
+                    total,
+                });
             }
             if index == total - 1 {
                 // The packet with this index must have the flag for the last packet.
-                return Err(Reject::TotalMismatch { stated: total + 1, known: total });
+                return Err(Reject::TotalMismatch {
+                    stated: total + 1,
+                    known: total,
+                });
             }
         }
         if piece.header.first {
@@ -214,8 +243,19 @@ impl Slot {
             self.total_least = self.total_least.max(piece.index() + 2);
         }
         if piece.header.first {
-            let Header { kind, policy, rid, extensions, .. } = *piece.header;
-            self.head = Some(MessageHead { kind, policy, rid, extensions });
+            let Header {
+                kind,
+                policy,
+                rid,
+                extensions,
+                ..
+            } = *piece.header;
+            self.head = Some(MessageHead {
+                kind,
+                policy,
+                rid,
+                extensions,
+            });
             self.first_len = len;
         } else if piece.header.last {
             self.last_len = Some(len);
@@ -225,7 +265,9 @@ impl Slot {
         // Number of packets between the first and the last.
         let between = self.total.unwrap_or(self.total_least).saturating_sub(2);
         let later = self.later_len.unwrap_or(0).saturating_mul(between as usize);
-        later.saturating_add(self.first_len).saturating_add(self.last_len.unwrap_or(0))
+        later
+            .saturating_add(self.first_len)
+            .saturating_add(self.last_len.unwrap_or(0))
     }
 
     /// Updates the client's first unacknowledged sequence number in the stored header of this
@@ -242,7 +284,10 @@ impl Slot {
     /// Returns the bytes that this partly received message counts towards the reassembler's memory
     /// limit `bytes_max`.
     pub(super) fn charge(&self) -> usize {
-        SLOT_COST + self.assembled.capacity() + self.waiting_bytes + self.waiting.len() * WAITING_COST
+        SLOT_COST
+            + self.assembled.capacity()
+            + self.waiting_bytes
+            + self.waiting.len() * WAITING_COST
     }
 
     /// Returns an upper bound on the memory that this incomplete message would take with the packet
@@ -263,7 +308,11 @@ impl Slot {
     /// the length limit of a message.
     fn capacity_for(&self, len: usize, message_max: usize) -> usize {
         let capacity = self.assembled.capacity();
-        if len <= capacity { capacity } else { len.max((2 * capacity).min(message_max)) }
+        if len <= capacity {
+            capacity
+        } else {
+            len.max((2 * capacity).min(message_max))
+        }
     }
 
     /// Adds a packet to the message that is being reassembled. The message must not
@@ -307,7 +356,9 @@ impl Slot {
     /// Returns whether the packets in `waiting` all come after a missing packet, and their total
     /// length equals `waiting_bytes`.
     pub(super) fn is_consistent(&self) -> bool {
-        self.waiting.first_key_value().is_none_or(|(index, _)| *index > self.next)
+        self.waiting
+            .first_key_value()
+            .is_none_or(|(index, _)| *index > self.next)
             && self.waiting.values().map(|body| body.len()).sum::<usize>() == self.waiting_bytes
     }
 

@@ -28,11 +28,18 @@ pub(super) struct Acknowledged {
 
 impl Acknowledged {
     pub(super) const fn new(limit: usize) -> Self {
-        Self { limit, at: BTreeMap::new(), completed: BTreeMap::new(), oldest_first: VecDeque::new() }
+        Self {
+            limit,
+            at: BTreeMap::new(),
+            completed: BTreeMap::new(),
+            oldest_first: VecDeque::new(),
+        }
     }
 
     pub(super) fn is_recent(&self, now: Instant, id: RpcId) -> bool {
-        self.at.get(&id).is_some_and(|at| now.since(*at) <= COPY_AGE_MAX)
+        self.at
+            .get(&id)
+            .is_some_and(|at| now.since(*at) <= COPY_AGE_MAX)
     }
 
     pub(super) fn insert(&mut self, now: Instant, id: RpcId) {
@@ -48,7 +55,11 @@ impl Acknowledged {
         if self.at.is_empty() {
             return;
         }
-        if let Some(earlier) = self.completed.remove(&id.0.ip()).filter(|earlier| *earlier != id) {
+        if let Some(earlier) = self
+            .completed
+            .remove(&id.0.ip())
+            .filter(|earlier| *earlier != id)
+        {
             self.at.remove(&earlier);
         }
         if self.at.contains_key(&id) {
@@ -74,9 +85,19 @@ impl Acknowledged {
     /// Checks the invariants of this set of acknowledged request ids. Each id must be queued for
     /// expiry, and each id recorded as completed must be in the set.
     pub(super) fn check(&self) -> Result<(), String> {
-        let queued: BTreeMap<RpcId, Instant> = self.oldest_first.iter().map(|(at, id)| (*id, *at)).collect();
-        invariant!(self.at.iter().all(|(id, at)| queued.get(id) == Some(at)), "an acknowledged id never expires");
-        invariant!(self.completed.values().all(|id| self.at.contains_key(id)), "a completed id is not acknowledged");
+        let queued: BTreeMap<RpcId, Instant> = self
+            .oldest_first
+            .iter()
+            .map(|(at, id)| (*id, *at))
+            .collect();
+        invariant!(
+            self.at.iter().all(|(id, at)| queued.get(id) == Some(at)),
+            "an acknowledged id never expires"
+        );
+        invariant!(
+            self.completed.values().all(|id| self.at.contains_key(id)),
+            "a completed id is not acknowledged"
+        );
         Ok(())
     }
 
@@ -120,19 +141,31 @@ mod tests {
         acknowledged.insert(Instant::ZERO, (CLIENT, 2));
         assert!(!acknowledged.is_recent(Instant::ZERO, (CLIENT, 0)));
         assert!(acknowledged.is_recent(Instant::ZERO, (CLIENT, 1)));
-        assert_eq!((acknowledged.at.len(), acknowledged.oldest_first.len()), (2, 2));
+        assert_eq!(
+            (acknowledged.at.len(), acknowledged.oldest_first.len()),
+            (2, 2)
+        );
     }
 
     #[test]
     fn an_id_is_free_when_its_request_and_a_later_one_of_its_host_are_complete() {
         let mut acknowledged = Acknowledged::new(8);
-        let [first, incomplete, later] = [(CLIENT, 1), (CLIENT, 2), (Address::v4(Ipv4Addr::LOCALHOST, 2), 3)];
-        [first, incomplete, later].into_iter().for_each(|id| acknowledged.insert(Instant::ZERO, id));
+        let [first, incomplete, later] = [
+            (CLIENT, 1),
+            (CLIENT, 2),
+            (Address::v4(Ipv4Addr::LOCALHOST, 2), 3),
+        ];
+        [first, incomplete, later]
+            .into_iter()
+            .for_each(|id| acknowledged.insert(Instant::ZERO, id));
         acknowledged.complete(first);
         acknowledged.complete((Address::new([10, 0, 0, 1], 1), 4));
         assert!(acknowledged.is_recent(Instant::ZERO, first));
         acknowledged.complete(later);
-        assert_eq!([first, incomplete, later].map(|id| acknowledged.is_recent(Instant::ZERO, id)), [false, true, true]);
+        assert_eq!(
+            [first, incomplete, later].map(|id| acknowledged.is_recent(Instant::ZERO, id)),
+            [false, true, true]
+        );
         acknowledged.forget(Instant::ZERO + COPY_AGE_MAX * 2);
         assert!(acknowledged.completed.is_empty());
     }

@@ -20,8 +20,14 @@ impl<'a> Datagram<'a> {
     #[inline]
     pub fn parse(bytes: &'a [u8]) -> Self {
         match Packet::new_checked(bytes) {
-            Ok(packet) => Self { payload: &bytes[packet.header_len()..], header: Header::parse(&packet) },
-            Err(error) => Self { header: Err(error), payload: &[] },
+            Ok(packet) => Self {
+                payload: &bytes[packet.header_len()..],
+                header: Header::parse(&packet),
+            },
+            Err(error) => Self {
+                header: Err(error),
+                payload: &[],
+            },
         }
     }
 

@@ -121,7 +121,10 @@ impl Server {
     ) -> Option<ServerEvent<'a>> {
         self.now = now;
         self.counters.packets_received += 1;
-        let (header, payload) = datagram.parts().map_err(|error| self.reject(error.into())).ok()?;
+        let (header, payload) = datagram
+            .parts()
+            .map_err(|error| self.reject(error.into()))
+            .ok()?;
 
         match header.kind {
             MessageType::Request => self.handle_request(via, from, header, payload),
@@ -172,7 +175,8 @@ impl Server {
         }
         self.acknowledged.insert(self.now, (from, rid));
         self.counters.acks_sent += 1;
-        self.transmits.push_back((from, write_ack_for(rid, extensions)));
+        self.transmits
+            .push_back((from, write_ack_for(rid, extensions)));
     }
 
     /// Sets whether the caller may acknowledge the first packet of a multi-packet request that was
@@ -230,7 +234,12 @@ impl Server {
 /// Returns the header fields of the reply to the request with the id `rid`. As in R2P2's C
 /// implementation, a reply always has the routing policy `Fixed`.
 pub const fn response_head(rid: u16, extensions: Extensions) -> MessageHead {
-    MessageHead { kind: MessageType::Response, policy: Policy::Fixed, rid, extensions }
+    MessageHead {
+        kind: MessageType::Response,
+        policy: Policy::Fixed,
+        rid,
+        extensions,
+    }
 }
 
 /// Divides the reply to the request `rid` into packets; see [`write_packets`] for arguments and
@@ -245,7 +254,12 @@ pub fn write_response(
     packet_max: usize,
     emit: &mut dyn FnMut(Bytes),
 ) -> Result<(), TooLong> {
-    write_packets(&response_head(rid, extensions).with_digest(body, packet_max), body, packet_max, emit)
+    write_packets(
+        &response_head(rid, extensions).with_digest(body, packet_max),
+        body,
+        packet_max,
+        emit,
+    )
 }
 
 /// Handling of received packets.
@@ -315,8 +329,15 @@ impl Server {
             Ok(Progress::Complete(message, began)) => {
                 // A client sends each packet to the group first, so that copy completes the
                 // request.
-                let has_unicast = self.unicast_part.take_if(|part| *part == (from, header.rid)).is_some();
-                let via = if has_unicast && message.extensions.session.is_some() { Via::Unicast } else { via };
+                let has_unicast = self
+                    .unicast_part
+                    .take_if(|part| *part == (from, header.rid))
+                    .is_some();
+                let via = if has_unicast && message.extensions.session.is_some() {
+                    Via::Unicast
+                } else {
+                    via
+                };
 
                 // The event borrows `header`, but must describe the first packet.
                 header.policy = message.policy;
@@ -324,8 +345,16 @@ impl Server {
                 header.extensions = message.extensions;
                 Some(self.deliver(via, from, began, header, message.body))
             }
-            Ok(Progress::Started | Progress::Copy) if header.wants_ack() => self.shake_hands(via, from, header),
-            Ok(_) if header.last && header.extensions.session.is_some_and(|session| session.client != 0) => {
+            Ok(Progress::Started | Progress::Copy) if header.wants_ack() => {
+                self.shake_hands(via, from, header)
+            }
+            Ok(_)
+                if header.last
+                    && header
+                        .extensions
+                        .session
+                        .is_some_and(|session| session.client != 0) =>
+            {
                 self.name_missing(from, header, header.order);
                 None
             }
@@ -344,14 +373,33 @@ impl Server {
         header: &'a Header,
         body: Bytes,
     ) -> ServerEvent<'a> {
-        let Header { policy, rid, ref extensions, .. } = *header;
+        let Header {
+            policy,
+            rid,
+            ref extensions,
+            ..
+        } = *header;
         self.acknowledged.complete((from, rid));
         self.counters.requests_received += 1;
-        ServerEvent::Request(IncomingRequest { from, via, began, policy, rid, extensions, body })
+        ServerEvent::Request(IncomingRequest {
+            from,
+            via,
+            began,
+            policy,
+            rid,
+            extensions,
+            body,
+        })
     }
 
     /// Counts a rejected packet of a request, and reports the request if it is too long.
-    fn refuse<'a>(&mut self, via: Via, from: Address, header: &'a Header, reject: Reject) -> Option<ServerEvent<'a>> {
+    fn refuse<'a>(
+        &mut self,
+        via: Via,
+        from: Address,
+        header: &'a Header,
+        reject: Reject,
+    ) -> Option<ServerEvent<'a>> {
         self.reject(reject);
         // Only the receiver of such a copy may be able to answer, whichever copy it has refused
         // first.
@@ -363,7 +411,13 @@ impl Server {
         };
 
         self.counters.requests_refused_too_long += 1;
-        Some(ServerEvent::TooLong(TooLongRequest { from, via, rid: header.rid, extensions: &header.extensions, limit }))
+        Some(ServerEvent::TooLong(TooLongRequest {
+            from,
+            via,
+            rid: header.rid,
+            extensions: &header.extensions,
+            limit,
+        }))
     }
 
     /// Returns whether the request of this packet is for the cluster of this server. Admin requests
@@ -392,20 +446,37 @@ impl Server {
             self.counters.packets_dropped_full += 1;
             return;
         }
-        let request = Header { extensions: Extensions { entry_index: None, ..header.extensions }, ..*header };
+        let request = Header {
+            extensions: Extensions {
+                entry_index: None,
+                ..header.extensions
+            },
+            ..*header
+        };
         self.reassembler.renew(self.now, from, &request);
         let arrived = self.reassembler.arrived(from, &request);
-        let missing = (0..packets).filter(|packet| arrived.is_none_or(|arrived| !arrived.contains(*packet)));
+        let missing =
+            (0..packets).filter(|packet| arrived.is_none_or(|arrived| !arrived.contains(*packet)));
         // A last packet without any other is mostly a duplicate, whose request was complete.
         if !header.first && missing.clone().count() == usize::from(packets) {
             return;
         }
         self.counters.acks_sent += 1;
-        self.transmits.push_back((from, write_lacking(header, missing)));
+        self.transmits
+            .push_back((from, write_lacking(header, missing)));
     }
 
-    fn shake_hands<'a>(&mut self, via: Via, from: Address, header: &'a Header) -> Option<ServerEvent<'a>> {
-        let Header { rid, ref extensions, .. } = *header;
+    fn shake_hands<'a>(
+        &mut self,
+        via: Via,
+        from: Address,
+        header: &'a Header,
+    ) -> Option<ServerEvent<'a>> {
+        let Header {
+            rid,
+            ref extensions,
+            ..
+        } = *header;
         match via {
             Via::Unicast => {
                 self.acknowledge(from, rid, extensions);
@@ -413,13 +484,19 @@ impl Server {
             }
             Via::Group => {
                 self.counters.handshakes_received += 1;
-                Some(ServerEvent::Handshake { from, rid, extensions })
+                Some(ServerEvent::Handshake {
+                    from,
+                    rid,
+                    extensions,
+                })
             }
         }
     }
 
     fn handle_feedback(&mut self, from: Address, payload: &[u8]) -> Option<ServerEvent<'static>> {
-        let feedback = Feedback::parse(payload).map_err(|error| self.reject(error.into())).ok()?;
+        let feedback = Feedback::parse(payload)
+            .map_err(|error| self.reject(error.into()))
+            .ok()?;
         self.counters.feedback_received += 1;
         Some(ServerEvent::Feedback { from, feedback })
     }

@@ -55,8 +55,14 @@ struct Name {
 
 impl Name {
     fn of(extensions: &Extensions) -> Option<Self> {
-        let (session, key) = (extensions.session?, extensions.key.map_or(0, |key| key.number));
-        Some(Self { key, client: session.client, seq: session.seq, index: extensions.entry_index? })
+        let session = extensions.session?;
+        let key = extensions.key.map_or(0, |key| key.number);
+        Some(Self {
+            key,
+            client: session.client,
+            seq: session.seq,
+            index: extensions.entry_index?,
+        })
     }
 }
 
@@ -111,10 +117,19 @@ impl Responses {
 
     /// Sends a response that does not fit into one packet, and keeps it if its client can pull it.
     #[inline(never)]
-    fn send_large(&mut self, head: &MessageHead, body: &[u8], emit: &mut dyn FnMut(Bytes)) -> Result<(), TooLong> {
+    fn send_large(
+        &mut self,
+        head: &MessageHead,
+        body: &[u8],
+        emit: &mut dyn FnMut(Bytes),
+    ) -> Result<(), TooLong> {
         let head = head.with_digest(body, self.packet_max);
         let name = Name::of(&head.extensions);
-        let unasked = if name.is_some() { UNASKED_PACKETS } else { u16::MAX };
+        let unasked = if name.is_some() {
+            UNASKED_PACKETS
+        } else {
+            u16::MAX
+        };
         write_chosen_packets(&head, body, self.packet_max, 0..unasked, emit)?;
         if let Some(name) = name {
             self.keep(name, head, body);
@@ -127,13 +142,23 @@ impl Responses {
     /// Returns `false` if the response is not cached, or was meant for a client with another
     /// credential.
     pub fn pull(&mut self, request: &Extensions, pull: Pull, emit: &mut dyn FnMut(Bytes)) -> bool {
-        let Some((name, kept)) = Name::of(request).and_then(|name| Some((name, self.kept.get_mut(&name)?))) else {
+        let Some((name, kept)) =
+            Name::of(request).and_then(|name| Some((name, self.kept.get_mut(&name)?)))
+        else {
             return false;
         };
         self.uses += 1;
-        self.by_use.remove(&std::mem::replace(&mut kept.used, self.uses));
+        self.by_use
+            .remove(&std::mem::replace(&mut kept.used, self.uses));
         self.by_use.insert(self.uses, name);
-        write_chosen_packets(&kept.head, &kept.body, self.packet_max, pull.packets(), emit).is_ok()
+        write_chosen_packets(
+            &kept.head,
+            &kept.body,
+            self.packet_max,
+            pull.packets(),
+            emit,
+        )
+        .is_ok()
     }
 
     /// Returns the bytes of the kept responses, including bookkeeping.
@@ -154,16 +179,40 @@ impl Responses {
     ///
     /// A description of the first invariant that does not hold.
     pub fn check(&self) -> Result<(), String> {
-        let is_ordered = self.kept.iter().all(|(name, kept)| self.by_use.get(&kept.used) == Some(name));
-        invariant!(is_ordered && self.by_use.len() == self.kept.len(), "the order of use has other responses");
-        let costs = self.kept.iter().map(|(name, kept)| (name.key, kept.body.len() + RESPONSE_COST));
-        invariant!(self.bytes.are(costs), "the kept responses do not have {} bytes", self.held_bytes());
+        let is_ordered = self
+            .kept
+            .iter()
+            .all(|(name, kept)| self.by_use.get(&kept.used) == Some(name));
+        invariant!(
+            is_ordered && self.by_use.len() == self.kept.len(),
+            "the order of use has other responses"
+        );
+        let costs = self
+            .kept
+            .iter()
+            .map(|(name, kept)| (name.key, kept.body.len() + RESPONSE_COST));
+        invariant!(
+            self.bytes.are(costs),
+            "the kept responses do not have {} bytes",
+            self.held_bytes()
+        );
         Ok(())
     }
 
     fn keep(&mut self, name: Name, mut head: MessageHead, body: &[u8]) {
-        let first_unacked = head.extensions.session.map_or(0, |session| session.first_unacked);
-        let acknowledged = Name { seq: 0, index: 0, ..name }..Name { seq: first_unacked, index: 0, ..name };
+        let first_unacked = head
+            .extensions
+            .session
+            .map_or(0, |session| session.first_unacked);
+        let acknowledged = Name {
+            seq: 0,
+            index: 0,
+            ..name
+        }..Name {
+            seq: first_unacked,
+            index: 0,
+            ..name
+        };
         while let Some((&old, _)) = self.kept.range(acknowledged.clone()).next() {
             self.remove(old);
         }
@@ -180,7 +229,14 @@ impl Responses {
         self.uses += 1;
         self.by_use.insert(self.uses, name);
         self.bytes.add(name.key, cost);
-        self.kept.insert(name, Kept { head, body: body.into(), used: self.uses });
+        self.kept.insert(
+            name,
+            Kept {
+                head,
+                body: body.into(),
+                used: self.uses,
+            },
+        );
     }
 
     /// Chooses the stored response to evict. Prefers the least recently used response of a heavy
@@ -188,7 +244,11 @@ impl Responses {
     /// back to the least recently used response overall. The search for a heavy user is bounded,
     /// because it runs before each new response while the store is full.
     fn dispensable(&self) -> Option<Name> {
-        let greedy = self.by_use.values().take(64).find(|old| self.bytes.is_heavy(old.key));
+        let greedy = self
+            .by_use
+            .values()
+            .take(64)
+            .find(|old| self.bytes.is_heavy(old.key));
         greedy.or_else(|| self.by_use.values().next()).copied()
     }
 
@@ -207,29 +267,56 @@ mod tests {
     use crate::wire::{ClientKey, Session};
 
     fn named(key: u32, seq: u64, first_unacked: u64) -> Extensions {
-        let (session, key) = (Some(Session { client: 3, seq, first_unacked }), ClientKey::of_reply(key));
-        Extensions { session, entry_index: Some(9), key, ..Extensions::default() }
+        let session = Some(Session {
+            client: 3,
+            seq,
+            first_unacked,
+        });
+        let key = ClientKey::of_reply(key);
+        Extensions {
+            session,
+            entry_index: Some(9),
+            key,
+            ..Extensions::default()
+        }
     }
 
     fn send(responses: &mut Responses, extensions: Extensions, body: &[u8]) -> Vec<Bytes> {
         let mut packets = Vec::new();
-        responses.send(7, extensions, body, &mut |packet| packets.push(packet)).unwrap();
+        responses
+            .send(7, extensions, body, &mut |packet| packets.push(packet))
+            .unwrap();
         packets
     }
 
-    fn pull(responses: &mut Responses, extensions: Extensions, wanted: &[u16]) -> Option<Vec<Bytes>> {
-        let (pull, mut packets) = (Pull::of(wanted.iter().copied()).unwrap(), Vec::new());
-        responses.pull(&extensions, pull, &mut |packet| packets.push(packet)).then_some(packets)
+    fn pull(
+        responses: &mut Responses,
+        extensions: Extensions,
+        wanted: &[u16],
+    ) -> Option<Vec<Bytes>> {
+        let pull = Pull::of(wanted.iter().copied()).unwrap();
+        let mut packets = Vec::new();
+        responses
+            .pull(&extensions, pull, &mut |packet| packets.push(packet))
+            .then_some(packets)
     }
 
     #[test]
     fn only_the_owner_pulls_the_rest_and_gets_the_packets_of_the_whole_response() {
-        let (mut responses, body) = (Responses::new(1000), Vec::from_iter((0..40_000).map(|at| (at / 7) as u8)));
+        let mut responses = Responses::new(1000);
+        let body = Vec::from_iter((0..40_000).map(|at| (at / 7) as u8));
         let mut whole = Vec::new();
-        write_response(7, named(5, 1, 1), &body, 1000, &mut |packet| whole.push(packet)).unwrap();
+        write_response(7, named(5, 1, 1), &body, 1000, &mut |packet| {
+            whole.push(packet)
+        })
+        .unwrap();
         assert_eq!(send(&mut responses, named(5, 1, 1), &body), whole[..32]);
         let last = whole.len() - 1;
-        let pulled = pull(&mut responses, named(5, 1, 1), &[0, 33, last as u16, last as u16 + 1]);
+        let pulled = pull(
+            &mut responses,
+            named(5, 1, 1),
+            &[0, 33, last as u16, last as u16 + 1],
+        );
         assert_eq!(pulled.unwrap(), [0, 33, last].map(|at| whole[at].clone()));
         assert_eq!(pull(&mut responses, named(6, 1, 1), &[0]), None);
     }
@@ -240,11 +327,17 @@ mod tests {
             for len in 0..300 {
                 let body = vec![1; len];
                 let mut expected = Vec::new();
-                write_response(7, extensions, &body, 256, &mut |packet| expected.push(packet)).unwrap();
+                write_response(7, extensions, &body, 256, &mut |packet| {
+                    expected.push(packet)
+                })
+                .unwrap();
 
                 let mut responses = Responses::new(256);
                 assert_eq!(send(&mut responses, extensions, &body), expected);
-                assert_eq!(responses.held_bytes() > 0, extensions.session.is_some() && expected.len() > 1);
+                assert_eq!(
+                    responses.held_bytes() > 0,
+                    extensions.session.is_some() && expected.len() > 1
+                );
             }
         }
     }
@@ -252,8 +345,17 @@ mod tests {
     #[test]
     fn a_response_without_a_session_is_sent_completely_and_neither_it_nor_a_short_one_is_kept() {
         let mut responses = Responses::new(1008);
-        assert_eq!(send(&mut responses, Extensions::default(), &[0; 40_000]).len(), 40);
-        assert_eq!((send(&mut responses, named(0, 1, 1), b"short").len(), responses.held_bytes()), (1, 0));
+        assert_eq!(
+            send(&mut responses, Extensions::default(), &[0; 40_000]).len(),
+            40
+        );
+        assert_eq!(
+            (
+                send(&mut responses, named(0, 1, 1), b"short").len(),
+                responses.held_bytes()
+            ),
+            (1, 0)
+        );
     }
 
     #[test]
@@ -262,8 +364,14 @@ mod tests {
         for (seq, first_unacked) in [(1, 1), (2, 1), (3, 2), (3, 2)] {
             send(&mut responses, named(0, seq, first_unacked), &[0; 2000]);
         }
-        assert_eq!([1, 2, 3].map(|seq| pull(&mut responses, named(0, seq, 1), &[1]).is_some()), [false, true, true]);
-        assert_eq!((responses.held_bytes(), responses.evicted()), (2 * (2000 + RESPONSE_COST), 0));
+        assert_eq!(
+            [1, 2, 3].map(|seq| pull(&mut responses, named(0, seq, 1), &[1]).is_some()),
+            [false, true, true]
+        );
+        assert_eq!(
+            (responses.held_bytes(), responses.evicted()),
+            (2 * (2000 + RESPONSE_COST), 0)
+        );
     }
 
     #[test]
@@ -275,8 +383,8 @@ mod tests {
         send(&mut responses, named(2, 2, 1), &long);
         pull(&mut responses, named(2, 1, 1), &[1]);
         send(&mut responses, named(2, 3, 1), &long);
-        let is_kept =
-            [(1, 1), (2, 1), (2, 2)].map(|(key, seq)| pull(&mut responses, named(key, seq, 1), &[1]).is_some());
+        let is_kept = [(1, 1), (2, 1), (2, 2)]
+            .map(|(key, seq)| pull(&mut responses, named(key, seq, 1), &[1]).is_some());
         assert_eq!((is_kept, responses.evicted()), ([true, true, false], 1));
     }
 }

@@ -21,8 +21,14 @@ fn receives_a_request_of_the_c_implementation() {
     world.receive(Via::Unicast, b"\xcc\x08\x00\xc0\x12\x34\x00\x01body");
     let request = world.request();
     assert_eq!((request.from, request.via), (CLIENT, Via::Unicast));
-    assert_eq!((request.policy, request.rid), (Policy::LoadBalanced, 0x1234));
-    assert_eq!((request.extensions, &request.body[..]), (&Extensions::default(), &b"body"[..]));
+    assert_eq!(
+        (request.policy, request.rid),
+        (Policy::LoadBalanced, 0x1234)
+    );
+    assert_eq!(
+        (request.extensions, &request.body[..]),
+        (&Extensions::default(), &b"body"[..])
+    );
     world.assert_quiet();
     assert_eq!(world.server.counters().requests_received, 1);
 }
@@ -30,7 +36,14 @@ fn receives_a_request_of_the_c_implementation() {
 #[test]
 fn writes_a_reply_for_the_c_implementation() {
     let mut packets = Vec::new();
-    write_response(0x1234, Extensions::default(), b"answer", C_PACKET_MAX, &mut |packet| packets.push(packet)).unwrap();
+    write_response(
+        0x1234,
+        Extensions::default(),
+        b"answer",
+        C_PACKET_MAX,
+        &mut |packet| packets.push(packet),
+    )
+    .unwrap();
     assert_eq!(packets, [&b"\xcc\x08\x11\xc0\x12\x34\x00\x01answer"[..]]);
 }
 
@@ -39,7 +52,10 @@ fn multi_packet_requests_by_unicast_are_acknowledged_at_once() {
     let mut world = World::default();
     let (body, packets) = large(7);
     world.receive(Via::Unicast, &packets[0]);
-    assert_eq!(world.acks(), [(CLIENT, b"\xcc\x08\x31\xc0\x00\x07\x00\x01ACK"[..].into())]);
+    assert_eq!(
+        world.acks(),
+        [(CLIENT, b"\xcc\x08\x31\xc0\x00\x07\x00\x01ACK"[..].into())]
+    );
     world.assert_quiet();
     for packet in &packets[1..] {
         world.receive(Via::Unicast, packet);
@@ -51,10 +67,13 @@ fn multi_packet_requests_by_unicast_are_acknowledged_at_once() {
 
 #[test]
 fn a_long_request_counts_as_unicast_although_its_copy_for_the_group_completes_it() {
-    let (mut world, (_, packets)) = (World::default(), without_handshake(7, numbered(4000)));
+    let mut world = World::default();
+    let (_, packets) = without_handshake(7, numbered(4000));
     world.receive(Via::Unicast, &packets[0]);
     let vias = [(); 2].map(|()| {
-        packets.iter().for_each(|packet| world.receive(Via::Group, packet));
+        packets
+            .iter()
+            .for_each(|packet| world.receive(Via::Group, packet));
         world.request().via
     });
     assert_eq!(vias, [Via::Unicast, Via::Group]);
@@ -75,14 +94,28 @@ fn a_copy_of_the_first_packet_is_not_acknowledged_again() {
     world.receive_at(NOW + COPY_AGE_MAX, Via::Unicast, &packets[0]);
     world.assert_quiet();
     assert_eq!(world.server.counters().handshakes_retransmitted, 2);
-    assert_eq!(world.server.reassembler().held_messages(), 0, "a late copy must not create a slot");
+    assert_eq!(
+        world.server.reassembler().held_messages(),
+        0,
+        "a late copy must not create a slot"
+    );
 }
 
 /// A lost ACK must not stop a client that retransmits.
 #[test]
 fn a_retransmitted_first_packet_is_acknowledged_again() {
-    let session = Some(Session { client: 3, seq: 4, first_unacked: 4 });
-    let with_session = MessageHead { extensions: Extensions { session, ..Extensions::default() }, ..plain(7) };
+    let session = Some(Session {
+        client: 3,
+        seq: 4,
+        first_unacked: 4,
+    });
+    let with_session = MessageHead {
+        extensions: Extensions {
+            session,
+            ..Extensions::default()
+        },
+        ..plain(7)
+    };
     for head in [plain(7), with_session] {
         let mut world = World::default();
         let body = numbered(4000);
@@ -108,7 +141,11 @@ fn the_caller_decides_on_handshakes_through_the_group() {
     world.receive(Via::Group, &packets[0]);
     assert_eq!(
         world.events.pop_front(),
-        Some(ServerEvent::Handshake { from: CLIENT, rid: 7, extensions: &Extensions::default() })
+        Some(ServerEvent::Handshake {
+            from: CLIENT,
+            rid: 7,
+            extensions: &Extensions::default()
+        })
     );
     world.assert_quiet();
     world.server.acknowledge(CLIENT, 7, &Extensions::default());
@@ -120,9 +157,18 @@ fn the_caller_decides_on_handshakes_through_the_group() {
         world.receive(Via::Unicast, packet);
     }
     let request = world.request();
-    assert_eq!((request.via, request.body), (Via::Unicast, Bytes::from(body)));
+    assert_eq!(
+        (request.via, request.body),
+        (Via::Unicast, Bytes::from(body))
+    );
     world.assert_quiet();
-    assert_eq!((world.server.counters().handshakes_received, world.server.counters().acks_sent), (1, 1));
+    assert_eq!(
+        (
+            world.server.counters().handshakes_received,
+            world.server.counters().acks_sent
+        ),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -133,7 +179,11 @@ fn an_unanswered_group_handshake_is_reported_again() {
         world.receive(Via::Group, &packets[0]);
         assert_eq!(
             world.events.pop_front(),
-            Some(ServerEvent::Handshake { from: CLIENT, rid: 7, extensions: &Extensions::default() })
+            Some(ServerEvent::Handshake {
+                from: CLIENT,
+                rid: 7,
+                extensions: &Extensions::default()
+            })
         );
     }
 }
@@ -175,8 +225,18 @@ fn requests_without_handshake_are_not_acknowledged() {
 #[test]
 fn a_multi_packet_request_has_the_extensions_of_its_first_packet() {
     let mut world = World::default();
-    let extensions = Extensions { no_handshake: true, admin: true, ..Extensions::default() };
-    for packet in cut(&MessageHead { extensions, ..plain(7) }, &numbered(4000)) {
+    let extensions = Extensions {
+        no_handshake: true,
+        admin: true,
+        ..Extensions::default()
+    };
+    for packet in cut(
+        &MessageHead {
+            extensions,
+            ..plain(7)
+        },
+        &numbered(4000),
+    ) {
         world.receive(Via::Unicast, &packet);
     }
     assert_eq!(world.request().extensions, &extensions);
@@ -184,9 +244,21 @@ fn a_multi_packet_request_has_the_extensions_of_its_first_packet() {
 
 #[test]
 fn forwarded_requests_belong_to_the_client() {
-    let mut world = World::new(ServerConfig { forwarders: [ROUTER].into(), ..ServerConfig::default() });
-    let forwarded = Some(Forwarded { client: CLIENT, hop: 1 });
-    let head = MessageHead { extensions: Extensions { forwarded, ..Extensions::default() }, ..plain(7) };
+    let mut world = World::new(ServerConfig {
+        forwarders: [ROUTER].into(),
+        ..ServerConfig::default()
+    });
+    let forwarded = Some(Forwarded {
+        client: CLIENT,
+        hop: 1,
+    });
+    let head = MessageHead {
+        extensions: Extensions {
+            forwarded,
+            ..Extensions::default()
+        },
+        ..plain(7)
+    };
     for body in [numbered(5), numbered(4000)] {
         for packet in cut(&head, &body) {
             world.receive_from(NOW, Via::Unicast, ROUTER, &packet);
@@ -194,7 +266,11 @@ fn forwarded_requests_belong_to_the_client() {
         let request = world.request();
         assert_eq!((request.from, request.body), (CLIENT, Bytes::from(body)));
     }
-    assert_eq!(world.acks(), [(CLIENT, write_ack(7))], "the ACK goes to the client, not to the forwarder");
+    assert_eq!(
+        world.acks(),
+        [(CLIENT, write_ack(7))],
+        "the ACK goes to the client, not to the forwarder"
+    );
     // A request without the extension belongs to the forwarder itself.
     world.receive_from(NOW, Via::Unicast, ROUTER, &cut(&plain(1), b"x")[0]);
     assert_eq!(world.request().from, ROUTER);
@@ -202,27 +278,68 @@ fn forwarded_requests_belong_to_the_client() {
 
 #[test]
 fn packets_of_two_clients_behind_one_forwarder_do_not_mix() {
-    let mut world = World::new(ServerConfig { forwarders: [ROUTER].into(), ..ServerConfig::default() });
+    let mut world = World::new(ServerConfig {
+        forwarders: [ROUTER].into(),
+        ..ServerConfig::default()
+    });
     let other = Address::new(CLIENT.ip(), 5001);
     let [packets, others] = [(CLIENT, 1), (other, 2)].map(|(client, byte)| {
-        let extensions =
-            Extensions { forwarded: Some(Forwarded { client, hop: 1 }), no_handshake: true, ..Extensions::default() };
-        cut(&MessageHead { extensions, ..plain(7) }, &[byte; 3000])
+        let extensions = Extensions {
+            forwarded: Some(Forwarded { client, hop: 1 }),
+            no_handshake: true,
+            ..Extensions::default()
+        };
+        cut(
+            &MessageHead {
+                extensions,
+                ..plain(7)
+            },
+            &[byte; 3000],
+        )
     });
-    for packet in [&packets[0], &others[0], &packets[1], &others[1], &others[2], &packets[2]] {
+    for packet in [
+        &packets[0],
+        &others[0],
+        &packets[1],
+        &others[1],
+        &others[2],
+        &packets[2],
+    ] {
         world.receive_from(NOW, Via::Unicast, ROUTER, packet);
     }
     let requests = [world.request(), world.request()];
-    assert_eq!(requests.each_ref().map(|request| request.from), [other, CLIENT]);
-    assert_eq!(requests.each_ref().map(|request| request.body[2999]), [2, 1]);
+    assert_eq!(
+        requests.each_ref().map(|request| request.from),
+        [other, CLIENT]
+    );
+    assert_eq!(
+        requests.each_ref().map(|request| request.body[2999]),
+        [2, 1]
+    );
 }
 
 #[test]
 fn forwarded_requests_from_other_addresses_are_dropped() {
-    let mut world = World::new(ServerConfig { forwarders: [ROUTER].into(), ..ServerConfig::default() });
-    let forwarded = Some(Forwarded { client: CLIENT, hop: 1 });
-    let head = MessageHead { extensions: Extensions { forwarded, ..Extensions::default() }, ..plain(7) };
-    let strangers = [CLIENT, Address::new(ROUTER.ip(), 8001), Address::new(CLIENT.ip(), ROUTER.port())];
+    let mut world = World::new(ServerConfig {
+        forwarders: [ROUTER].into(),
+        ..ServerConfig::default()
+    });
+    let forwarded = Some(Forwarded {
+        client: CLIENT,
+        hop: 1,
+    });
+    let head = MessageHead {
+        extensions: Extensions {
+            forwarded,
+            ..Extensions::default()
+        },
+        ..plain(7)
+    };
+    let strangers = [
+        CLIENT,
+        Address::new(ROUTER.ip(), 8001),
+        Address::new(CLIENT.ip(), ROUTER.port()),
+    ];
     for stranger in strangers {
         world.receive_from(NOW, Via::Unicast, stranger, &cut(&head, b"x")[0]);
     }
@@ -232,7 +349,10 @@ fn forwarded_requests_from_other_addresses_are_dropped() {
 
 #[test]
 fn requests_from_unusable_sources_are_dropped() {
-    let mut world = World::new(ServerConfig { forwarders: [ROUTER].into(), ..ServerConfig::default() });
+    let mut world = World::new(ServerConfig {
+        forwarders: [ROUTER].into(),
+        ..ServerConfig::default()
+    });
     let sources = [
         Address::new(CLIENT.ip(), 0),
         Address::v4(Ipv4Addr::UNSPECIFIED, 1),
@@ -241,8 +361,17 @@ fn requests_from_unusable_sources_are_dropped() {
     ];
     for source in sources {
         world.receive_from(NOW, Via::Unicast, source, &large(7).1[0]);
-        let forwarded = Some(Forwarded { client: source, hop: 1 });
-        let head = MessageHead { extensions: Extensions { forwarded, ..Extensions::default() }, ..plain(7) };
+        let forwarded = Some(Forwarded {
+            client: source,
+            hop: 1,
+        });
+        let head = MessageHead {
+            extensions: Extensions {
+                forwarded,
+                ..Extensions::default()
+            },
+            ..plain(7)
+        };
         world.receive_from(NOW, Via::Unicast, ROUTER, &cut(&head, b"x")[0]);
     }
     world.assert_quiet();
@@ -252,9 +381,18 @@ fn requests_from_unusable_sources_are_dropped() {
 #[test]
 fn feedback_is_reported_or_counted_as_malformed() {
     let mut world = World::default();
-    let feedback = Feedback { rid: 3, client: CLIENT };
+    let feedback = Feedback {
+        rid: 3,
+        client: CLIENT,
+    };
     world.receive_from(NOW, Via::Unicast, ROUTER, &write_feedback(&feedback));
-    assert_eq!(world.events.pop_front(), Some(ServerEvent::Feedback { from: ROUTER, feedback }));
+    assert_eq!(
+        world.events.pop_front(),
+        Some(ServerEvent::Feedback {
+            from: ROUTER,
+            feedback
+        })
+    );
     assert_eq!(world.server.counters().feedback_received, 1);
     world.receive(Via::Unicast, b"\xcc\x08\x20\xc0\0\0\0\x01short");
     world.assert_quiet();
@@ -273,7 +411,10 @@ fn other_message_types_are_counted() {
         MessageType::RaftMessage,
     ];
     for kind in kinds {
-        world.receive(Via::Unicast, &cut(&MessageHead { kind, ..plain(1) }, b"x")[0]);
+        world.receive(
+            Via::Unicast,
+            &cut(&MessageHead { kind, ..plain(1) }, b"x")[0],
+        );
     }
     world.assert_quiet();
     assert_eq!(world.server.counters().packets_refused_unexpected_type, 6);
@@ -286,20 +427,42 @@ fn malformed_packets_are_counted_by_reason() {
     world.receive(Via::Group, b"GET / HTTP/1.1");
     world.receive(Via::Unicast, b"\xcc\x09\x00\xc0\0\0\0\x01\x07");
     world.assert_quiet();
-    for reason in ["packets_refused_truncated", "packets_refused_bad_magic", "packets_refused_bad_extension"] {
+    for reason in [
+        "packets_refused_truncated",
+        "packets_refused_bad_magic",
+        "packets_refused_bad_extension",
+    ] {
         assert_eq!(world.rejected(reason), 1);
     }
-    assert_eq!(world.server.counters().rejected.iter().map(|(_, count)| count).sum::<u64>(), 3);
+    assert_eq!(
+        world
+            .server
+            .counters()
+            .rejected
+            .iter()
+            .map(|(_, count)| count)
+            .sum::<u64>(),
+        3
+    );
     assert_eq!(world.server.counters().packets_received, 3);
 }
 
 #[test]
 fn request_length_at_the_limit_and_one_past_it() {
-    let reassembly = ReassemblyLimits { message_max: 3000, ..ReassemblyLimits::default() };
+    let reassembly = ReassemblyLimits {
+        message_max: 3000,
+        ..ReassemblyLimits::default()
+    };
     for small in [false, true] {
         let limit = if small { 100 } else { 3000 };
-        let reassembly = ReassemblyLimits { message_max: limit, ..reassembly };
-        let mut world = World::new(ServerConfig { reassembly, ..ServerConfig::default() });
+        let reassembly = ReassemblyLimits {
+            message_max: limit,
+            ..reassembly
+        };
+        let mut world = World::new(ServerConfig {
+            reassembly,
+            ..ServerConfig::default()
+        });
         let (body, packets) = without_handshake(7, numbered(limit));
         for packet in &packets {
             world.receive(Via::Group, packet);
@@ -311,9 +474,17 @@ fn request_length_at_the_limit_and_one_past_it() {
         for packet in &packets {
             world.receive(Via::Group, packet);
         }
-        let Some(ServerEvent::TooLong(too_long)) = world.events.pop_front() else { panic!("expected a refusal") };
-        assert_eq!((too_long.from, too_long.via, too_long.limit), (CLIENT, Via::Group, limit));
-        assert_eq!((too_long.rid, too_long.extensions.session.unwrap().seq), (8, 8));
+        let Some(ServerEvent::TooLong(too_long)) = world.events.pop_front() else {
+            panic!("expected a refusal")
+        };
+        assert_eq!(
+            (too_long.from, too_long.via, too_long.limit),
+            (CLIENT, Via::Group, limit)
+        );
+        assert_eq!(
+            (too_long.rid, too_long.extensions.session.unwrap().seq),
+            (8, 8)
+        );
         // A request is reported once.
         world.assert_quiet();
         assert_eq!(world.server.counters().requests_refused_too_long, 1);
@@ -322,12 +493,18 @@ fn request_length_at_the_limit_and_one_past_it() {
 
 #[test]
 fn transmits_at_the_limit_and_one_past_it() {
-    let mut world = World::new(ServerConfig { transmits_max: 2, ..ServerConfig::default() });
+    let mut world = World::new(ServerConfig {
+        transmits_max: 2,
+        ..ServerConfig::default()
+    });
     for rid in 1..=3 {
         assert_eq!(world.server.counters().packets_dropped_full, 0);
         world.receive(Via::Unicast, &large(rid).1[0]);
     }
-    assert_eq!(world.acks(), [(CLIENT, write_ack(1)), (CLIENT, write_ack(2))]);
+    assert_eq!(
+        world.acks(),
+        [(CLIENT, write_ack(1)), (CLIENT, write_ack(2))]
+    );
     assert_eq!(world.server.counters().packets_dropped_full, 1);
     // The third request was not acknowledged, so its copy is.
     world.receive(Via::Unicast, &large(3).1[0]);
@@ -350,8 +527,16 @@ fn incomplete_requests_expire() {
 
 #[test]
 fn response_heads_have_policy_fixed_and_the_given_extensions() {
-    let extensions = Extensions { status: Some(ReplyStatus::Expired), ..Extensions::default() };
-    let expected = MessageHead { kind: MessageType::Response, policy: Policy::Fixed, rid: 9, extensions };
+    let extensions = Extensions {
+        status: Some(ReplyStatus::Expired),
+        ..Extensions::default()
+    };
+    let expected = MessageHead {
+        kind: MessageType::Response,
+        policy: Policy::Fixed,
+        rid: 9,
+        extensions,
+    };
     assert_eq!(response_head(9, extensions), expected);
 }
 
@@ -359,27 +544,54 @@ fn response_heads_have_policy_fixed_and_the_given_extensions() {
 fn long_replies_to_two_copies_of_a_request_are_not_joined() {
     let answer = |extensions, body: &[u8]| {
         let mut packets = Vec::new();
-        Responses::new(C_PACKET_MAX).send(9, extensions, body, &mut |packet| packets.push(packet)).unwrap();
+        Responses::new(C_PACKET_MAX)
+            .send(9, extensions, body, &mut |packet| packets.push(packet))
+            .unwrap();
         packets
     };
     let receive = |packets: [&Bytes; 2]| {
         let mut client = Reassembler::new(ReassemblyLimits::default(), DigestKey::default());
         assert_eq!(client.accept(NOW, ROUTER, packets[0]), Ok(None));
-        client.accept(NOW, ROUTER, packets[1]).map(|answer| answer.unwrap().body)
+        client
+            .accept(NOW, ROUTER, packets[1])
+            .map(|answer| answer.unwrap().body)
     };
-    let nonce = Extensions { entry_index: Some(77), ..Extensions::default() };
-    let session = Extensions { session: Some(Session { client: 3, seq: 1, first_unacked: 1 }), ..nonce };
+    let nonce = Extensions {
+        entry_index: Some(77),
+        ..Extensions::default()
+    };
+    let session = Extensions {
+        session: Some(Session {
+            client: 3,
+            seq: 1,
+            first_unacked: 1,
+        }),
+        ..nonce
+    };
     for name in [nonce, session] {
-        let (first, second) = (answer(name, &[1; 2000]), answer(name, &[2; 2000]));
+        let first = answer(name, &[1; 2000]);
+        let second = answer(name, &[2; 2000]);
         assert_eq!(receive([&first[0], &first[1]]), Ok(vec![1; 2000].into()));
-        assert_eq!(receive([&first[0], &second[1]]), Err(Reject::DigestMismatch));
-        assert_eq!(receive([&first[1], &second[0]]), Err(Reject::DigestMismatch));
+        assert_eq!(
+            receive([&first[0], &second[1]]),
+            Err(Reject::DigestMismatch)
+        );
+        assert_eq!(
+            receive([&first[1], &second[0]]),
+            Err(Reject::DigestMismatch)
+        );
     }
 
     // One packet needs no digest, and the C implementation would take it for a part of the body.
     let header_len = |packets: Vec<Bytes>| usize::from(packets[0][1]);
-    assert_eq!(header_len(answer(nonce, &vec![1; C_PACKET_MAX - nonce.header_len()])), nonce.header_len());
-    assert_eq!(header_len(answer(Extensions::default(), &[1; 2000])), HEADER_LEN);
+    assert_eq!(
+        header_len(answer(nonce, &vec![1; C_PACKET_MAX - nonce.header_len()])),
+        nonce.header_len()
+    );
+    assert_eq!(
+        header_len(answer(Extensions::default(), &[1; 2000])),
+        HEADER_LEN
+    );
 }
 
 proptest! {
@@ -448,7 +660,10 @@ impl Default for World {
 
 impl World {
     fn new(config: ServerConfig) -> Self {
-        Self { server: Server::new(config), events: VecDeque::new() }
+        Self {
+            server: Server::new(config),
+            events: VecDeque::new(),
+        }
     }
 
     fn receive(&mut self, via: Via, packet: &[u8]) {
@@ -462,7 +677,8 @@ impl World {
     fn receive_from(&mut self, now: Instant, via: Via, from: Address, packet: &[u8]) {
         // Events borrow their datagram, and the tests keep them.
         let datagram = Box::leak(Box::new(Datagram::parse(packet.to_vec().leak())));
-        self.events.extend(self.server.handle_datagram(now, via, from, datagram));
+        self.events
+            .extend(self.server.handle_datagram(now, via, from, datagram));
     }
 
     fn request(&mut self) -> IncomingRequest<'static> {
@@ -477,7 +693,11 @@ impl World {
     }
 
     fn rejected(&self, name: &str) -> u64 {
-        self.server.counters().iter().find_map(|(counter, count)| (counter == name).then_some(count)).unwrap()
+        self.server
+            .counters()
+            .iter()
+            .find_map(|(counter, count)| (counter == name).then_some(count))
+            .unwrap()
     }
 
     fn assert_quiet(&mut self) {
@@ -487,7 +707,12 @@ impl World {
 }
 
 fn plain(rid: u16) -> MessageHead {
-    MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid, extensions: Extensions::default() }
+    MessageHead {
+        kind: MessageType::Request,
+        policy: Policy::Replicated,
+        rid,
+        extensions: Extensions::default(),
+    }
 }
 
 /// Returns body and packets of a multi-packet request that waits for an ACK.
@@ -500,9 +725,23 @@ fn large(rid: u16) -> (Vec<u8>, Vec<Bytes>) {
 
 /// Returns body and packets of a request with a session and without a handshake.
 fn without_handshake(rid: u16, body: Vec<u8>) -> (Vec<u8>, Vec<Bytes>) {
-    let session = Some(Session { client: 3, seq: rid.into(), first_unacked: 1 });
-    let extensions = Extensions { session, no_handshake: true, ..Extensions::default() };
-    let packets = cut(&MessageHead { extensions, ..plain(rid) }, &body);
+    let session = Some(Session {
+        client: 3,
+        seq: rid.into(),
+        first_unacked: 1,
+    });
+    let extensions = Extensions {
+        session,
+        no_handshake: true,
+        ..Extensions::default()
+    };
+    let packets = cut(
+        &MessageHead {
+            extensions,
+            ..plain(rid)
+        },
+        &body,
+    );
     (body, packets)
 }
 

@@ -53,27 +53,52 @@ impl Answered {
     }
 
     fn parse(value: &[u8]) -> Result<Self, ParseError> {
-        let bad = ParseError::BadExtension { kind: KIND, len: value.len() as u8 };
-        let Some((&epoch, rest)) = value.split_first_chunk::<8>() else { return Err(bad) };
-        let Some((&count, &[flags])) = rest.split_first_chunk::<8>() else { return Err(bad) };
+        let bad = ParseError::BadExtension {
+            kind: KIND,
+            len: value.len() as u8,
+        };
+        let Some((&epoch, rest)) = value.split_first_chunk::<8>() else {
+            return Err(bad);
+        };
+        let Some((&count, &[flags])) = rest.split_first_chunk::<8>() else {
+            return Err(bad);
+        };
         if flags & !(REGISTERS | LEAVES) != 0 {
             return Err(bad);
         }
-        let (registers, leaves) = (flags & REGISTERS != 0, flags & LEAVES != 0);
-        Ok(Self { epoch: u64::from_be_bytes(epoch), count: u64::from_be_bytes(count), registers, leaves })
+        let registers = flags & REGISTERS != 0;
+        let leaves = flags & LEAVES != 0;
+        Ok(Self {
+            epoch: u64::from_be_bytes(epoch),
+            count: u64::from_be_bytes(count),
+            registers,
+            leaves,
+        })
     }
 }
 
 /// Returns a FEEDBACK packet in which a server reports the requests `items` as answered. The server
 /// numbers its answered requests consecutively, and the last item has the number `answered.count`.
-pub fn write_answered<'a>(answered: &Answered, items: impl ExactSizeIterator<Item = &'a Feedback>) -> Bytes {
-    let Answered { epoch, count, registers, leaves } = *answered;
+pub fn write_answered<'a>(
+    answered: &Answered,
+    items: impl ExactSizeIterator<Item = &'a Feedback>,
+) -> Bytes {
+    let Answered {
+        epoch,
+        count,
+        registers,
+        leaves,
+    } = *answered;
     let mut value = [0; LEN];
     value[..8].copy_from_slice(&epoch.to_be_bytes());
     value[8..16].copy_from_slice(&count.to_be_bytes());
     value[16] = if registers { REGISTERS } else { 0 } | if leaves { LEAVES } else { 0 };
     let mut packet = feedback_with(KIND, &value, items.len() * Feedback::LEN);
-    for (item, place) in items.zip(packet[Answered::HEADER_LEN..].as_chunks_mut::<{ Feedback::LEN }>().0) {
+    for (item, place) in items.zip(
+        packet[Answered::HEADER_LEN..]
+            .as_chunks_mut::<{ Feedback::LEN }>()
+            .0,
+    ) {
         item.emit(place);
     }
     packet.into()
@@ -94,12 +119,21 @@ mod tests {
     const BYTES: [u8; 47] = [
         0xcc, 27, 0x20, 0xc0, 0, 0, 0, 1, // FEEDBACK load-balanced, first and last
         0x0a, 17, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 0, 0, 0, 0, 9, 0x02, // answered
-        0x12, 0x34, 0x1f, 0x90, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, 1, // rid, port, address
+        0x12, 0x34, 0x1f, 0x90, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0,
+        1, // rid, port, address
     ];
-    const VALUE: Answered = Answered { epoch: 0x0102_0304_0506_0708, count: 9, registers: false, leaves: true };
+    const VALUE: Answered = Answered {
+        epoch: 0x0102_0304_0506_0708,
+        count: 9,
+        registers: false,
+        leaves: true,
+    };
 
     fn item() -> Feedback {
-        Feedback { rid: 0x1234, client: Address::v4(Ipv4Addr::new(10, 0, 0, 1), 8080) }
+        Feedback {
+            rid: 0x1234,
+            client: Address::v4(Ipv4Addr::new(10, 0, 0, 1), 8080),
+        }
     }
 
     #[test]
@@ -108,13 +142,19 @@ mod tests {
         let packet = Packet::new_checked(&BYTES[..]).unwrap();
         assert_eq!(Answered::of(&packet), Ok(Some(VALUE)));
         assert_eq!(Feedback::parse(packet.payload()), Ok(item()));
-        assert!(Header::parse(&packet).is_ok(), "parsers that do not know the extension skip it");
+        assert!(
+            Header::parse(&packet).is_ok(),
+            "parsers that do not know the extension skip it"
+        );
     }
 
     #[test]
     fn absent_repeated_and_malformed_extensions() {
         let c = super::super::write_feedback(&item());
-        assert_eq!(Answered::of(&Packet::new_checked(&c[..]).unwrap()), Ok(None));
+        assert_eq!(
+            Answered::of(&Packet::new_checked(&c[..]).unwrap()),
+            Ok(None)
+        );
         let mut twice = BYTES[..27].to_vec();
         twice.extend_from_slice(&BYTES[8..27]);
         twice[1] = 46;
@@ -124,7 +164,10 @@ mod tests {
             let mut bytes = BYTES;
             bytes[at] = value;
             let packet = Packet::new_checked(&bytes[..]).unwrap();
-            assert!(matches!(Answered::of(&packet), Err(ParseError::BadExtension { .. })));
+            assert!(matches!(
+                Answered::of(&packet),
+                Err(ParseError::BadExtension { .. })
+            ));
         }
     }
 

@@ -57,7 +57,11 @@ impl<'a> Items<'a> {
     /// panic: the iterator ends before the first incomplete item.
     #[inline]
     pub const fn new(body: &'a [u8], count: u8) -> Self {
-        Self { body, at: 0, left: count }
+        Self {
+            body,
+            at: 0,
+            left: count,
+        }
     }
 
     /// Parses `body` as a bundle (several operations in one packet) of `count` items, the first of
@@ -66,19 +70,26 @@ impl<'a> Items<'a> {
     pub fn parse(body: &'a [u8], rid: u16, count: u8) -> Option<Self> {
         let items = Self::new(body, count);
         let mut rest = items.clone();
-        let mut last = rest.next().filter(|first| (first.rid, first.offset) == (rid, 0))?.offset;
+        let mut last = rest
+            .next()
+            .filter(|first| (first.rid, first.offset) == (rid, 0))?
+            .offset;
         for item in &mut rest {
             last = Some(item.offset).filter(|offset| *offset > last)?;
         }
-        ((2..=BUNDLE_MAX).contains(&count) && rest.left == 0 && rest.at == body.len()).then_some(items)
+        ((2..=BUNDLE_MAX).contains(&count) && rest.left == 0 && rest.at == body.len())
+            .then_some(items)
     }
 
     /// Returns the items of a bundle, a packet that batches several operations or their replies.
     /// `None` unless the packet is a complete, valid bundle of an open session.
     pub fn of_packet(header: &Header, payload: &'a [u8]) -> Option<Self> {
-        let (count, session) = (header.extensions.bundle?, header.extensions.session?);
-        let is_operation = session.client != 0 && (1..u64::MAX - u64::from(u16::MAX)).contains(&session.seq);
-        Self::parse(payload, header.rid, count).filter(|_| is_operation && header.first && header.last)
+        let count = header.extensions.bundle?;
+        let session = header.extensions.session?;
+        let is_operation =
+            session.client != 0 && (1..u64::MAX - u64::from(u16::MAX)).contains(&session.seq);
+        Self::parse(payload, header.rid, count)
+            .filter(|_| is_operation && header.first && header.last)
     }
 }
 
@@ -90,10 +101,19 @@ impl Iterator for Items<'_> {
         let left = self.left.checked_sub(1)?;
         let (&[a, b, c, d, status, e, f], rest) = self.body[self.at..].split_first_chunk()?;
         let len = rest.get(..u16::from_be_bytes([e, f]).into())?.len();
-        let status = if status == 0 { None } else { Some(ReplyStatus::from_wire(status)?) };
+        let status = if status == 0 {
+            None
+        } else {
+            Some(ReplyStatus::from_wire(status)?)
+        };
         let body = self.at + ITEM_LEN..self.at + ITEM_LEN + len;
         (self.at, self.left) = (body.end, left);
-        Some(Item { rid: u16::from_be_bytes([a, b]), offset: u16::from_be_bytes([c, d]), status, body })
+        Some(Item {
+            rid: u16::from_be_bytes([a, b]),
+            offset: u16::from_be_bytes([c, d]),
+            status,
+            body,
+        })
     }
 }
 
@@ -113,17 +133,29 @@ impl BundleWriter {
     /// the maximum number of items. It also does so if `seq` is not above the previous item's, or
     /// is too far above the first item's.
     #[inline]
-    pub fn push(&mut self, (rid, seq): (u16, u64), status: Option<ReplyStatus>, body: &[u8], room: usize) -> bool {
+    pub fn push(
+        &mut self,
+        (rid, seq): (u16, u64),
+        status: Option<ReplyStatus>,
+        body: &[u8],
+        room: usize,
+    ) -> bool {
         let first = if self.count == 0 { seq } else { self.seqs.0 };
         let follows = self.count == 0 || self.count < BUNDLE_MAX && seq > self.seqs.1;
-        let (Ok(offset), Ok(len)) = (u16::try_from(seq.wrapping_sub(first)), u16::try_from(body.len())) else {
+        let (Ok(offset), Ok(len)) = (
+            u16::try_from(seq.wrapping_sub(first)),
+            u16::try_from(body.len()),
+        ) else {
             return false;
         };
         if !follows || self.body.len() + ITEM_LEN + body.len() > room {
             return false;
         }
-        let ([a, b], [c, d], [e, f]) = (rid.to_be_bytes(), offset.to_be_bytes(), len.to_be_bytes());
-        self.body.extend_from_slice(&[a, b, c, d, status.map_or(0, |status| status as u8), e, f]);
+        let [a, b] = rid.to_be_bytes();
+        let [c, d] = offset.to_be_bytes();
+        let [e, f] = len.to_be_bytes();
+        self.body
+            .extend_from_slice(&[a, b, c, d, status.map_or(0, |status| status as u8), e, f]);
         self.body.extend_from_slice(body);
         (self.count, self.seqs) = (self.count + 1, (first, seq));
         true
@@ -156,7 +188,10 @@ mod tests {
     fn written(seqs: &[u64]) -> BundleWriter {
         let mut writer = BundleWriter::default();
         for &seq in seqs {
-            assert!(writer.push((seq as u16, seq), None, b"ab", usize::MAX), "{seq}");
+            assert!(
+                writer.push((seq as u16, seq), None, b"ab", usize::MAX),
+                "{seq}"
+            );
         }
         writer
     }
@@ -166,8 +201,24 @@ mod tests {
         let mut writer = written(&[7]);
         assert!(writer.push((1, 9), Some(ReplyStatus::Refused), b"", usize::MAX));
         let items: Vec<Item> = Items::parse(writer.as_bytes(), 7, 2).unwrap().collect();
-        let second = Item { rid: 1, offset: 2, status: Some(ReplyStatus::Refused), body: 16..16 };
-        assert_eq!(items, [Item { rid: 7, offset: 0, status: None, body: 7..9 }, second]);
+        let second = Item {
+            rid: 1,
+            offset: 2,
+            status: Some(ReplyStatus::Refused),
+            body: 16..16,
+        };
+        assert_eq!(
+            items,
+            [
+                Item {
+                    rid: 7,
+                    offset: 0,
+                    status: None,
+                    body: 7..9
+                },
+                second
+            ]
+        );
     }
 
     #[test]
@@ -176,17 +227,29 @@ mod tests {
         let mut full = written(&seqs);
         assert!(Items::parse(full.as_bytes(), 1, BUNDLE_MAX).is_some());
         assert!(!full.push((0, 99), None, b"", usize::MAX));
-        assert_eq!([17, 18].map(|room| written(&[5]).push((0, 6), None, b"ab", room)), [false, true]);
+        assert_eq!(
+            [17, 18].map(|room| written(&[5]).push((0, 6), None, b"ab", room)),
+            [false, true]
+        );
         let follows = |seq| written(&[5]).push((0, seq), None, b"", usize::MAX);
-        assert_eq!([4, 5, 6, 65_540, 65_541].map(follows), [false, false, true, true, false]);
+        assert_eq!(
+            [4, 5, 6, 65_540, 65_541].map(follows),
+            [false, false, true, true, false]
+        );
     }
 
     #[test]
     fn a_bundle_has_exactly_the_stated_items_in_rising_order() {
         let good = written(&[1, 2, 3]).as_bytes().to_vec();
-        assert_eq!([1, 2, 3, 4].map(|count| Items::parse(&good, 1, count).is_some()), [false, false, true, false]);
+        assert_eq!(
+            [1, 2, 3, 4].map(|count| Items::parse(&good, 1, count).is_some()),
+            [false, false, true, false]
+        );
         assert!(Items::parse(written(&[1]).as_bytes(), 1, 1).is_none());
-        assert!(Items::parse(&good, 2, 3).is_none() && Items::parse(&good[..good.len() - 1], 1, 3).is_none());
+        assert!(
+            Items::parse(&good, 2, 3).is_none()
+                && Items::parse(&good[..good.len() - 1], 1, 3).is_none()
+        );
         let mut repeated = good;
         repeated[2 * 9 + 3] = 1;
         assert!(Items::parse(&repeated, 1, 3).is_none());

@@ -38,14 +38,18 @@ impl Feedback {
     /// [`ParseError::BadFeedback`] unless `payload` has 8 or [`LEN`](Self::LEN) bytes.
     pub fn parse(payload: &[u8]) -> Result<Self, ParseError> {
         let bad = ParseError::BadFeedback { len: payload.len() };
-        let (&[rid_high, rid_low, port_high, port_low], ip) = payload.split_first_chunk().ok_or(bad)?;
+        let (&[rid_high, rid_low, port_high, port_low], ip) =
+            payload.split_first_chunk().ok_or(bad)?;
         let ip = match *ip {
             [a, b, c, d] => IpAddr::from([a, b, c, d]),
             _ => IpAddr::from(<[u8; 16]>::try_from(ip).map_err(|_| bad)?),
         };
         let rid = u16::from_be_bytes([rid_high, rid_low]);
         let port = u16::from_be_bytes([port_high, port_low]);
-        Ok(Self { rid, client: Address::new(ip, port) })
+        Ok(Self {
+            rid,
+            client: Address::new(ip, port),
+        })
     }
 
     /// Writes the body of a FEEDBACK packet, which reports a finished request: the request id, and
@@ -83,7 +87,13 @@ pub fn write_drop(rid: u16) -> Bytes {
 /// `request` has the header extensions of that request. The packet echoes those that identify the
 /// request.
 pub fn write_drop_for(rid: u16, request: &Extensions) -> Bytes {
-    write_control(MessageType::Drop, Policy::Fixed, rid, request.echo(), b"DROP")
+    write_control(
+        MessageType::Drop,
+        Policy::Fixed,
+        rid,
+        request.echo(),
+        b"DROP",
+    )
 }
 
 /// Returns a FEEDBACK packet with one item. For an IPv4 client it has the format of the C
@@ -91,8 +101,17 @@ pub fn write_drop_for(rid: u16, request: &Extensions) -> Bytes {
 pub fn write_feedback(feedback: &Feedback) -> Bytes {
     let mut payload = [0; Feedback::LEN];
     feedback.emit(&mut payload);
-    let payload = feedback.client.ipv4().map_or_else(|| payload.to_vec(), |ip| [&payload[..4], &ip.octets()].concat());
-    write_control(MessageType::Feedback, Policy::LoadBalanced, feedback.rid, Extensions::default(), &payload)
+    let payload = feedback.client.ipv4().map_or_else(
+        || payload.to_vec(),
+        |ip| [&payload[..4], &ip.octets()].concat(),
+    );
+    write_control(
+        MessageType::Feedback,
+        Policy::LoadBalanced,
+        feedback.rid,
+        Extensions::default(),
+        &payload,
+    )
 }
 
 /// Returns a FEEDBACK packet with one extension and `body_len` zero bytes, which the caller
@@ -123,7 +142,15 @@ pub(super) fn write_control(
     extensions: Extensions,
     payload: &[u8],
 ) -> Bytes {
-    let header = Header { kind, policy, first: true, last: true, rid, order: 1, extensions };
+    let header = Header {
+        kind,
+        policy,
+        first: true,
+        last: true,
+        rid,
+        order: 1,
+        extensions,
+    };
     let mut packet = vec![0; header.header_len() + payload.len()];
     header.emit(&mut packet);
     packet[header.header_len()..].copy_from_slice(payload);

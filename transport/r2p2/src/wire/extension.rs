@@ -114,7 +114,11 @@ impl ClientKey {
     /// a reply. The access rights in the extension are 0, because they mean nothing in a reply.
     /// `None` if `number` is 0, which stands for a client without a key.
     pub const fn of_reply(number: u32) -> Option<Self> {
-        if number == 0 { None } else { Some(Self { number, rights: 0 }) }
+        if number == 0 {
+            None
+        } else {
+            Some(Self { number, rights: 0 })
+        }
     }
 
     /// Returns whether the client has all of these rights.
@@ -167,14 +171,22 @@ impl SessionTerms {
     /// Decodes the properties that a client chooses for its session: its expiry time, and whether
     /// the service sees it. Every value of `word` is valid.
     pub const fn from_word(word: u64) -> Self {
-        Self { expiry: Duration::from_nanos(word & !Self::ANONYMOUS), is_anonymous: word & Self::ANONYMOUS != 0 }
+        Self {
+            expiry: Duration::from_nanos(word & !Self::ANONYMOUS),
+            is_anonymous: word & Self::ANONYMOUS != 0,
+        }
     }
 
     /// Encodes these session options as one word. The highest bit is set for an anonymous session
     /// (one hidden from the service), and the other bits hold the expiry time in ns.
     pub fn to_word(self) -> u64 {
         let expiry = self.expiry.as_nanos().min(u128::from(!Self::ANONYMOUS)) as u64;
-        expiry | if self.is_anonymous { Self::ANONYMOUS } else { 0 }
+        expiry
+            | if self.is_anonymous {
+                Self::ANONYMOUS
+            } else {
+                0
+            }
     }
 
     /// Decodes the properties that a client wants for a new session, such as the expiry time.
@@ -274,7 +286,12 @@ impl Extensions {
         let key = self.key.and_then(|key| ClientKey::of_reply(key.number));
         // Without a key anyone can write a DROP, so the session would only add bytes.
         let session = self.session.filter(|_| key.is_some());
-        Self { session, entry_index: self.entry_index, key, ..Self::default() }
+        Self {
+            session,
+            entry_index: self.entry_index,
+            key,
+            ..Self::default()
+        }
     }
 
     /// Length of a header with every extension, in bytes.
@@ -376,16 +393,27 @@ impl Extensions {
 
     fn set(&mut self, kind: u8, value: &[u8]) -> Result<(), ParseError> {
         // The length is at most 255, because it is one byte on the wire.
-        let bad = ParseError::BadExtension { kind, len: value.len() as u8 };
+        let bad = ParseError::BadExtension {
+            kind,
+            len: value.len() as u8,
+        };
         match kind {
             SESSION => self.session = Some(session_of(value.try_into().map_err(|_| bad)?)),
             TIMING => self.timing = Some(timing_of(value.try_into().map_err(|_| bad)?)),
-            ENTRY_INDEX => self.entry_index = Some(u64::from_be_bytes(value.try_into().map_err(|_| bad)?)),
+            ENTRY_INDEX => {
+                self.entry_index = Some(u64::from_be_bytes(value.try_into().map_err(|_| bad)?))
+            }
             STATUS => {
                 let [status] = value else { return Err(bad) };
-                self.status = Some(ReplyStatus::from_wire(*status).ok_or(ParseError::UnknownStatus(*status))?);
+                self.status = Some(
+                    ReplyStatus::from_wire(*status).ok_or(ParseError::UnknownStatus(*status))?,
+                );
             }
-            DIGEST => self.digest = Some(Digest(u128::from_be_bytes(value.try_into().map_err(|_| bad)?))),
+            DIGEST => {
+                self.digest = Some(Digest(u128::from_be_bytes(
+                    value.try_into().map_err(|_| bad)?,
+                )))
+            }
             FORWARDED => self.forwarded = Some(forwarded_of(value.try_into().map_err(|_| bad)?)),
             NO_HANDSHAKE | ADMIN if !value.is_empty() => return Err(bad),
             NO_HANDSHAKE => self.no_handshake = true,
@@ -410,7 +438,12 @@ impl Extensions {
     #[inline(always)]
     pub(super) fn emit(&self, buffer: &mut [u8]) {
         let mut rest = buffer;
-        if let Some(Session { client, seq, first_unacked }) = self.session {
+        if let Some(Session {
+            client,
+            seq,
+            first_unacked,
+        }) = self.session
+        {
             let value = put(&mut rest, SESSION, SESSION_LEN);
             value[..8].copy_from_slice(&client.to_be_bytes());
             value[8..16].copy_from_slice(&seq.to_be_bytes());
@@ -455,7 +488,10 @@ impl Extensions {
             value[..4].copy_from_slice(&number.to_be_bytes());
             value[4] = rights;
         }
-        verify!(rest.is_empty(), "header_len equals the number of bytes written");
+        verify!(
+            rest.is_empty(),
+            "header_len equals the number of bytes written"
+        );
     }
 }
 
@@ -474,7 +510,9 @@ fn put<'a>(rest: &mut &'a mut [u8], kind: u8, len: usize) -> &'a mut [u8] {
 /// `kind` and the length `LEN`.
 #[inline]
 fn take<const LEN: usize>(rest: &mut &[u8], kind: u8) -> Option<[u8; LEN]> {
-    let [next_kind, next_len, after @ ..] = *rest else { return None };
+    let [next_kind, next_len, after @ ..] = *rest else {
+        return None;
+    };
     if *next_kind != kind || usize::from(*next_len) != LEN {
         return None;
     }
@@ -486,12 +524,19 @@ fn take<const LEN: usize>(rest: &mut &[u8], kind: u8) -> Option<[u8; LEN]> {
 
 #[inline]
 fn session_of(value: [u8; SESSION_LEN]) -> Session {
-    Session { client: u64_at(&value, 0), seq: u64_at(&value, 8), first_unacked: u64_at(&value, 16) }
+    Session {
+        client: u64_at(&value, 0),
+        seq: u64_at(&value, 8),
+        first_unacked: u64_at(&value, 16),
+    }
 }
 
 #[inline]
 fn forwarded_of([client @ .., hop]: [u8; FORWARDED_LEN]) -> Forwarded {
-    Forwarded { client: Address::from_bytes(client), hop }
+    Forwarded {
+        client: Address::from_bytes(client),
+        hop,
+    }
 }
 
 /// Decodes the *key* header extension, which identifies the credential with which a client has
@@ -503,7 +548,10 @@ fn key_of([a, b, c, d, rights]: [u8; KEY_LEN]) -> Option<ClientKey> {
 }
 
 const fn timing_of([a, b, c, d, mark]: [u8; TIMING_LEN]) -> Timing {
-    Timing { micros: u32::from_be_bytes([a, b, c, d]), mark: Mark::from_bits(mark) }
+    Timing {
+        micros: u32::from_be_bytes([a, b, c, d]),
+        mark: Mark::from_bits(mark),
+    }
 }
 
 /// Returns the byte offset of the value of the header extension *timing*, or `None` if it is
@@ -511,7 +559,11 @@ const fn timing_of([a, b, c, d, mark]: [u8; TIMING_LEN]) -> Timing {
 pub(super) const fn timing_offset(header: &[u8]) -> Option<usize> {
     const AT: usize = HEADER_LEN + SESSION_END;
     let has_timing = header.len() > AT && header[HEADER_LEN] == SESSION && header[AT] == TIMING;
-    if has_timing { Some(AT + PREFIX_LEN) } else { None }
+    if has_timing {
+        Some(AT + PREFIX_LEN)
+    } else {
+        None
+    }
 }
 
 #[inline]
@@ -566,7 +618,12 @@ impl<'a> Iterator for RawExtensions<'a> {
         }
         let (kind, len, rest) = match std::mem::take(&mut self.rest) {
             [] => return None,
-            [kind] => return Some(Err(ParseError::BadExtension { kind: *kind, len: 0 })),
+            [kind] => {
+                return Some(Err(ParseError::BadExtension {
+                    kind: *kind,
+                    len: 0,
+                }));
+            }
             [kind, len, rest @ ..] => (*kind, *len, rest),
         };
         let Some((value, rest)) = rest.split_at_checked(len.into()) else {
@@ -580,7 +637,12 @@ impl<'a> Iterator for RawExtensions<'a> {
 impl fmt::Display for Extensions {
     /// Writes each extension after a comma.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(Session { client, seq, first_unacked }) = self.session {
+        if let Some(Session {
+            client,
+            seq,
+            first_unacked,
+        }) = self.session
+        {
             write!(f, ", session {client} seq {seq} unacked {first_unacked}")?;
         }
         if let Some(timing) = self.timing {

@@ -113,7 +113,8 @@ impl Header {
         fixed[field::MAGIC] = MAGIC;
         fixed[field::HEADER_SIZE] = len as u8; // `HEADER_LEN_MAX` fits in a byte.
         fixed[field::TYPE_POLICY] = (self.kind as u8) << 4 | self.policy as u8;
-        fixed[field::FLAGS] = if self.first { field::FIRST } else { 0 } | if self.last { field::LAST } else { 0 };
+        fixed[field::FLAGS] =
+            if self.first { field::FIRST } else { 0 } | if self.last { field::LAST } else { 0 };
         fixed[field::RID].copy_from_slice(&self.rid.to_be_bytes());
         fixed[field::ORDER].copy_from_slice(&self.order.to_be_bytes());
         if !extensions.is_empty() {
@@ -125,7 +126,10 @@ impl Header {
     /// (docs/internals/protocol/wire.md#multi-packet-messages). That is the case for the first
     /// packet of a multi-packet request without `no_handshake`.
     pub const fn wants_ack(&self) -> bool {
-        matches!(self.kind, MessageType::Request) && self.first && !self.last && !self.extensions.no_handshake
+        matches!(self.kind, MessageType::Request)
+            && self.first
+            && !self.last
+            && !self.extensions.no_handshake
     }
 }
 

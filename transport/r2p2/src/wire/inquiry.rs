@@ -21,19 +21,37 @@ const PULLS_MAX: usize = 32;
 /// Returns an inquiry, which asks the servers which packets of a request they lack. `request` is
 /// the head of that request, and `packets` its number of packets.
 pub(crate) fn write_inquiry(request: &MessageHead, now: Instant, packets: u16) -> Bytes {
-    let Extensions { session, cluster, .. } = request.extensions;
+    let Extensions {
+        session, cluster, ..
+    } = request.extensions;
     // The wrong digest keeps a receiver that knows no inquiries from taking this one for the
     // request.
-    let (entry_index, digest) = (Some(now.as_nanos()), Some(Digest(0)));
-    let extensions = Extensions { session, cluster, entry_index, digest, ..Extensions::default() };
-    write_control(MessageType::Request, request.policy, request.rid, extensions, &packets.to_be_bytes())
+    let entry_index = Some(now.as_nanos());
+    let digest = Some(Digest(0));
+    let extensions = Extensions {
+        session,
+        cluster,
+        entry_index,
+        digest,
+        ..Extensions::default()
+    };
+    write_control(
+        MessageType::Request,
+        request.policy,
+        request.rid,
+        extensions,
+        &packets.to_be_bytes(),
+    )
 }
 
 /// If the packet is an inquiry about the missing packets of a request, returns the number of
 /// packets that this request has.
 #[inline]
 pub(crate) fn inquired_packets(header: &Header, body: &[u8]) -> Option<u16> {
-    header.extensions.entry_index.and(header.extensions.session)?;
+    header
+        .extensions
+        .entry_index
+        .and(header.extensions.session)?;
     body.try_into().ok().map(u16::from_be_bytes)
 }
 
@@ -43,10 +61,18 @@ pub(crate) fn write_lacking(header: &Header, missing: impl Iterator<Item = u16>)
     let mut missing = missing.peekable();
     let pulls = std::iter::from_fn(|| {
         let end = usize::from(*missing.peek()?) + Pull::PACKETS_MAX;
-        Pull::of(std::iter::from_fn(|| missing.next_if(|packet| usize::from(*packet) < end)))
+        Pull::of(std::iter::from_fn(|| {
+            missing.next_if(|packet| usize::from(*packet) < end)
+        }))
     });
     let body = Vec::from_iter(pulls.take(PULLS_MAX).flat_map(Pull::emit));
-    write_control(MessageType::Ack, Policy::Fixed, header.rid, header.extensions.echo(), &body)
+    write_control(
+        MessageType::Ack,
+        Policy::Fixed,
+        header.rid,
+        header.extensions.echo(),
+        &body,
+    )
 }
 
 /// The decoded contents of an ACK that lists the missing packets of a request.
@@ -66,10 +92,21 @@ impl Lacking {
     /// `None` if the ACK lists no packet. Malformed input is safe to pass.
     pub(crate) fn parse(header: &Header, body: &[u8]) -> Option<Self> {
         let pulls = body.chunks(Pull::LEN).take(PULLS_MAX);
-        let missing: BTreeSet<u16> = pulls.filter_map(Pull::parse).flat_map(Pull::packets).collect();
+        let missing: BTreeSet<u16> = pulls
+            .filter_map(Pull::parse)
+            .flat_map(Pull::packets)
+            .collect();
         let after_last = usize::from(*missing.last()?) + 1;
-        let end = if body.len() >= PULLS_MAX * Pull::LEN { after_last } else { usize::MAX };
-        Some(Self { inquired: header.extensions.entry_index.map(Instant::from_nanos), missing, end })
+        let end = if body.len() >= PULLS_MAX * Pull::LEN {
+            after_last
+        } else {
+            usize::MAX
+        };
+        Some(Self {
+            inquired: header.extensions.entry_index.map(Instant::from_nanos),
+            missing,
+            end,
+        })
     }
 }
 
@@ -80,14 +117,30 @@ mod tests {
 
     fn parsed(bytes: &[u8]) -> (Header, &[u8]) {
         let packet = Packet::new_checked(bytes).unwrap();
-        (Header::parse(&packet).unwrap(), &bytes[packet.header_len()..])
+        (
+            Header::parse(&packet).unwrap(),
+            &bytes[packet.header_len()..],
+        )
     }
 
     #[test]
     fn an_ack_repeats_the_time_of_its_inquiry_and_says_where_it_is_cut() {
-        let (session, now) = (Some(Session { client: 1, seq: 2, first_unacked: 2 }), Instant::from_nanos(77));
-        let extensions = Extensions { session, ..Extensions::default() };
-        let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: 7, extensions };
+        let session = Some(Session {
+            client: 1,
+            seq: 2,
+            first_unacked: 2,
+        });
+        let now = Instant::from_nanos(77);
+        let extensions = Extensions {
+            session,
+            ..Extensions::default()
+        };
+        let head = MessageHead {
+            kind: MessageType::Request,
+            policy: Policy::Replicated,
+            rid: 7,
+            extensions,
+        };
         let inquiry = write_inquiry(&head, now, 5000);
         let (header, body) = parsed(&inquiry);
         assert_eq!(inquired_packets(&header, body), Some(5000));
@@ -95,7 +148,14 @@ mod tests {
             let ack = write_lacking(&header, named.clone());
             let (header, body) = parsed(&ack);
             let missing = named.take(end).collect();
-            assert_eq!(Lacking::parse(&header, body), Some(Lacking { inquired: Some(now), missing, end }));
+            assert_eq!(
+                Lacking::parse(&header, body),
+                Some(Lacking {
+                    inquired: Some(now),
+                    missing,
+                    end
+                })
+            );
         }
     }
 }

@@ -28,8 +28,8 @@ pub use control::{Feedback, write_ack, write_ack_for, write_drop, write_drop_for
 pub use error::{ParseError, ParseErrors};
 pub(crate) use extension::SEAL_GROWTH;
 pub use extension::{
-    ClientKey, Extensions, Forwarded, KEY, KEY_LEN, RawExtension, RawExtensions, ReplyStatus, SEAL_LEN, SEAL_TAG_LEN,
-    SEALED_KEY_LEN, Session, SessionTerms,
+    ClientKey, Extensions, Forwarded, KEY, KEY_LEN, RawExtension, RawExtensions, ReplyStatus,
+    SEAL_LEN, SEAL_TAG_LEN, SEALED_KEY_LEN, Session, SessionTerms,
 };
 pub use header::{Header, MessageType, Policy};
 pub(crate) use inquiry::{Lacking, inquired_packets, write_inquiry, write_lacking};

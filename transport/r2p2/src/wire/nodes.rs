@@ -50,25 +50,47 @@ impl Nodes {
     /// [`ParseError`] if the extension or the body is malformed, or if an address cannot belong to
     /// a single host.
     pub fn of(packet: &Packet<&[u8]>) -> Result<Option<Self>, ParseError> {
-        let Some(value) = packet.only_extension(KIND)? else { return Ok(None) };
-        let bad = ParseError::BadExtension { kind: KIND, len: value.len() as u8 };
-        let ([cluster, epoch, shared], []) = value.as_chunks::<8>() else { return Err(bad) };
-        let [cluster, epoch, shared] = [cluster, epoch, shared].map(|bytes| u64::from_be_bytes(*bytes));
+        let Some(value) = packet.only_extension(KIND)? else {
+            return Ok(None);
+        };
+        let bad = ParseError::BadExtension {
+            kind: KIND,
+            len: value.len() as u8,
+        };
+        let ([cluster, epoch, shared], []) = value.as_chunks::<8>() else {
+            return Err(bad);
+        };
+        let [cluster, epoch, shared] =
+            [cluster, epoch, shared].map(|bytes| u64::from_be_bytes(*bytes));
         let payload = packet.payload();
         let (items, rest) = payload.as_chunks::<NODE_LEN>();
-        let nodes: Vec<NodeAddresses> = items.iter().take(NODES_MAX).map(NodeAddresses::parse).collect();
-        let all_hosts = nodes.iter().all(|node| node.requests.is_host() && node.group_requests.is_host());
+        let nodes: Vec<NodeAddresses> = items
+            .iter()
+            .take(NODES_MAX)
+            .map(NodeAddresses::parse)
+            .collect();
+        let all_hosts = nodes
+            .iter()
+            .all(|node| node.requests.is_host() && node.group_requests.is_host());
         if !rest.is_empty() || !(1..=NODES_MAX).contains(&items.len()) || !all_hosts {
             return Err(ParseError::BadFeedback { len: payload.len() });
         }
-        Ok(Some(Self { cluster, epoch, shared, nodes }))
+        Ok(Some(Self {
+            cluster,
+            epoch,
+            shared,
+            nodes,
+        }))
     }
 }
 
 impl NodeAddresses {
     fn parse(bytes: &[u8; NODE_LEN]) -> Self {
         let at = |start: usize| Address::from_bytes(std::array::from_fn(|i| bytes[start + i]));
-        Self { requests: at(0), group_requests: at(Address::LEN) }
+        Self {
+            requests: at(0),
+            group_requests: at(Address::LEN),
+        }
     }
 }
 
@@ -88,7 +110,11 @@ pub fn write_nodes(
     let mut packet = feedback_with(KIND, value.as_flattened(), count * NODE_LEN);
     let start = packet.len() - count * NODE_LEN;
     for (node, place) in nodes.zip(packet[start..].as_chunks_mut::<NODE_LEN>().0) {
-        place.copy_from_slice([node.requests, node.group_requests].map(Address::to_bytes).as_flattened());
+        place.copy_from_slice(
+            [node.requests, node.group_requests]
+                .map(Address::to_bytes)
+                .as_flattened(),
+        );
     }
     packet.into()
 }
@@ -102,7 +128,8 @@ mod tests {
 
     const BYTES: [u8; 70] = [
         0xcc, 34, 0x20, 0xc0, 0, 0, 0, 1, // FEEDBACK load-balanced, first and last
-        0x0b, 24, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 1, 2, // nodes, cluster 7, epoch 258
+        0x0b, 24, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 1,
+        2, // nodes, cluster 7, epoch 258
         0, 0, 0, 0, 0, 0, 0, 5, // shared
         0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, 1, 0x1c, 0xe8, // 7400
         0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, 1, 0x1c, 0xe9, // 7401
@@ -110,7 +137,10 @@ mod tests {
 
     fn node(number: u8) -> NodeAddresses {
         let at = |port| Address::new([10, 0, 0, number], port);
-        NodeAddresses { requests: at(7400), group_requests: at(7401) }
+        NodeAddresses {
+            requests: at(7400),
+            group_requests: at(7401),
+        }
     }
 
     fn read(bytes: &[u8]) -> Result<Option<Nodes>, ParseError> {
@@ -120,7 +150,15 @@ mod tests {
     #[test]
     fn writes_and_parses_the_same_packet() {
         assert_eq!(write_nodes(7, 258, 5, [node(1)].into_iter()), BYTES[..]);
-        assert_eq!(read(&BYTES), Ok(Some(Nodes { cluster: 7, epoch: 258, shared: 5, nodes: vec![node(1)] })));
+        assert_eq!(
+            read(&BYTES),
+            Ok(Some(Nodes {
+                cluster: 7,
+                epoch: 258,
+                shared: 5,
+                nodes: vec![node(1)]
+            }))
+        );
         let packet = Packet::new_checked(&BYTES[..]).unwrap();
         assert!(
             Header::parse(&packet).is_ok() && Answered::of(&packet) == Ok(None),
@@ -140,8 +178,14 @@ mod tests {
 
     #[test]
     fn refuses_empty_lists_and_unusable_addresses() {
-        assert!(matches!(read(&BYTES[..34]), Err(ParseError::BadFeedback { len: 0 })));
-        assert!(matches!(read(&BYTES[..45]), Err(ParseError::BadFeedback { len: 11 })));
+        assert!(matches!(
+            read(&BYTES[..34]),
+            Err(ParseError::BadFeedback { len: 0 })
+        ));
+        assert!(matches!(
+            read(&BYTES[..45]),
+            Err(ParseError::BadFeedback { len: 11 })
+        ));
         for (at, value) in [(46, 239), (64, 239), (34, 0xff)] {
             let mut bytes = BYTES;
             bytes[at] = value;
@@ -149,7 +193,10 @@ mod tests {
         }
         let mut bytes = BYTES;
         (bytes[50], bytes[51]) = (0, 0);
-        assert!(matches!(read(&bytes), Err(ParseError::BadFeedback { .. })), "port 0");
+        assert!(
+            matches!(read(&bytes), Err(ParseError::BadFeedback { .. })),
+            "port 0"
+        );
         bytes[9] = 7;
         assert!(matches!(read(&bytes), Err(ParseError::BadExtension { .. })));
     }

@@ -56,15 +56,18 @@ impl<T: AsRef<[u8]>> Packet<T> {
     fn check(&self) -> Result<(), ParseError> {
         let bytes = self.bytes.as_ref();
         let len = bytes.len();
-        let Some(&[magic, header_size, type_policy, flags, _, _, order @ ..]) = bytes.first_chunk::<HEADER_LEN>()
+        let Some(&[magic, header_size, type_policy, flags, _, _, order @ ..]) =
+            bytes.first_chunk::<HEADER_LEN>()
         else {
             return Err(ParseError::Truncated { len });
         };
         if magic != MAGIC {
             return Err(ParseError::BadMagic(magic));
         }
-        let kind = MessageType::from_wire(type_policy >> 4).ok_or(ParseError::UnknownType(type_policy >> 4))?;
-        Policy::from_wire(type_policy & 0x0F).ok_or(ParseError::UnknownPolicy(type_policy & 0x0F))?;
+        let kind = MessageType::from_wire(type_policy >> 4)
+            .ok_or(ParseError::UnknownType(type_policy >> 4))?;
+        Policy::from_wire(type_policy & 0x0F)
+            .ok_or(ParseError::UnknownPolicy(type_policy & 0x0F))?;
         if self.is_c_feedback() {
             return Ok(());
         }
@@ -80,7 +83,11 @@ impl<T: AsRef<[u8]>> Packet<T> {
             (true, false) => order > 1 && !kind.is_control(),
             (false, _) => order > 0 && !kind.is_control(),
         };
-        if in_order { Ok(()) } else { Err(ParseError::BadOrder { flags, order }) }
+        if in_order {
+            Ok(())
+        } else {
+            Err(ParseError::BadOrder { flags, order })
+        }
     }
 
     /// Returns whether this is a FEEDBACK of the C implementation of R2P2, which is recognised by
@@ -88,7 +95,8 @@ impl<T: AsRef<[u8]>> Packet<T> {
     /// uninitialised, so these four fields are not read.
     fn is_c_feedback(&self) -> bool {
         let bytes = self.bytes.as_ref();
-        bytes.len() == Feedback::PACKET_LEN && bytes[field::TYPE_POLICY] >> 4 == MessageType::Feedback as u8
+        bytes.len() == Feedback::PACKET_LEN
+            && bytes[field::TYPE_POLICY] >> 4 == MessageType::Feedback as u8
     }
 
     /// Type of the message.
@@ -107,7 +115,11 @@ impl<T: AsRef<[u8]>> Packet<T> {
 
     /// Length of the header in bytes, extensions included.
     pub fn header_len(&self) -> usize {
-        if self.is_c_feedback() { HEADER_LEN } else { self.byte(field::HEADER_SIZE).into() }
+        if self.is_c_feedback() {
+            HEADER_LEN
+        } else {
+            self.byte(field::HEADER_SIZE).into()
+        }
     }
 
     /// Whether this is the first packet of its message.
@@ -122,12 +134,20 @@ impl<T: AsRef<[u8]>> Packet<T> {
 
     /// The client's number for the request.
     pub fn rid(&self) -> u16 {
-        if self.is_c_feedback() { 0 } else { self.number(field::RID) }
+        if self.is_c_feedback() {
+            0
+        } else {
+            self.number(field::RID)
+        }
     }
 
     /// In the first packet the number of packets, in later ones the packet's index.
     pub fn order(&self) -> u16 {
-        if self.is_c_feedback() { 1 } else { self.number(field::ORDER) }
+        if self.is_c_feedback() {
+            1
+        } else {
+            self.number(field::ORDER)
+        }
     }
 
     /// Length of the whole packet in bytes.
@@ -186,7 +206,9 @@ impl<'a, T: AsRef<[u8]> + ?Sized> Packet<&'a T> {
 impl<T: AsRef<[u8]>> fmt::Display for Packet<T> {
     /// Writes one line in the style of tcpdump: the header, and the length of the body.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let view = Packet { bytes: self.bytes.as_ref() };
+        let view = Packet {
+            bytes: self.bytes.as_ref(),
+        };
         match Header::parse(&view) {
             Ok(header) => write!(f, "{header}, length {}", view.payload().len()),
             Err(error) => write!(f, "R2P2 malformed ({error}), {} bytes", self.len()),

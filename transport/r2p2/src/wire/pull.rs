@@ -29,7 +29,10 @@ impl Pull {
     pub fn of(mut packets: impl Iterator<Item = u16>) -> Option<Self> {
         let first = packets.next()?;
         let bits = packets.map_while(|packet| 1_u64.checked_shl(packet.checked_sub(first)?.into()));
-        Some(Self { first, bits: bits.fold(1, |all, bit| all | bit) })
+        Some(Self {
+            first,
+            bits: bits.fold(1, |all, bit| all | bit),
+        })
     }
 
     /// Returns the packets in ascending order.
@@ -51,7 +54,10 @@ impl Pull {
     /// `bytes` has the wrong length.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (first, bits) = bytes.split_first_chunk()?;
-        Some(Self { first: u16::from_be_bytes(*first), bits: u64::from_be_bytes(bits.try_into().ok()?) })
+        Some(Self {
+            first: u16::from_be_bytes(*first),
+            bits: u64::from_be_bytes(bits.try_into().ok()?),
+        })
     }
 }
 
@@ -63,12 +69,25 @@ mod tests {
     fn a_pull_names_the_packets_within_64_of_its_first() {
         let pull = Pull::of([7, 9, 70, 71].into_iter()).unwrap();
         assert_eq!(pull.emit(), [0, 7, 0x80, 0, 0, 0, 0, 0, 0, 5]);
-        assert_eq!(Vec::from_iter(Pull::parse(&pull.emit()).unwrap().packets()), [7, 9, 70]);
-        assert_eq!((Pull::of([].into_iter()), Pull::parse(&[0; 9]), Pull::parse(&[0; 11])), (None, None, None));
+        assert_eq!(
+            Vec::from_iter(Pull::parse(&pull.emit()).unwrap().packets()),
+            [7, 9, 70]
+        );
+        assert_eq!(
+            (
+                Pull::of([].into_iter()),
+                Pull::parse(&[0; 9]),
+                Pull::parse(&[0; 11])
+            ),
+            (None, None, None)
+        );
     }
 
     #[test]
     fn no_pull_names_a_packet_beyond_the_last_possible_one() {
-        assert_eq!(Vec::from_iter(Pull::parse(&[0xff; 10]).unwrap().packets()), [u16::MAX]);
+        assert_eq!(
+            Vec::from_iter(Pull::parse(&[0xff; 10]).unwrap().packets()),
+            [u16::MAX]
+        );
     }
 }

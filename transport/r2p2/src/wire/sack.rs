@@ -51,7 +51,9 @@ impl Sack {
     /// gap does not fit, the encoded SACK covers only the messages before that gap.
     pub fn emit(&self, len_max: usize) -> Bytes {
         let room = len_max.min(Self::LEN_MAX).saturating_sub(Self::LEN_MIN);
-        let (mut gaps, mut newest, mut from) = (Vec::new(), self.newest, self.taken + 1);
+        let mut gaps = Vec::new();
+        let mut newest = self.newest;
+        let mut from = self.taken + 1;
         for gap in &self.gaps {
             let len = gaps.len();
             put_leb128(&mut gaps, gap.start - from);
@@ -64,7 +66,9 @@ impl Sack {
             from = gap.end;
         }
         let mut to = Vec::with_capacity(Self::LEN_MIN + gaps.len());
-        [self.taken, newest, self.room].into_iter().for_each(|number| to.put_u64(number));
+        [self.taken, newest, self.room]
+            .into_iter()
+            .for_each(|number| to.put_u64(number));
         to.put_u16(self.label);
         to.put_slice(&gaps);
         to.into()
@@ -76,20 +80,34 @@ impl Sack {
         if !(Self::LEN_MIN..=Self::LEN_MAX).contains(&bytes.len()) {
             return None;
         }
-        let (taken, newest, room, label) = (bytes.get_u64(), bytes.get_u64(), bytes.get_u64(), bytes.get_u16());
-        let (mut gaps, mut from) = (Vec::new(), taken.checked_add(1)?);
+        let taken = bytes.get_u64();
+        let newest = bytes.get_u64();
+        let room = bytes.get_u64();
+        let label = bytes.get_u16();
+        let mut gaps = Vec::new();
+        let mut from = taken.checked_add(1)?;
         while !bytes.is_empty() {
             let start = from.checked_add(get_leb128(&mut bytes)?)?;
-            from = start.checked_add(get_leb128(&mut bytes)?).filter(|end| *end > start && end - 1 <= newest)?;
+            from = start
+                .checked_add(get_leb128(&mut bytes)?)
+                .filter(|end| *end > start && end - 1 <= newest)?;
             gaps.push(start..from);
         }
-        Some(Self { taken, newest, room, label, gaps })
+        Some(Self {
+            taken,
+            newest,
+            room,
+            label,
+            gaps,
+        })
     }
 
     /// Returns whether this SACK reports the service's message `number` as missing, that is, lists
     /// it in one of its gaps.
     pub fn lacks(&self, number: u64) -> bool {
-        self.gaps.get(self.gaps.partition_point(|gap| gap.end <= number)).is_some_and(|gap| gap.start <= number)
+        self.gaps
+            .get(self.gaps.partition_point(|gap| gap.end <= number))
+            .is_some_and(|gap| gap.start <= number)
     }
 }
 
@@ -122,10 +140,22 @@ mod tests {
     #[test]
     fn a_sack_is_decoded_unchanged() {
         let gaps = vec![8..9, 200..70_000, 70_001..u64::MAX];
-        let sack = Sack { taken: 7, newest: u64::MAX - 1, room: 5, label: 9, gaps };
+        let sack = Sack {
+            taken: 7,
+            newest: u64::MAX - 1,
+            room: 5,
+            label: 9,
+            gaps,
+        };
         assert_eq!(Sack::parse(&sack.emit(usize::MAX)).as_ref(), Some(&sack));
-        assert_eq!([7, 8, 9, 69_999, 70_000].map(|number| sack.lacks(number)), [false, true, false, true, false]);
-        assert_eq!(Sack::parse(&Sack { newest: 9, ..sack }.emit(usize::MAX)), None);
+        assert_eq!(
+            [7, 8, 9, 69_999, 70_000].map(|number| sack.lacks(number)),
+            [false, true, false, true, false]
+        );
+        assert_eq!(
+            Sack::parse(&Sack { newest: 9, ..sack }.emit(usize::MAX)),
+            None
+        );
     }
 
     #[test]
@@ -133,8 +163,19 @@ mod tests {
         let fitting = (Sack::LEN_MAX - Sack::LEN_MIN) as u64 / 2;
         for (count, newest) in [(fitting, 5000), (fitting + 1, 2 * fitting + 1)] {
             let gaps = (1..=count).map(|gap| 2 * gap..2 * gap + 1).collect();
-            let decoded = Sack::parse(&Sack { newest: 5000, gaps, ..Sack::default() }.emit(2000)).unwrap();
-            assert_eq!((decoded.gaps.len() as u64, decoded.newest), (fitting, newest));
+            let decoded = Sack::parse(
+                &Sack {
+                    newest: 5000,
+                    gaps,
+                    ..Sack::default()
+                }
+                .emit(2000),
+            )
+            .unwrap();
+            assert_eq!(
+                (decoded.gaps.len() as u64, decoded.newest),
+                (fitting, newest)
+            );
         }
     }
 

@@ -11,7 +11,8 @@ use crate::Address;
 const FIRST: [u8; 38] = [
     0xcc, 0x22, 0x02, 0x80, 0x12, 0x34, 0x00,
     0x03, // header of 34 bytes, REQUEST replicated, first, rid, 3 packets
-    0x01, 0x18, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, // session
+    0x01, 0x18, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0,
+    0xff, // session
     b'b', b'o', b'd', b'y',
 ];
 const FIRST_HEADER: Header = Header {
@@ -22,7 +23,11 @@ const FIRST_HEADER: Header = Header {
     rid: 0x1234,
     order: 3,
     extensions: Extensions {
-        session: Some(Session { client: 7, seq: 256, first_unacked: 255 }),
+        session: Some(Session {
+            client: 7,
+            seq: 256,
+            first_unacked: 255,
+        }),
         timing: None,
         entry_index: None,
         status: None,
@@ -40,13 +45,15 @@ const FIRST_HEADER: Header = Header {
 /// A header with every extension, as bytes and as value. No real packet has all of them.
 const FULL: [u8; 127] = [
     0xcc, 127, 0x11, 0xc0, 0xff, 0xfe, 0x00, 0x01, // RESPONSE fixed, first and last
-    0x01, 24, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, // session
+    0x01, 24, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23,
+    24, // session
     0x0d, 5, 0, 0, 1, 2, 9, // timing
     0x02, 8, 0, 0, 0, 0, 0, 1, 2, 3, // entry index
     0x03, 1, 4, // status
     0x04, 16, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, // digest
     0x05, 0, // no handshake
-    0x06, 19, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, 1, 0x1f, 0x90, 2, // forwarded
+    0x06, 19, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, 1, 0x1f, 0x90,
+    2, // forwarded
     0x07, 0, // admin
     0x09, 8, 0, 0, 0, 0, 0, 4, 5, 6, // epoch
     0x0c, 8, 0, 0, 0, 0, 0, 0, 7, 8, // cluster
@@ -66,17 +73,26 @@ const FULL_HEADER: Header = Header {
             seq: 0x090a_0b0c_0d0e_0f10,
             first_unacked: 0x1112_1314_1516_1718,
         }),
-        timing: Some(Timing { micros: 0x0102, mark: Mark::from_bits(9) }),
+        timing: Some(Timing {
+            micros: 0x0102,
+            mark: Mark::from_bits(9),
+        }),
         entry_index: Some(0x01_0203),
         status: Some(ReplyStatus::ServiceError),
         digest: Some(Digest(0x0001_0203_0405_0607_0809_0a0b_0c0d_0e0f)),
         no_handshake: true,
-        forwarded: Some(Forwarded { client: Address::v4(Ipv4Addr::new(10, 0, 0, 1), 8080), hop: 2 }),
+        forwarded: Some(Forwarded {
+            client: Address::v4(Ipv4Addr::new(10, 0, 0, 1), 8080),
+            hop: 2,
+        }),
         admin: true,
         epoch: Some(0x04_0506),
         cluster: Some(0x0708),
         bundle: Some(9),
-        key: Some(ClientKey { number: 256, rights: 3 }),
+        key: Some(ClientKey {
+            number: 256,
+            rights: 3,
+        }),
     },
 };
 
@@ -91,13 +107,22 @@ fn packet_getters_read_every_field() {
     assert_eq!(packet.len(), FIRST.len());
     assert_eq!(packet.payload(), b"body");
     let extensions: Vec<_> = packet.extensions().map(Result::unwrap).collect();
-    assert_eq!(extensions, [RawExtension { kind: 1, value: &FIRST[10..34] }]);
+    assert_eq!(
+        extensions,
+        [RawExtension {
+            kind: 1,
+            value: &FIRST[10..34]
+        }]
+    );
 }
 
 #[test]
 fn header_parse_reads_every_extension() {
     for (bytes, value) in [(&FIRST[..], FIRST_HEADER), (&FULL, FULL_HEADER)] {
-        assert_eq!(Header::parse(&Packet::new_checked(bytes).unwrap()), Ok(value));
+        assert_eq!(
+            Header::parse(&Packet::new_checked(bytes).unwrap()),
+            Ok(value)
+        );
     }
 }
 
@@ -108,7 +133,11 @@ fn emit_writes_exactly_the_header() {
         let mut buffer = vec![0xa5; bytes.len() + 2];
         value.emit(&mut buffer);
         assert_eq!(buffer[..bytes.len()], *bytes);
-        assert_eq!(buffer[bytes.len()..], [0xa5; 2], "bytes after the header stay unchanged");
+        assert_eq!(
+            buffer[bytes.len()..],
+            [0xa5; 2],
+            "bytes after the header stay unchanged"
+        );
     }
     assert_eq!(FULL.len(), Extensions::HEADER_LEN_MAX);
 }
@@ -140,10 +169,28 @@ fn refuses_invalid_lengths() {
         assert_eq!(error(&FIRST[..len]), ParseError::Truncated { len });
     }
     for len in HEADER_LEN..34 {
-        assert_eq!(error(&FIRST[..len]), ParseError::BadHeaderSize { header_size: 34, len });
+        assert_eq!(
+            error(&FIRST[..len]),
+            ParseError::BadHeaderSize {
+                header_size: 34,
+                len
+            }
+        );
     }
-    assert_eq!(error(&with(1, 7)), ParseError::BadHeaderSize { header_size: 7, len: 38 });
-    assert_eq!(error(&with(1, 39)), ParseError::BadHeaderSize { header_size: 39, len: 38 });
+    assert_eq!(
+        error(&with(1, 7)),
+        ParseError::BadHeaderSize {
+            header_size: 7,
+            len: 38
+        }
+    );
+    assert_eq!(
+        error(&with(1, 39)),
+        ParseError::BadHeaderSize {
+            header_size: 39,
+            len: 38
+        }
+    );
 }
 
 #[test]
@@ -165,14 +212,27 @@ fn refuses_packet_orders_that_contradict_the_flags() {
         (0x40, 0), // a last packet with index 0
     ];
     for (flags, order) in bad {
-        assert_eq!(error(&plain(0x00, flags, order)), ParseError::BadOrder { flags, order });
+        assert_eq!(
+            error(&plain(0x00, flags, order)),
+            ParseError::BadOrder { flags, order }
+        );
     }
-    for (flags, order) in [(0xc0, 1), (0x80, 2), (0x80, u16::MAX), (0, 1), (0x40, 1), (0x40, u16::MAX)] {
+    for (flags, order) in [
+        (0xc0, 1),
+        (0x80, 2),
+        (0x80, u16::MAX),
+        (0, 1),
+        (0x40, 1),
+        (0x40, u16::MAX),
+    ] {
         assert!(Packet::new_checked(plain(0x00, flags, order)).is_ok());
     }
     for control in [0x20, 0x30, 0x40] {
         for (flags, order) in [(0x80, 2), (0, 1), (0x40, 1)] {
-            assert_eq!(error(&plain(control, flags, order)), ParseError::BadOrder { flags, order });
+            assert_eq!(
+                error(&plain(control, flags, order)),
+                ParseError::BadOrder { flags, order }
+            );
         }
     }
 }
@@ -181,22 +241,46 @@ fn refuses_packet_orders_that_contradict_the_flags() {
 fn refuses_malformed_extensions() {
     let bad = [
         (&[1][..], ParseError::BadExtension { kind: 1, len: 0 }),
-        (&[2, 8, 0, 0, 0, 0, 0, 0, 0], ParseError::BadExtension { kind: 2, len: 8 }),
-        (&[2, 7, 0, 0, 0, 0, 0, 0, 0], ParseError::BadExtension { kind: 2, len: 7 }),
+        (
+            &[2, 8, 0, 0, 0, 0, 0, 0, 0],
+            ParseError::BadExtension { kind: 2, len: 8 },
+        ),
+        (
+            &[2, 7, 0, 0, 0, 0, 0, 0, 0],
+            ParseError::BadExtension { kind: 2, len: 7 },
+        ),
         (&[1, 0], ParseError::BadExtension { kind: 1, len: 0 }),
         (&[3, 2, 1, 1], ParseError::BadExtension { kind: 3, len: 2 }),
         (&[3, 1, 0], ParseError::UnknownStatus(0)),
         (&[3, 1, 7], ParseError::UnknownStatus(7)),
         (&[4, 0], ParseError::BadExtension { kind: 4, len: 0 }),
         (&[5, 1, 0], ParseError::BadExtension { kind: 5, len: 1 }),
-        (&[6, 6, 1, 2, 3, 4, 5, 6], ParseError::BadExtension { kind: 6, len: 6 }),
+        (
+            &[6, 6, 1, 2, 3, 4, 5, 6],
+            ParseError::BadExtension { kind: 6, len: 6 },
+        ),
         (&[7, 1, 0], ParseError::BadExtension { kind: 7, len: 1 }),
         (&[7, 0, 7, 0], ParseError::RepeatedExtension(7)),
-        (&[8, 4, 0, 0, 0, 1], ParseError::BadExtension { kind: 8, len: 4 }),
-        (&[8, 6, 0, 0, 0, 1, 0, 0], ParseError::BadExtension { kind: 8, len: 6 }),
-        (&[9, 7, 0, 0, 0, 0, 0, 0, 0], ParseError::BadExtension { kind: 9, len: 7 }),
-        (&[9, 8, 0, 0, 0, 0, 0, 0, 0, 1, 9, 8, 0, 0, 0, 0, 0, 0, 0, 1], ParseError::RepeatedExtension(9)),
-        (&[99, 3, 0, 0], ParseError::BadExtension { kind: 99, len: 3 }),
+        (
+            &[8, 4, 0, 0, 0, 1],
+            ParseError::BadExtension { kind: 8, len: 4 },
+        ),
+        (
+            &[8, 6, 0, 0, 0, 1, 0, 0],
+            ParseError::BadExtension { kind: 8, len: 6 },
+        ),
+        (
+            &[9, 7, 0, 0, 0, 0, 0, 0, 0],
+            ParseError::BadExtension { kind: 9, len: 7 },
+        ),
+        (
+            &[9, 8, 0, 0, 0, 0, 0, 0, 0, 1, 9, 8, 0, 0, 0, 0, 0, 0, 0, 1],
+            ParseError::RepeatedExtension(9),
+        ),
+        (
+            &[99, 3, 0, 0],
+            ParseError::BadExtension { kind: 99, len: 3 },
+        ),
     ];
     for (extensions, error) in bad {
         assert_eq!(parse_extensions(extensions), Err(error), "{extensions:?}");
@@ -205,67 +289,121 @@ fn refuses_malformed_extensions() {
 
 #[test]
 fn padding_and_unknown_extensions_are_skipped() {
-    let admin = Extensions { admin: true, ..Extensions::default() };
+    let admin = Extensions {
+        admin: true,
+        ..Extensions::default()
+    };
     assert_eq!(parse_extensions(&[0, 0, 7, 0, 0]), Ok(admin));
     assert_eq!(parse_extensions(&[15, 2, 7, 0, 7, 0]), Ok(admin));
-    assert_eq!(parse_extensions(&[255, 0, 255, 1, 7, 7, 0]), Ok(admin), "unknown extensions may be repeated");
+    assert_eq!(
+        parse_extensions(&[255, 0, 255, 1, 7, 7, 0]),
+        Ok(admin),
+        "unknown extensions may be repeated"
+    );
     assert_eq!(
         parse_extensions(&[11, 0, 11, 0, 10, 1, 9, 7, 0]),
         Ok(admin),
         "reserved and future extensions are skipped too"
     );
-    assert_eq!(parse_extensions(&[0; 247]), Ok(Extensions::default()), "the longest possible header");
+    assert_eq!(
+        parse_extensions(&[0; 247]),
+        Ok(Extensions::default()),
+        "the longest possible header"
+    );
 }
 
 #[test]
 fn control_packets_match_the_c_implementation() {
-    assert_eq!(write_ack(0x1234), b"\xcc\x08\x31\xc0\x12\x34\x00\x01ACK"[..]);
-    assert_eq!(write_drop(0x1234), b"\xcc\x08\x41\xc0\x12\x34\x00\x01DROP"[..]);
-    let feedback = Feedback { rid: 0x1234, client: Address::v4(Ipv4Addr::new(10, 0, 0, 9), 0x5678) };
+    assert_eq!(
+        write_ack(0x1234),
+        b"\xcc\x08\x31\xc0\x12\x34\x00\x01ACK"[..]
+    );
+    assert_eq!(
+        write_drop(0x1234),
+        b"\xcc\x08\x41\xc0\x12\x34\x00\x01DROP"[..]
+    );
+    let feedback = Feedback {
+        rid: 0x1234,
+        client: Address::v4(Ipv4Addr::new(10, 0, 0, 9), 0x5678),
+    };
     let packet = write_feedback(&feedback);
-    assert_eq!(packet, b"\xcc\x08\x20\xc0\x12\x34\x00\x01\x12\x34\x56\x78\x0a\x00\x00\x09"[..]);
-    assert_eq!(Feedback::parse(Packet::new_checked(&packet).unwrap().payload()), Ok(feedback));
+    assert_eq!(
+        packet,
+        b"\xcc\x08\x20\xc0\x12\x34\x00\x01\x12\x34\x56\x78\x0a\x00\x00\x09"[..]
+    );
+    assert_eq!(
+        Feedback::parse(Packet::new_checked(&packet).unwrap().payload()),
+        Ok(feedback)
+    );
 }
 
 #[test]
 fn feedback_with_uninitialised_fields_is_accepted() {
     for garbage in [0x00, 0x09, 0xa5, 0xff] {
-        let mut packet = write_feedback(&Feedback { rid: 5, client: Address::v4(Ipv4Addr::LOCALHOST, 6) }).to_vec();
+        let mut packet = write_feedback(&Feedback {
+            rid: 5,
+            client: Address::v4(Ipv4Addr::LOCALHOST, 6),
+        })
+        .to_vec();
         for at in [1, 3, 4, 5, 6, 7] {
             packet[at] = garbage;
         }
         let packet = Packet::new_checked(&packet[..]).unwrap();
         let header = Header::parse(&packet).unwrap();
-        assert_eq!((header.kind, header.first, header.last, header.order), (MessageType::Feedback, true, true, 1));
+        assert_eq!(
+            (header.kind, header.first, header.last, header.order),
+            (MessageType::Feedback, true, true, 1)
+        );
         assert_eq!(header.extensions, Extensions::default());
         let feedback = Feedback::parse(packet.payload()).unwrap();
-        assert_eq!(feedback, Feedback { rid: 5, client: Address::v4(Ipv4Addr::LOCALHOST, 6) });
+        assert_eq!(
+            feedback,
+            Feedback {
+                rid: 5,
+                client: Address::v4(Ipv4Addr::LOCALHOST, 6)
+            }
+        );
     }
 }
 
 #[test]
 fn refuses_feedback_of_invalid_length() {
     for len in (0..40).filter(|len| ![8, Feedback::LEN].contains(len)) {
-        assert_eq!(Feedback::parse(&vec![0; len]), Err(ParseError::BadFeedback { len }));
+        assert_eq!(
+            Feedback::parse(&vec![0; len]),
+            Err(ParseError::BadFeedback { len })
+        );
     }
 }
 
 #[test]
 fn packets_print_as_one_line() {
     let line = |bytes: &[u8]| Packet::new_checked(bytes).unwrap().to_string();
-    assert_eq!(line(&FIRST), "R2P2 REQUEST replicated rid 4660, first of 3, session 7 seq 256 unacked 255, length 4");
+    assert_eq!(
+        line(&FIRST),
+        "R2P2 REQUEST replicated rid 4660, first of 3, session 7 seq 256 unacked 255, length 4"
+    );
     assert_eq!(
         line(&FULL),
-        "R2P2 RESPONSE fixed rid 65534, session 72623859790382856 seq 651345242494996240 unacked 1230066625199609624, \
-         timing 258 µs queue 16 µs, index 66051, SERVICE ERROR, digest 000102030405060708090a0b0c0d0e0f, \
-         no handshake, forwarded for 10.0.0.1:8080 hop 2, admin, epoch 263430, cluster 0000000000000708, bundle of 9, \
-         key 256, length 0"
+        "R2P2 RESPONSE fixed rid 65534, session 72623859790382856 seq 651345242494996240 unacked \
+         1230066625199609624, timing 258 µs queue 16 µs, index 66051, SERVICE ERROR, digest \
+         000102030405060708090a0b0c0d0e0f, no handshake, forwarded for 10.0.0.1:8080 hop 2, \
+         admin, epoch 263430, cluster 0000000000000708, bundle of 9, key 256, length 0"
     );
-    assert_eq!(line(&plain(0x71, 0x00, 5)), "R2P2 RAFT_MSG fixed rid 0, packet 5, length 0");
-    assert_eq!(line(&plain(0x13, 0x40, 6)), "R2P2 RESPONSE replicated-no-se rid 0, packet 6 last, length 0");
+    assert_eq!(
+        line(&plain(0x71, 0x00, 5)),
+        "R2P2 RAFT_MSG fixed rid 0, packet 5, length 0"
+    );
+    assert_eq!(
+        line(&plain(0x13, 0x40, 6)),
+        "R2P2 RESPONSE replicated-no-se rid 0, packet 6 last, length 0"
+    );
     assert_eq!(line(&write_ack(1)), "R2P2 ACK fixed rid 1, length 3");
     let malformed = [MAGIC, 9, 0, 0xc0, 0, 0, 0, 1, 7];
-    assert_eq!(line(&malformed), "R2P2 malformed (extension 7 has an invalid length of 0 bytes), 9 bytes");
+    assert_eq!(
+        line(&malformed),
+        "R2P2 malformed (extension 7 has an invalid length of 0 bytes), 9 bytes"
+    );
 }
 
 #[test]
@@ -330,8 +468,12 @@ const KINDS: [MessageType; 9] = [
     MessageType::RaftMessage,
     MessageType::Event,
 ];
-const POLICIES: [Policy; 4] =
-    [Policy::LoadBalanced, Policy::Fixed, Policy::Replicated, Policy::ReplicatedNoSideEffects];
+const POLICIES: [Policy; 4] = [
+    Policy::LoadBalanced,
+    Policy::Fixed,
+    Policy::Replicated,
+    Policy::ReplicatedNoSideEffects,
+];
 
 /// Any valid header.
 pub(crate) fn any_header() -> impl Strategy<Value = Header> {
@@ -342,10 +484,24 @@ pub(crate) fn any_header() -> impl Strategy<Value = Header> {
     ];
     let kind = prop::sample::select(&KINDS[..]);
     let policy = prop::sample::select(&POLICIES[..]);
-    (kind, policy, order, any::<u16>(), any_extensions()).prop_map(|(kind, policy, order, rid, extensions)| {
-        let (first, last, order) = if kind.is_control() { (true, true, 1) } else { order };
-        Header { kind, policy, first, last, rid, order, extensions }
-    })
+    (kind, policy, order, any::<u16>(), any_extensions()).prop_map(
+        |(kind, policy, order, rid, extensions)| {
+            let (first, last, order) = if kind.is_control() {
+                (true, true, 1)
+            } else {
+                order
+            };
+            Header {
+                kind,
+                policy,
+                first,
+                last,
+                rid,
+                order,
+                extensions,
+            }
+        },
+    )
 }
 
 /// Any combination of extensions.
@@ -363,40 +519,70 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
     let flags = any::<(bool, bool, Option<(u32, u8)>, Option<u8>)>();
     let key = prop::option::of((1..=u32::MAX, any::<u8>()));
     let numbers = (any::<(Option<u64>, Option<u64>, Option<u64>)>(), key);
-    (session, numbers, status, any::<Option<u128>>(), forwarded, flags).prop_map(
-        |(
-            session,
-            ((entry_index, epoch, cluster), key),
-            status,
-            digest,
-            forwarded,
-            (no_handshake, admin, timing, bundle),
-        )| {
-            Extensions {
-                session: session.map(|[client, seq, first_unacked]| Session { client, seq, first_unacked }),
-                timing: timing.map(|(micros, mark)| Timing { micros, mark: Mark::from_bits(mark) }),
-                entry_index,
-                status,
-                digest: digest.map(Digest),
-                no_handshake,
-                forwarded: forwarded.map(|(ip, port, hop)| Forwarded { client: Address::v4(ip.into(), port), hop }),
-                admin,
-                epoch,
-                cluster,
-                bundle,
-                key: key.map(|(number, rights)| ClientKey { number, rights }),
-            }
-        },
+    (
+        session,
+        numbers,
+        status,
+        any::<Option<u128>>(),
+        forwarded,
+        flags,
     )
+        .prop_map(
+            |(
+                session,
+                ((entry_index, epoch, cluster), key),
+                status,
+                digest,
+                forwarded,
+                (no_handshake, admin, timing, bundle),
+            )| {
+                Extensions {
+                    session: session.map(|[client, seq, first_unacked]| Session {
+                        client,
+                        seq,
+                        first_unacked,
+                    }),
+                    timing: timing.map(|(micros, mark)| Timing {
+                        micros,
+                        mark: Mark::from_bits(mark),
+                    }),
+                    entry_index,
+                    status,
+                    digest: digest.map(Digest),
+                    no_handshake,
+                    forwarded: forwarded.map(|(ip, port, hop)| Forwarded {
+                        client: Address::v4(ip.into(), port),
+                        hop,
+                    }),
+                    admin,
+                    epoch,
+                    cluster,
+                    bundle,
+                    key: key.map(|(number, rights)| ClientKey { number, rights }),
+                }
+            },
+        )
 }
 
 /// Bytes that pass the first checks more often than random ones: correct magic, a header that fits,
 /// and extensions of known types.
 pub(crate) fn plausible_packet() -> impl Strategy<Value = Vec<u8>> {
-    let extension =
-        (0..14u8, prop_oneof![Just(0), Just(1), Just(5), Just(7), Just(8), Just(16), Just(24), any::<u8>()]);
+    let extension = (
+        0..14u8,
+        prop_oneof![
+            Just(0),
+            Just(1),
+            Just(5),
+            Just(7),
+            Just(8),
+            Just(16),
+            Just(24),
+            any::<u8>()
+        ],
+    );
     let extension = extension.prop_flat_map(|(kind, len)| {
-        prop::collection::vec(any::<u8>(), usize::from(len)).prop_map(move |value| (kind, len, value))
+        prop::collection::vec(any::<u8>(), usize::from(len))
+            .prop_map(move |value| (kind, len, value))
     });
     let fixed = (0..10u8, 0..5u8, any::<u8>(), 0..8u16, 0..8u16);
     let flags = prop::sample::select(vec![0x00, 0x40, 0x80, 0xc0, 0xc1]);
@@ -411,7 +597,11 @@ pub(crate) fn plausible_packet() -> impl Strategy<Value = Vec<u8>> {
                 packet.extend_from_slice(&value);
             }
             // In one of eight cases the header size is random.
-            packet[1] = if noise.is_multiple_of(8) { noise } else { packet.len().min(HEADER_LEN_MAX) as u8 };
+            packet[1] = if noise.is_multiple_of(8) {
+                noise
+            } else {
+                packet.len().min(HEADER_LEN_MAX) as u8
+            };
             packet.extend_from_slice(&body);
             packet
         },

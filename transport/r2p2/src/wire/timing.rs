@@ -22,7 +22,8 @@ pub struct Mark(u8);
 /// `ROOTS[n]` is the square root of 2^n, rounded down. The table converts a `Mark`, a queueing
 /// delay on a logarithmic scale, to microseconds.
 const ROOTS: [u32; 64] = {
-    let (mut roots, mut step) = ([0; 64], 0);
+    let mut roots = [0; 64];
+    let mut step = 0;
     while step < roots.len() {
         roots[step] = (1_u64 << step).isqrt() as u32;
         step += 1;
@@ -48,7 +49,9 @@ impl Mark {
     /// reports, or `None` if it reports no queue.
     #[inline]
     pub fn excess(self) -> Option<Duration> {
-        self.0.checked_sub(1).map(|step| Duration::from_micros(ROOTS[usize::from(step)].into()))
+        self.0
+            .checked_sub(1)
+            .map(|step| Duration::from_micros(ROOTS[usize::from(step)].into()))
     }
 
     /// Decodes a congestion mark from the lowest 6 bits of `bits`.
@@ -82,7 +85,10 @@ impl From<Pressure> for Mark {
 
 impl From<Mark> for Pressure {
     fn from(mark: Mark) -> Self {
-        Self { in_network: mark.0 & 1 != 0, in_client: mark.0 & 2 != 0 }
+        Self {
+            in_network: mark.0 & 1 != 0,
+            in_client: mark.0 & 2 != 0,
+        }
     }
 }
 
@@ -110,14 +116,20 @@ impl Timing {
     /// up, and is capped at 71 minutes.
     #[inline]
     pub fn of_request(left: Duration, pressure: Pressure) -> Self {
-        Self { micros: u32::try_from(left.as_micros()).unwrap_or(u32::MAX), mark: pressure.into() }
+        Self {
+            micros: u32::try_from(left.as_micros()).unwrap_or(u32::MAX),
+            mark: pressure.into(),
+        }
     }
 
     /// Returns the timing of the response to a request that arrived at `arrived`. The value is
     /// complete only after [`stamp`] has added the time of the response's departure.
     #[inline]
     pub const fn of_response(arrived: Instant, mark: Mark) -> Self {
-        Self { micros: micros_of(arrived).wrapping_neg(), mark }
+        Self {
+            micros: micros_of(arrived).wrapping_neg(),
+            mark,
+        }
     }
 
     /// Returns the time until the client of a request gives up.
@@ -137,14 +149,18 @@ impl Timing {
     /// of clients have lately queued in its sockets.
     #[inline]
     pub fn load(self) -> Duration {
-        Mark::from_bits((self.micros >> HELD_BITS) as u8).excess().unwrap_or_default()
+        Mark::from_bits((self.micros >> HELD_BITS) as u8)
+            .excess()
+            .unwrap_or_default()
     }
 }
 
 impl fmt::Display for Timing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "timing {} µs", self.micros)?;
-        self.mark.excess().map_or(Ok(()), |excess| write!(f, " queue {} µs", excess.as_micros()))
+        self.mark.excess().map_or(Ok(()), |excess| {
+            write!(f, " queue {} µs", excess.as_micros())
+        })
     }
 }
 
@@ -156,10 +172,14 @@ impl fmt::Display for Timing {
 /// the response.
 #[inline]
 pub fn stamp(now: Instant, load: Mark, packet: Bytes) -> Bytes {
-    let Some(at) = response_header(&packet).and_then(timing_offset) else { return packet };
+    let Some(at) = response_header(&packet).and_then(timing_offset) else {
+        return packet;
+    };
     let mut packet = BytesMut::from(packet);
     if let Some(micros) = packet[at..].first_chunk_mut() {
-        let held = u32::from_be_bytes(*micros).wrapping_add(micros_of(now)).min(HELD_MAX);
+        let held = u32::from_be_bytes(*micros)
+            .wrapping_add(micros_of(now))
+            .min(HELD_MAX);
         *micros = (u32::from(load.0) << HELD_BITS | held).to_be_bytes();
     }
     packet.freeze()
@@ -191,24 +211,53 @@ mod tests {
         for micros in [1, 3, 700, 2000, 99_999, 1 << 31] {
             let mark = Mark::from_bits(Mark::of(Some(Duration::from_micros(micros))).to_bits());
             let kept = mark.excess().unwrap().as_micros() as u64;
-            assert!(kept <= micros && kept * 3 >= micros * 2, "{micros} became {kept}");
+            assert!(
+                kept <= micros && kept * 3 >= micros * 2,
+                "{micros} became {kept}"
+            );
         }
         assert_eq!(Mark::of(Some(Duration::MAX)).to_bits(), 63);
-        assert_eq!((Mark::of(None).excess(), Mark::of(Some(Duration::ZERO)).to_bits()), (None, 1));
+        assert_eq!(
+            (
+                Mark::of(None).excess(),
+                Mark::of(Some(Duration::ZERO)).to_bits()
+            ),
+            (None, 1)
+        );
     }
 
     #[test]
     fn the_stamp_gives_the_time_since_the_arrival_also_when_the_microseconds_wrap() {
         let arrived = Instant::ZERO + Duration::from_micros(u64::from(u32::MAX) - 5);
-        let session = Some(Session { client: 1, seq: 2, first_unacked: 2 });
+        let session = Some(Session {
+            client: 1,
+            seq: 2,
+            first_unacked: 2,
+        });
         let timing = Some(Timing::of_response(arrived, Mark::NONE));
         let mut stamped = Vec::new();
-        write_response(7, Extensions { session, timing, ..Extensions::default() }, &[0xd; 200], 150, &mut |packet| {
-            let packet = stamp(arrived + Duration::from_micros(70), Mark::NONE, packet);
-            let packet = Packet::new_checked(&packet[..]).unwrap();
-            assert!(packet.payload().iter().all(|byte| *byte == 0xd));
-            stamped.push(Header::parse(&packet).unwrap().extensions.timing.map(|timing| timing.micros));
-        })
+        write_response(
+            7,
+            Extensions {
+                session,
+                timing,
+                ..Extensions::default()
+            },
+            &[0xd; 200],
+            150,
+            &mut |packet| {
+                let packet = stamp(arrived + Duration::from_micros(70), Mark::NONE, packet);
+                let packet = Packet::new_checked(&packet[..]).unwrap();
+                assert!(packet.payload().iter().all(|byte| *byte == 0xd));
+                stamped.push(
+                    Header::parse(&packet)
+                        .unwrap()
+                        .extensions
+                        .timing
+                        .map(|timing| timing.micros),
+                );
+            },
+        )
         .unwrap();
         assert_eq!(stamped, [Some(70), None]);
     }

@@ -28,10 +28,11 @@ use crate::table::Kind;
 pub(super) use staged::Staged;
 pub(super) use stream::{Replicated, Stream};
 
-pub(super) const NOT_OPERATOR: &str = "an import needs the operator's right; use the key of the cluster, or one from \
-                                       `hovercraft key client --operate`";
-pub(super) const REPLACED: &str = "this import has ended: another `hovercraft redis import` has taken its place or ended it, or \
-                        the cluster has not heard this importer for too long";
+pub(super) const NOT_OPERATOR: &str = "an import needs the operator's right; use the key of the \
+                                       cluster, or one from `hovercraft key client --operate`";
+pub(super) const REPLACED: &str = "this import has ended: another `hovercraft redis import` has \
+                                   taken its place or ended it, or the cluster has not heard this \
+                                   importer for too long";
 
 /// Earliest time that the Redis server's clock shows during an import, in microseconds since 1970.
 /// The server loads its data at this time, so that no Redis key counts as expired.
@@ -59,10 +60,13 @@ impl Import {
 
     /// Whether a running import forbids this client command, because the command may change data.
     pub(super) fn forbids(&self, command: &Command) -> bool {
-        const CHANGE_NO_DATA: &str =
-            "config|resetstat eval_ro pfcount publish script|flush script|load slowlog|reset spublish touch xread";
+        const CHANGE_NO_DATA: &str = "config|resetstat eval_ro pfcount publish script|flush \
+                                      script|load slowlog|reset spublish touch xread";
         self.is_running()
-            && matches!(command.kind, Kind::Write | Kind::Grow | Kind::Script | Kind::Blocking)
+            && matches!(
+                command.kind,
+                Kind::Write | Kind::Grow | Kind::Script | Kind::Blocking
+            )
             && !CHANGE_NO_DATA.split(' ').any(|name| name == command.name)
     }
 
@@ -76,7 +80,8 @@ impl Import {
     /// `agreed`, the cluster's time. While an import replicates an external Redis server, it is
     /// that server's time, but never later than `agreed`.
     pub(super) fn clock(&self, agreed: u64) -> u64 {
-        self.position().map_or(agreed, |position| position.micros.max(EARLIEST).min(agreed))
+        self.position()
+            .map_or(agreed, |position| position.micros.max(EARLIEST).min(agreed))
     }
 
     /// Advances the clock of the imported copy to `micros`, a time on the clock of the source
@@ -112,8 +117,16 @@ impl Import {
 
     /// Checks that `token` belongs to the current importer, and records `client` as the importer's
     /// session.
-    pub(super) fn admit(&mut self, token: u64, client: Option<ClientId>) -> Result<(), &'static str> {
-        self.importer.as_mut().filter(|(own, _)| *own == token).ok_or(REPLACED)?.1 = client;
+    pub(super) fn admit(
+        &mut self,
+        token: u64,
+        client: Option<ClientId>,
+    ) -> Result<(), &'static str> {
+        self.importer
+            .as_mut()
+            .filter(|(own, _)| *own == token)
+            .ok_or(REPLACED)?
+            .1 = client;
         Ok(())
     }
 
@@ -129,7 +142,8 @@ impl Import {
     /// Whether `len` bytes of the replication stream that end at `end` begin exactly at the
     /// position that the cluster has reached.
     pub(super) fn is_next(&self, len: usize, end: &Position) -> bool {
-        self.position().is_some_and(|position| position.offset.checked_add(len as u64) == Some(end.offset))
+        self.position()
+            .is_some_and(|position| position.offset.checked_add(len as u64) == Some(end.offset))
     }
 
     /// Adds the [next](Self::is_next) bytes of the replication stream from the Redis that is being
@@ -138,9 +152,19 @@ impl Import {
     ///
     /// The stored stream position advances to `end`, but keeps its old timestamp, because these
     /// commands are earlier than the timestamp in `end`.
-    pub(super) fn feed(&mut self, bytes: &[u8], end: &Position, agreed: u64) -> Result<Vec<Replicated>, String> {
-        let Some((position, stream)) = &mut self.copy else { return Ok(Vec::new()) };
-        *position = Position { micros: position.micros, ..end.clone() };
+    pub(super) fn feed(
+        &mut self,
+        bytes: &[u8],
+        end: &Position,
+        agreed: u64,
+    ) -> Result<Vec<Replicated>, String> {
+        let Some((position, stream)) = &mut self.copy else {
+            return Ok(Vec::new());
+        };
+        *position = Position {
+            micros: position.micros,
+            ..end.clone()
+        };
         stream.feed(bytes, agreed)
     }
 
@@ -166,10 +190,14 @@ impl Import {
     pub(super) fn check(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) {
         match decode::<(u8, u64)>(request) {
             _ if !context.is_operator() => reply.refuse(NOT_OPERATOR),
-            Ok((CHECK, token)) if self.importer.is_some_and(|(own, _)| own == token) => match self.staged.try_out() {
-                Ok(keys) => reply.write(&encode(keys)),
-                Err(why) => reply.fail(&format!("the file does not load on the node that has tried it: {why}")),
-            },
+            Ok((CHECK, token)) if self.importer.is_some_and(|(own, _)| own == token) => {
+                match self.staged.try_out() {
+                    Ok(keys) => reply.write(&encode(keys)),
+                    Err(why) => reply.fail(&format!(
+                        "the file does not load on the node that has tried it: {why}"
+                    )),
+                }
+            }
             _ => reply.refuse(REPLACED),
         }
     }

@@ -39,10 +39,16 @@ impl Staged {
     }
 
     pub(in crate::service) fn append(&mut self, bytes: &[u8]) {
-        let explain = |error| format!("cannot store the file: {error}; free disk space, or set TMPDIR for the nodes");
+        let explain = |error| {
+            format!("cannot store the file: {error}; free disk space, or set TMPDIR for the nodes")
+        };
         let create = || Directory::temporary()?.unnamed_file();
-        let file = self.file.take().unwrap_or_else(|| create().map(Arc::new).map_err(explain));
-        self.file = Some(file.and_then(|file| (&*file).write_all(bytes).map(|()| file).map_err(explain)));
+        let file = self
+            .file
+            .take()
+            .unwrap_or_else(|| create().map(Arc::new).map_err(explain));
+        self.file =
+            Some(file.and_then(|file| (&*file).write_all(bytes).map(|()| file).map_err(explain)));
         self.len += bytes.len() as u64;
         self.verdict.take();
     }
@@ -50,7 +56,8 @@ impl Staged {
     /// Refills the temporary file from `from` after deserialization, which restores only the
     /// length.
     pub(in crate::service) fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        let (len, mut buffer) = (std::mem::take(self).len, vec![0; PIECE_LEN]);
+        let len = std::mem::take(self).len;
+        let mut buffer = vec![0; PIECE_LEN];
         while self.len < len {
             let piece = &mut buffer[..(len - self.len).min(PIECE_LEN as u64) as usize];
             from.read_exact(piece)?;
@@ -62,13 +69,18 @@ impl Staged {
     /// Returns a reader of the RDB file that is being imported. Reading fails if this node could
     /// not store the file's bytes.
     pub(in crate::service) fn reader(&self) -> impl Read + '_ {
-        Reader { staged: self, offset: 0 }.take(self.len)
+        Reader {
+            staged: self,
+            offset: 0,
+        }
+        .take(self.len)
     }
 
     /// Loads the file into a separate Redis server as a test, and returns the number of its keys.
     pub(super) fn try_out(&self) -> &Result<u64, String> {
         let load = || {
-            let (mut server, mut batch) = (Server::start(0)?, Batch::new(EARLIEST, 0, false));
+            let mut server = Server::start(0)?;
+            let mut batch = Batch::new(EARLIEST, 0, false);
             server.restore(&mut self.reader(), Batch::new(EARLIEST, 0, true))?;
             let count = |db| {
                 batch.select(db);
@@ -77,9 +89,14 @@ impl Staged {
             let positions: Vec<_> = (0..DATABASES).map(count).collect();
             server.send(batch);
             let replies = server.receive(usize::MAX)?;
-            Ok(positions.into_iter().filter_map(|at| read::header(replies.get(at))).map(|(keys, _)| keys as u64).sum())
+            Ok(positions
+                .into_iter()
+                .filter_map(|at| read::header(replies.get(at)))
+                .map(|(keys, _)| keys as u64)
+                .sum())
         };
-        self.verdict.get_or_init(|| load().map_err(|error: io::Error| error.to_string()))
+        self.verdict
+            .get_or_init(|| load().map_err(|error: io::Error| error.to_string()))
     }
 }
 

@@ -14,8 +14,9 @@ pub(crate) const ROOTS: [&str; 3] = ["Request", "Reply", "Event"];
 
 /// Names that the code generator openapi-python-client uses in its own output. No OpenAPI component
 /// may have one of these names, because its generated class would clash.
-const NAMES_OF_GENERATORS: &str = "Any AuthenticatedClient Client Enum False File HTTPStatus Literal Mapping None \
-    Response Self StrEnum T True TypeVar Union Unset";
+const NAMES_OF_GENERATORS: &str = "Any AuthenticatedClient Client Enum False File HTTPStatus \
+                                   Literal Mapping None Response Self StrEnum T True TypeVar \
+                                   Union Unset";
 
 /// A Rust type that the service uses: a schema, and the id of that type's description in it. The
 /// schema also describes the nested types.
@@ -24,9 +25,19 @@ type Type<'a> = (&'a Schema, ShapeId);
 /// Adds the schemas of a service's request, reply and event types to `components`, the named
 /// schemas of the OpenAPI document.
 pub(crate) fn add(components: &mut Map<String, Value>, schemas: &[Schema; 3]) {
-    let taken = components.keys().map(String::as_str).chain(ROOTS).chain(NAMES_OF_GENERATORS.split(' '));
-    let (taken, named) = (taken.map(folded).collect(), Vec::new());
-    let mut writer = Writer { components, taken, named, is_request: false };
+    let taken = components
+        .keys()
+        .map(String::as_str)
+        .chain(ROOTS)
+        .chain(NAMES_OF_GENERATORS.split(' '));
+    let taken = taken.map(folded).collect();
+    let named = Vec::new();
+    let mut writer = Writer {
+        components,
+        taken,
+        named,
+        is_request: false,
+    };
     // Requests come last, so that a struct is closed only if no reply and no event contains it.
     for (root, schema) in ROOTS.into_iter().zip(schemas).rev() {
         writer.is_request = root == ROOTS[0];
@@ -94,7 +105,9 @@ impl<'a> Writer<'a> {
             Shape::Tuple(items) => {
                 let (key, described) = match &items[..] {
                     [] => ("items", json!({})),
-                    [first, rest @ ..] if rest.iter().all(|item| item == first) => ("items", part(first)),
+                    [first, rest @ ..] if rest.iter().all(|item| item == first) => {
+                        ("items", part(first))
+                    }
                     _ => ("prefixItems", items.iter().map(part).collect()),
                 };
                 json!({ "type": "array", key: described, "minItems": items.len(), "maxItems": items.len() })
@@ -105,16 +118,29 @@ impl<'a> Writer<'a> {
     }
 
     fn fields(&mut self, schema: &'a Schema, fields: &[Field], name: &str) -> Value {
-        let (mut properties, mut required) = (Map::new(), Vec::new());
-        for Field { names, shape, has_default } in fields {
+        let mut properties = Map::new();
+        let mut required = Vec::new();
+        for Field {
+            names,
+            shape,
+            has_default,
+        } in fields
+        {
             let described = self.part((schema, *shape), &format!("{name}_{}", names.first()), &[]);
-            properties.extend(names.iter().map(|name| (name.to_owned(), described.clone())));
+            properties.extend(
+                names
+                    .iter()
+                    .map(|name| (name.to_owned(), described.clone())),
+            );
             // A field with aliases is required under no single name.
-            if !has_default.unwrap_or(matches!(schema.shape(*shape), Shape::Option(_))) && names.iter().count() == 1 {
+            if !has_default.unwrap_or(matches!(schema.shape(*shape), Shape::Option(_)))
+                && names.iter().count() == 1
+            {
                 required.push(names.first());
             }
         }
-        let mut object = json!({ "type": "object", "properties": properties, "required": required });
+        let mut object =
+            json!({ "type": "object", "properties": properties, "required": required });
         if self.is_request {
             object["additionalProperties"] = false.into();
         }
@@ -122,12 +148,19 @@ impl<'a> Writer<'a> {
     }
 
     fn variants(&mut self, schema: &'a Schema, variants: &[Variant], name: &str) -> Value {
-        let all: Vec<_> = variants.iter().flat_map(|of| of.names.iter().map(|tag| (tag, of.shape))).collect();
+        let all: Vec<_> = variants
+            .iter()
+            .flat_map(|of| of.names.iter().map(|tag| (tag, of.shape)))
+            .collect();
         if all.is_empty() {
             return json!({ "not": {} });
         }
         // Generators write the members of an enum in capitals, where `Get` and `get` would collide.
-        let units: BTreeSet<_> = all.iter().filter(|(_, shape)| shape.is_none()).map(|(tag, _)| folded(tag)).collect();
+        let units: BTreeSet<_> = all
+            .iter()
+            .filter(|(_, shape)| shape.is_none())
+            .map(|(tag, _)| folded(tag))
+            .collect();
         if units.len() == all.len() {
             return json!({ "type": "string", "enum": all.iter().map(|(tag, _)| tag).collect::<Vec<_>>() });
         }
@@ -148,25 +181,44 @@ impl<'a> Writer<'a> {
     /// Returns `wanted` in PascalCase. A name that is taken gets a number, as `Page<u64>` does
     /// after `Page<String>`.
     fn free_name(&mut self, wanted: &str) -> String {
-        let words = wanted.split(|letter: char| !letter.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-        let mut base: String = words.map(|word| word[..1].to_uppercase() + &word[1..]).collect();
+        let words = wanted
+            .split(|letter: char| !letter.is_ascii_alphanumeric())
+            .filter(|word| !word.is_empty());
+        let mut base: String = words
+            .map(|word| word[..1].to_uppercase() + &word[1..])
+            .collect();
         if !base.starts_with(char::is_alphabetic) {
             base.insert_str(0, "Type");
         }
-        let mut names = (1..).map(|number| if number == 1 { base.clone() } else { format!("{base}{number}") });
-        names.find(|name| self.taken.insert(folded(name))).expect("the numbers do not end")
+        let mut names = (1..).map(|number| {
+            if number == 1 {
+                base.clone()
+            } else {
+                format!("{base}{number}")
+            }
+        });
+        names
+            .find(|name| self.taken.insert(folded(name)))
+            .expect("the numbers do not end")
     }
 }
 
 /// Returns `name` in lower case, with only its ASCII letters and digits. This part remains when an
 /// OpenAPI code generator changes the name's case and punctuation.
 fn folded(name: &str) -> String {
-    name.chars().filter(char::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase()).collect()
+    name.chars()
+        .filter(char::is_ascii_alphanumeric)
+        .map(|letter| letter.to_ascii_lowercase())
+        .collect()
 }
 
 /// Whether two types have the same names and the same structure. The pairs in `assumed` count as
 /// equal, which ends the comparison of recursive types.
-fn is_same((ours, our): Type<'_>, (theirs, their): Type<'_>, assumed: &mut BTreeSet<(ShapeId, ShapeId)>) -> bool {
+fn is_same(
+    (ours, our): Type<'_>,
+    (theirs, their): Type<'_>,
+    assumed: &mut BTreeSet<(ShapeId, ShapeId)>,
+) -> bool {
     let split = |shape: &Shape| {
         let mut outline = shape.clone();
         let parts: Vec<&mut ShapeId> = match &mut outline {
@@ -175,7 +227,10 @@ fn is_same((ours, our): Type<'_>, (theirs, their): Type<'_>, assumed: &mut BTree
             Shape::Map(key, value) => vec![key, value],
             Shape::Tuple(items) => items.iter_mut().collect(),
             Shape::Struct(_, fields) => fields.iter_mut().map(|field| &mut field.shape).collect(),
-            Shape::Enum(_, variants) => variants.iter_mut().filter_map(|variant| variant.shape.as_mut()).collect(),
+            Shape::Enum(_, variants) => variants
+                .iter_mut()
+                .filter_map(|variant| variant.shape.as_mut())
+                .collect(),
         };
         let parts: Vec<ShapeId> = parts.into_iter().map(std::mem::take).collect();
         (outline, parts)
@@ -183,14 +238,14 @@ fn is_same((ours, our): Type<'_>, (theirs, their): Type<'_>, assumed: &mut BTree
     if !assumed.insert((our, their)) {
         return true;
     }
-    let ((our, our_parts), (their, their_parts)) = (split(ours.shape(our)), split(theirs.shape(their)));
+    let (our, our_parts) = split(ours.shape(our));
+    let (their, their_parts) = split(theirs.shape(their));
     let mut pairs = our_parts.into_iter().zip(their_parts);
     our == their && pairs.all(|(our, their)| is_same((ours, our), (theirs, their), assumed))
 }
 
 fn primitive(kind: Primitive) -> Value {
-    let bounded =
-        |of: &str, min: i64, max: i64| json!({ "type": "integer", "format": of, "minimum": min, "maximum": max });
+    let bounded = |of: &str, min: i64, max: i64| json!({ "type": "integer", "format": of, "minimum": min, "maximum": max });
     match kind {
         Primitive::Unit => json!({ "type": "null" }),
         Primitive::Bool => json!({ "type": "boolean" }),

@@ -135,7 +135,14 @@ const SAMPLES: &str = r#""Show"
 
 fn components() -> Map<String, Value> {
     let mut components = Map::new();
-    add(&mut components, &[Schema::of_text::<Request>(), Schema::of_text::<Shapes>(), Schema::of_text::<()>()]);
+    add(
+        &mut components,
+        &[
+            Schema::of_text::<Request>(),
+            Schema::of_text::<Shapes>(),
+            Schema::of_text::<()>(),
+        ],
+    );
     components
 }
 
@@ -144,7 +151,10 @@ fn the_samples_are_the_json_of_the_server() {
     let schema = Schema::of_text::<Shapes>();
     for sample in SAMPLES.lines() {
         inspect(sample.as_bytes(), &schema, 100).expect(sample);
-        assert_eq!(serde_json::to_string(&serde_json::from_str::<Shapes>(sample).expect(sample)).unwrap(), sample);
+        assert_eq!(
+            serde_json::to_string(&serde_json::from_str::<Shapes>(sample).expect(sample)).unwrap(),
+            sample
+        );
     }
 }
 
@@ -155,7 +165,9 @@ fn every_object_and_every_enum_has_a_name() {
     }
     fn has_nameless_part(value: &Value) -> bool {
         let members = value.as_object().into_iter().flat_map(Map::values);
-        members.chain(value.as_array().into_iter().flatten()).any(is_nameless)
+        members
+            .chain(value.as_array().into_iter().flatten())
+            .any(is_nameless)
     }
     for (name, component) in components() {
         assert!(!has_nameless_part(&component), "{name}: {component}");
@@ -165,20 +177,39 @@ fn every_object_and_every_enum_has_a_name() {
 #[test]
 fn equal_types_share_a_component_and_different_ones_do_not() {
     let all = components();
-    let items = ["Page", "Page2", "Page3"].map(|name| &all[name]["properties"]["items"]["items"]["type"]);
+    let items =
+        ["Page", "Page2", "Page3"].map(|name| &all[name]["properties"]["items"]["items"]["type"]);
     assert_eq!(items, ["boolean", "string", "integer"]);
-    assert_eq!(all["RequestEchoFields"]["properties"]["value"], reference("Reply"));
-    assert_eq!(all["TermSum"]["properties"]["Sum"]["items"], reference("Term"));
-    assert_eq!([&all["ReplyShow"]["type"], &all["ReplyShow2"]["type"]], ["string", "object"]);
+    assert_eq!(
+        all["RequestEchoFields"]["properties"]["value"],
+        reference("Reply")
+    );
+    assert_eq!(
+        all["TermSum"]["properties"]["Sum"]["items"],
+        reference("Term")
+    );
+    assert_eq!(
+        [&all["ReplyShow"]["type"], &all["ReplyShow2"]["type"]],
+        ["string", "object"]
+    );
     assert!(!all.contains_key("Side2") && !all.contains_key("Response"));
 }
 
 #[test]
 fn the_recorded_components_are_current() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/clients/shapes.json");
-    let lines: Vec<_> = components().iter().map(|(name, component)| format!("\"{name}\": {component}")).collect();
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../../tests/clients/shapes.json"
+    );
+    let lines: Vec<_> = components()
+        .iter()
+        .map(|(name, component)| format!("\"{name}\": {component}"))
+        .collect();
     let samples = SAMPLES.replace('\n', ",\n");
-    let text = format!("{{\"samples\": [\n{samples}\n], \"schemas\": {{\n{}\n}}}}\n", lines.join(",\n"));
+    let text = format!(
+        "{{\"samples\": [\n{samples}\n], \"schemas\": {{\n{}\n}}}}\n",
+        lines.join(",\n")
+    );
     if env::var_os("HOVERCRAFT_UPDATE_DOCS").is_some() {
         fs::write(path, &text).unwrap();
     }

@@ -44,11 +44,18 @@ impl Source {
             };
         };
         if !path.exists() {
-            return Err(Failure::usage(format!("there is no backup {}", path.display())));
+            return Err(Failure::usage(format!(
+                "there is no backup {}",
+                path.display()
+            )));
         }
 
         let config = client.config_or_default()?;
-        let config = args.trust.load(&config)?.config_for(path, &config).map_err(Failure::new)?;
+        let config = args
+            .trust
+            .load(&config)?
+            .config_for(path, &config)
+            .map_err(Failure::new)?;
         let backup = latest(path)?;
         backups::mention_later_entries(path, &backup);
         Ok(Some(Self { backup, config }))
@@ -65,27 +72,46 @@ impl Source {
         crate::logging::subscribe(tracing::Level::WARN.into());
         let stop = StopSignals::listen()?.into_flag()?;
 
-        let read = |opened| app.offline(&self.config).read(&self.backup.path, opened, request);
-        backups::open(&self.backup, &stop).and_then(read).map_err(|error| match error {
-            OfflineError::NotARead => Failure::usage(error).means("Nothing was changed."),
-            OfflineError::Call(error) => error.into(),
-            error => backups::load_failure(&self.backup, &stop, &error),
-        })
+        let read = |opened| {
+            app.offline(&self.config)
+                .read(&self.backup.path, opened, request)
+        };
+        backups::open(&self.backup, &stop)
+            .and_then(read)
+            .map_err(|error| match error {
+                OfflineError::NotARead => Failure::usage(error).means("Nothing was changed."),
+                OfflineError::Call(error) => error.into(),
+                error => backups::load_failure(&self.backup, &stop, &error),
+            })
     }
 }
 
 fn latest(path: &Path) -> Result<Backup, Failure> {
     // The full message of a storage error has advice for a node.
-    let unreadable = |error: StorageError| Failure::new(format!("cannot read {}: {}", path.display(), error.detail()));
+    let unreadable = |error: StorageError| {
+        Failure::new(format!(
+            "cannot read {}: {}",
+            path.display(),
+            error.detail()
+        ))
+    };
     let all = Backup::list(&files(), path).map_err(unreadable)?;
     match choose(&all, false) {
         Ok(backup) => Ok(backup.clone()),
-        Err(candidates) if candidates.is_empty() => Err(Failure::new(format!("{} contains no backup", path.display()))),
+        Err(candidates) if candidates.is_empty() => Err(Failure::new(format!(
+            "{} contains no backup",
+            path.display()
+        ))),
         Err(candidates) => {
             let lines: Vec<String> = candidates.into_iter().map(describe).collect();
-            Err(Failure::new("the directory has backups of different clusters or timelines")
-                .means(format!("The latest backup of each is:\n{}", lines.join("\n")))
-                .todo("Name one of these files in place of the directory."))
+            Err(
+                Failure::new("the directory has backups of different clusters or timelines")
+                    .means(format!(
+                        "The latest backup of each is:\n{}",
+                        lines.join("\n")
+                    ))
+                    .todo("Name one of these files in place of the directory."),
+            )
         }
     }
 }

@@ -22,11 +22,11 @@ use crate::output::{Failure, read_stdin, say_value};
 ///
 /// The examples assume `enum Request { Show, Add { item: String, count: u32 } }`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  \
-        hovercraft call Show\n  \
-        hovercraft call '{\"Add\": {\"item\": \"bolt\", \"count\": 3}}'\n  \
-        hovercraft call - < request.json\n  \
-        hovercraft call --backup ./monday Show")]
+#[command(
+    after_help = "Examples:\n  hovercraft call Show\n  hovercraft call '{\"Add\": {\"item\": \
+                  \"bolt\", \"count\": 3}}'\n  hovercraft call - < request.json\n  hovercraft \
+                  call --backup ./monday Show"
+)]
 pub(crate) struct Args {
     /// The request; `-` reads it from standard input.
     #[arg(allow_hyphen_values = true)]
@@ -41,23 +41,37 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let source = Source::find(&args.backup, &args.client)?;
-    let backed_up = source.as_ref().and_then(Source::service).and_then(|name| catalog().apps_named(Some(name)).next());
+    let backed_up = source
+        .as_ref()
+        .and_then(Source::service)
+        .and_then(|name| catalog().apps_named(Some(name)).next());
     let app = backed_up.map_or_else(|| args.service.app(), Ok)?;
 
-    let request = if args.request == "-" { read_stdin()? } else { args.request.into_bytes() };
+    let request = if args.request == "-" {
+        read_stdin()?
+    } else {
+        args.request.into_bytes()
+    };
     let codec = app.codec_for(&request);
     let request = (codec.parse)(&request).map_err(|why| {
-        Failure::usage(format!("this is no request of {}: {why}", app.name)).means("Nothing was sent.")
+        Failure::usage(format!("this is no request of {}: {why}", app.name))
+            .means("Nothing was sent.")
     })?;
 
     let reply = match &source {
         Some(source) => source.read(app, request)?,
-        None => args.client.connect_as(app)?.call_as((codec.class)(&request), &request)?,
+        None => args
+            .client
+            .connect_as(app)?
+            .call_as((codec.class)(&request), &request)?,
     };
     let reply = (codec.show_reply)(&reply).map_err(|why| {
-        Failure::new(format!("this program cannot decode the reply of {}: {why}", app.name))
-            .means("The request was executed.")
-            .todo("Use a program with the version of the service that `hovercraft status` shows.")
+        Failure::new(format!(
+            "this program cannot decode the reply of {}: {why}",
+            app.name
+        ))
+        .means("The request was executed.")
+        .todo("Use a program with the version of the service that `hovercraft status` shows.")
     })?;
     say_value(&reply);
     Ok(ExitCode::SUCCESS)

@@ -24,9 +24,8 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 /// back, data that was written under the wrong time lives that much longer. Timers, leases and
 /// fencing tokens are not affected.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if the change is not complete within the timeout.\n\n\
-    Examples:\n  \
-        hovercraft cluster accept-time")]
+#[command(after_help = "Exit code 1 if the change is not complete within the \
+                        timeout.\n\nExamples:\n  hovercraft cluster accept-time")]
 pub(super) struct Args {
     #[command(flatten)]
     options: Options,
@@ -34,17 +33,23 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let (clock, end) = (Clock::new(), Instant::ZERO + contact.timeout);
+    let clock = Clock::new();
+    let end = Instant::ZERO + contact.timeout;
     let group = contact.operator.members(contact.timeout)?;
     if group.leader.is_none() && clock.now() >= end {
         return Err(no_leader());
     }
     let membership = group.membership;
     let (reports, silent) = loop {
-        let (mut reports, mut silent) = (Vec::new(), Vec::new());
+        let mut reports = Vec::new();
+        let mut silent = Vec::new();
         for (id, member) in &membership.members {
-            let (address, timeout) = (member.addresses.requests, MEMBER_TIMEOUT.min(end.since(clock.now())));
-            let accepted = contact.operator.command_to(address, &AdminCommand::AcceptTime(()), timeout);
+            let address = member.addresses.requests;
+            let timeout = MEMBER_TIMEOUT.min(end.since(clock.now()));
+            let accepted =
+                contact
+                    .operator
+                    .command_to(address, &AdminCommand::AcceptTime(()), timeout);
             match accepted.and_then(|_| contact.operator.status(address, timeout)) {
                 Ok(report) => reports.push(report),
                 Err(error) => silent.push(format!("{}: {error}", id.node())),
@@ -54,8 +59,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             break (reports, silent);
         }
         if clock.now() >= end {
-            return Err(Failure::new("the cluster's time of day does not follow a majority of the clocks yet")
-                .todo("Check `hovercraft doctor`, then repeat the command; repeating it is safe."));
+            return Err(Failure::new(
+                "the cluster's time of day does not follow a majority of the clocks yet",
+            )
+            .todo("Check `hovercraft doctor`, then repeat the command; repeating it is safe."));
         }
         contact.operator.pause()?;
     };
@@ -73,12 +80,21 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 fn is_accepted(reports: &[StatusReport]) -> bool {
     let is_near = |report: &&StatusReport| {
         report.unready().is_none()
-            && report.agreed_ahead_s.is_none_or(|ahead| ahead.unsigned_abs() <= CLOCK_JUMP_MAX.as_secs())
+            && report
+                .agreed_ahead_s
+                .is_none_or(|ahead| ahead.unsigned_abs() <= CLOCK_JUMP_MAX.as_secs())
     };
-    let Some(voters) = reports.iter().max_by_key(|report| report.epoch).map(|report| &report.voters) else {
+    let Some(voters) = reports
+        .iter()
+        .max_by_key(|report| report.epoch)
+        .map(|report| &report.voters)
+    else {
         return false;
     };
     // An unreplicated node has no voters.
-    let near = reports.iter().filter(is_near).filter(|report| voters.is_empty() || voters.contains(&report.node));
+    let near = reports
+        .iter()
+        .filter(is_near)
+        .filter(|report| voters.is_empty() || voters.contains(&report.node));
     near.count() > voters.len() / 2 && !reports.iter().any(StatusReport::refuses_clock)
 }

@@ -20,11 +20,10 @@ use crate::reports::members::{self, name};
 /// command is optional for a node with `join = true` or --join, which asks to be added by itself.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if the cluster refuses: the node id or an address is in use, or the group is full.\n\n\
-    Examples:\n  \
-        hovercraft cluster add 4\n  \
-        hovercraft cluster add 4 --requests 10.0.0.4:7400 --peers 10.0.0.4:7401\n  \
-        hovercraft cluster add 5 --learner         a permanent learner: a replica without a vote"
+    after_help = "Exit code 1 if the cluster refuses: the node id or an address is in use, or the \
+                  group is full.\n\nExamples:\n  hovercraft cluster add 4\n  hovercraft cluster \
+                  add 4 --requests 10.0.0.4:7400 --peers 10.0.0.4:7401\n  hovercraft cluster add \
+                  5 --learner         a permanent learner: a replica without a vote"
 )]
 pub(super) struct Args {
     /// Id of the new node, 1 to 255.
@@ -48,7 +47,12 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let address = |text: &Option<String>| text.as_deref().map(look_up).transpose().map_err(Failure::usage);
+    let address = |text: &Option<String>| {
+        text.as_deref()
+            .map(look_up)
+            .transpose()
+            .map_err(Failure::usage)
+    };
     let prepare = || {
         Ok((
             address(&args.requests)?,
@@ -57,34 +61,69 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             Contact::new(&args.options)?,
         ))
     };
-    let ((requests, peers, group_requests, mut contact), left) = within(args.options.timeout, prepare)?;
+    let ((requests, peers, group_requests, mut contact), left) =
+        within(args.options.timeout, prepare)?;
     contact.timeout = left;
     let node = args.node;
     let addresses = match (requests, peers) {
-        (Some(requests), Some(peers)) => Addresses { peers, requests, group_requests },
-        _ => contact.config.entry(node).map(|entry| entry.addresses()).ok_or_else(|| {
-            Failure::usage(format!("the configuration has no node {node}"))
-                .todo("Add it there with `join = true`, or give its addresses with --requests and --peers.")
-        })?,
+        (Some(requests), Some(peers)) => Addresses {
+            peers,
+            requests,
+            group_requests,
+        },
+        _ => contact
+            .config
+            .entry(node)
+            .map(|entry| entry.addresses())
+            .ok_or_else(|| {
+                Failure::usage(format!("the configuration has no node {node}")).todo(
+                    "Add it there with `join = true`, or give its addresses with --requests and \
+                     --peers.",
+                )
+            })?,
     };
-    let learner = args.learner || contact.config.entry(node).is_some_and(|entry| entry.learner);
-    let role = |report: &MembersReport| report.membership.of_node(node).map(|(_, member)| member.role);
-    let report = contact.operator.add(node, addresses, learner, contact.timeout)?;
+    let learner = args.learner
+        || contact
+            .config
+            .entry(node)
+            .is_some_and(|entry| entry.learner);
+    let role = |report: &MembersReport| {
+        report
+            .membership
+            .of_node(node)
+            .map(|(_, member)| member.role)
+    };
+    let report = contact
+        .operator
+        .add(node, addresses, learner, contact.timeout)?;
     if (role(&report) == Some(MemberRole::Learner { promote: false })) != learner {
-        let role = if learner { "a voter, or becomes one" } else { "a permanent learner" };
-        return Err(Failure::new(format!("{node} is a member already, and it is {role}"))
-            .todo("To change its role, remove it with `hovercraft cluster remove`, and add it again."));
+        let role = if learner {
+            "a voter, or becomes one"
+        } else {
+            "a permanent learner"
+        };
+        return Err(
+            Failure::new(format!("{node} is a member already, and it is {role}")).todo(
+                "To change its role, remove it with `hovercraft cluster remove`, and add it again.",
+            ),
+        );
     }
     if args.options.json {
         say(members::to_json(&report));
     } else if let Some((id, member)) = report.membership.of_node(node) {
         let what = match member.role {
-            MemberRole::Learner { promote: true } => "is a learner and becomes a voter when it has caught up",
+            MemberRole::Learner { promote: true } => {
+                "is a learner and becomes a voter when it has caught up"
+            }
             MemberRole::Learner { promote: false } => "is a learner",
             MemberRole::Joining => "is becoming a voter",
             MemberRole::Voter | MemberRole::Leaving => "is a voter",
         };
-        say(format_args!("{} {what}: {}", name(id), members::heading(&report)));
+        say(format_args!(
+            "{} {what}: {}",
+            name(id),
+            members::heading(&report)
+        ));
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -51,11 +51,15 @@ impl ArchiveArgs {
         if !self.directory.is_dir() {
             return Err(Failure::usage(format!("there is no directory {directory}")));
         }
-        let archive = Archive::list(&files(), &self.directory)
-            .map_err(|error| Failure::new(format!("cannot read {directory}: {}", error.detail())))?;
+        let archive = Archive::list(&files(), &self.directory).map_err(|error| {
+            Failure::new(format!("cannot read {directory}: {}", error.detail()))
+        })?;
 
         for error in archive.unreadable() {
-            tell(format_args!("warning: ignoring a base backup: {}", error.detail()));
+            tell(format_args!(
+                "warning: ignoring a base backup: {}",
+                error.detail()
+            ));
         }
         Ok(archive)
     }
@@ -64,13 +68,18 @@ impl ArchiveArgs {
     pub(super) fn select<'a>(&self, archive: &'a Archive) -> Result<&'a [History], Failure> {
         let directory = self.directory.display();
         match self.cluster {
-            _ if archive.histories().is_empty() => Err(Failure::new(format!("{directory} contains no usable backup"))),
+            _ if archive.histories().is_empty() => Err(Failure::new(format!(
+                "{directory} contains no usable backup"
+            ))),
             None if self.latest => Ok(&archive.histories()[archive.histories().len() - 1..]),
             None => Ok(archive.histories()),
-            Some(cluster) => archive.history(cluster).map(std::slice::from_ref).ok_or_else(|| {
-                Failure::new(format!("{directory} has no files of cluster {cluster}"))
-                    .means(range_table(archive.histories()))
-            }),
+            Some(cluster) => archive
+                .history(cluster)
+                .map(std::slice::from_ref)
+                .ok_or_else(|| {
+                    Failure::new(format!("{directory} has no files of cluster {cluster}"))
+                        .means(range_table(archive.histories()))
+                }),
         }
     }
 
@@ -83,7 +92,12 @@ impl ArchiveArgs {
         let config = config_or_default(self.config.as_deref())?;
         let trust = self.trust.load(&config)?;
         let signer = self.trust.signer(&config);
-        Ok(Reader { config, trust, signer, stop: StopSignals::listen()?.into_flag()? })
+        Ok(Reader {
+            config,
+            trust,
+            signer,
+            stop: StopSignals::listen()?.into_flag()?,
+        })
     }
 }
 
@@ -102,14 +116,22 @@ impl Reader {
         base: &Backup,
         work: impl FnOnce(&'static AnyApp, Replay) -> Result<T, Failure> + Send,
     ) -> Result<T, Failure> {
-        let config = self.trust.config_for(&base.path, &self.config).map_err(Failure::new)?;
+        let config = self
+            .trust
+            .config_for(&base.path, &self.config)
+            .map_err(Failure::new)?;
         let failed = |error| backups::load_failure(base, &self.stop, &error);
         let opened = backups::open(base, &self.stop).map_err(failed)?;
 
         let service = service_of_snapshot(&opened.meta);
-        let service = service.ok_or_else(|| Failure::new(ArchiveError::Format(base.path.clone())))?;
-        let app = catalog().find_app(service.name()).ok_or_else(|| Failure::usage("this binary has no service"))?;
-        app.offline(&config).replay(&base.path, opened, |replay| work(app, replay)).map_err(failed)?
+        let service =
+            service.ok_or_else(|| Failure::new(ArchiveError::Format(base.path.clone())))?;
+        let app = catalog()
+            .find_app(service.name())
+            .ok_or_else(|| Failure::usage("this binary has no service"))?;
+        app.offline(&config)
+            .replay(&base.path, opened, |replay| work(app, replay))
+            .map_err(failed)?
     }
 }
 
@@ -139,8 +161,13 @@ impl FromStr for Point {
             return Ok(Self::End);
         }
         // `date --rfc-3339` separates the date and the time with a space.
-        let point = text.parse().map(Self::Entry).or_else(|_| text.replacen(' ', "T", 1).parse().map(Self::Time));
-        point.map_err(|_| "expected the number of an entry, a time such as 2027-01-15T08:00:00Z, or `end`")
+        let point = text
+            .parse()
+            .map(Self::Entry)
+            .or_else(|_| text.replacen(' ', "T", 1).parse().map(Self::Time));
+        point.map_err(
+            |_| "expected the number of an entry, a time such as 2027-01-15T08:00:00Z, or `end`",
+        )
     }
 }
 
@@ -150,14 +177,18 @@ pub(super) fn replay_failure(error: &ArchiveError, replay: &Replay) -> Failure {
     match error {
         ArchiveError::Interrupted => failure,
         ArchiveError::Storage(StorageError::Full(_)) => failure.todo(ADVICE_ON_TMPDIR),
-        ArchiveError::NoBase => {
-            failure.means(format!("The nearest state is that after entry {}.", entry_at(replay.index(), replay.time())))
-        }
-        ArchiveError::HashMismatch { .. } => failure
-            .means(format!("The last entry that can be reached with a verified state is {}.", replay.last_confirmed())),
-        _ => {
-            failure.means(format!("The last entry that can be reached is {}.", entry_at(replay.index(), replay.time())))
-        }
+        ArchiveError::NoBase => failure.means(format!(
+            "The nearest state is that after entry {}.",
+            entry_at(replay.index(), replay.time())
+        )),
+        ArchiveError::HashMismatch { .. } => failure.means(format!(
+            "The last entry that can be reached with a verified state is {}.",
+            replay.last_confirmed()
+        )),
+        _ => failure.means(format!(
+            "The last entry that can be reached is {}.",
+            entry_at(replay.index(), replay.time())
+        )),
     }
 }
 
@@ -168,13 +199,20 @@ pub(super) fn entry_at(index: LogIndex, time: Option<UnixTime>) -> String {
 
 /// Returns the recoverable ranges as a table.
 pub(super) fn range_table(histories: &[History]) -> Table {
-    let time = |time: Option<UnixTime>| time.map_or_else(|| "-".to_owned(), |time| time.to_string());
+    let time =
+        |time: Option<UnixTime>| time.map_or_else(|| "-".to_owned(), |time| time.to_string());
 
     let mut table = Table::new(&["CLUSTER", "FIRST ENTRY", "LAST ENTRY", "FROM", "UNTIL"]);
     for history in histories {
         for range in history.ranges() {
             let cluster = history.cluster().to_string();
-            table.row([cluster, range.first.to_string(), range.last.to_string(), time(range.from), time(range.until)]);
+            table.row([
+                cluster,
+                range.first.to_string(),
+                range.last.to_string(),
+                time(range.from),
+                time(range.until),
+            ]);
         }
     }
     table
@@ -183,15 +221,21 @@ pub(super) fn range_table(histories: &[History]) -> Table {
 /// Locks a directory of backups until the result is dropped, and creates it if necessary.
 pub(super) fn lock(directory: &Path) -> Result<Box<dyn Debug + Send>, Failure> {
     FileSnapshotStore::lock_backups(&files(), directory).map_err(|error| match error {
-        StorageError::InUse(path) => Failure::new(format!("another process is using {}", path.display()))
-            .todo("Wait until the other backup has finished, or choose another directory."),
+        StorageError::InUse(path) => {
+            Failure::new(format!("another process is using {}", path.display()))
+                .todo("Wait until the other backup has finished, or choose another directory.")
+        }
         error => Failure::new(error.detail()),
     })
 }
 
 /// Deletes the files in `directory` that no recovery within the last `keep` needs. `cluster` is the
 /// one that is being backed up, if that is known.
-pub(super) fn prune(directory: &Path, keep: Duration, cluster: Option<ClusterId>) -> Result<(), StorageError> {
+pub(super) fn prune(
+    directory: &Path,
+    keep: Duration,
+    cluster: Option<ClusterId>,
+) -> Result<(), StorageError> {
     let cutoff = UnixTime::EPOCH + now().since(UnixTime::EPOCH).saturating_sub(keep);
     Archive::list(&files(), directory)?.prune(cutoff, cluster)
 }
@@ -202,7 +246,9 @@ pub(super) fn now() -> UnixTime {
 }
 
 fn parse_cluster(text: &str) -> Result<ClusterId, &'static str> {
-    u64::from_str_radix(text, 16).map(ClusterId).map_err(|_| "expected an id that `hovercraft cluster log` lists")
+    u64::from_str_radix(text, 16)
+        .map(ClusterId)
+        .map_err(|_| "expected an id that `hovercraft cluster log` lists")
 }
 
 #[cfg(test)]
@@ -212,7 +258,10 @@ mod tests {
     #[test]
     fn a_point_is_an_entry_a_time_or_the_end() {
         assert_eq!("8811".parse(), Ok(Point::Entry(8811)));
-        assert_eq!("1970-01-01 01:00:02+01:00".parse(), Ok(Point::Time(UnixTime::from_nanos(2_000_000_000))));
+        assert_eq!(
+            "1970-01-01 01:00:02+01:00".parse(),
+            Ok(Point::Time(UnixTime::from_nanos(2_000_000_000)))
+        );
         assert_eq!("end".parse(), Ok(Point::End));
         for wrong in ["", "-1", "yesterday", "2027-01-15", "2027-01-15T08:00:00"] {
             assert!(wrong.parse::<Point>().is_err(), "{wrong}");

@@ -33,13 +33,12 @@ use crate::progress::ProgressBar;
 #[derive(clap::Args, Debug)]
 #[command(mut_arg("timeout", |timeout| timeout.default_value("3600")))]
 #[command(
-    after_help = "Exit code 1 after the timeout, or after 10 seconds without a node to copy from. With --follow, the \
-    timeout applies to each base backup; the exit code is 1 after a minute without a leader, and 75 if the disk is \
-    full.\n\n\
-    Examples:\n  \
-        hovercraft cluster backup ./backup-monday\n  \
-        hovercraft cluster backup ./backup --from 2      read from n2, to spare the leader\n  \
-        hovercraft cluster backup ./archive --follow --keep 14d"
+    after_help = "Exit code 1 after the timeout, or after 10 seconds without a node to copy from. \
+                  With --follow, the timeout applies to each base backup; the exit code is 1 \
+                  after a minute without a leader, and 75 if the disk is full.\n\nExamples:\n  \
+                  hovercraft cluster backup ./backup-monday\n  hovercraft cluster backup ./backup \
+                  --from 2      read from n2, to spare the leader\n  hovercraft cluster backup \
+                  ./archive --follow --keep 14d"
 )]
 pub(super) struct Args {
     /// Directory for the backup. It may be new, or contain earlier backups, which are all kept.
@@ -70,7 +69,9 @@ pub(super) struct Args {
 }
 
 fn parse_period(text: &str) -> Result<Duration, &'static str> {
-    let period = humantime::parse_duration(text).ok().filter(|period| !period.is_zero());
+    let period = humantime::parse_duration(text)
+        .ok()
+        .filter(|period| !period.is_zero());
     period.ok_or("expected a duration such as 14d or 12h")
 }
 
@@ -85,47 +86,70 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
 
     let mut snapshot_store =
-        FileSnapshotStore::open_backups(&files(), &args.directory, args.resume).map_err(Failure::new)?;
+        FileSnapshotStore::open_backups(&files(), &args.directory, args.resume)
+            .map_err(Failure::new)?;
     let earlier = snapshot_store.list();
     let mut bar = None;
-    let progress = |copied, all| bar.get_or_insert_with(|| ProgressBar::new("copying", all)).set(copied);
-    let made = contact.operator.backup(args.from, &mut snapshot_store, contact.timeout, progress);
+    let progress = |copied, all| {
+        bar.get_or_insert_with(|| ProgressBar::new("copying", all))
+            .set(copied)
+    };
+    let made = contact
+        .operator
+        .backup(args.from, &mut snapshot_store, contact.timeout, progress);
     drop(bar);
-    let Copied { info, from: id, status } = made.map_err(|error| match error {
+    let Copied {
+        info,
+        from: id,
+        status,
+    } = made.map_err(|error| match error {
         BackupError::Operator(error) => error.into(),
         error => Failure::new(error),
     })?;
     if let Some(reason) = status.unready().filter(|_| args.from.is_some()) {
-        tell(format_args!("warning: {id} is not ready, so the backup may lack acknowledged writes: {reason}"));
+        tell(format_args!(
+            "warning: {id} is not ready, so the backup may lack acknowledged writes: {reason}"
+        ));
     }
     let is_new = earlier.iter().all(|other| other.id != info.id);
     let path = snapshot_store.path_of(&info);
     let mut backup = Backup::open(&files(), &path).map_err(Failure::new)?;
     if is_new {
-        backup.write_label(&files(), &status.service, wall_time()).map_err(Failure::new)?;
+        backup
+            .write_label(&files(), &status.service, wall_time())
+            .map_err(Failure::new)?;
     }
     if let Some(keys) = contact.config.key_source().load().map_err(Failure::new)? {
         if !keys.can_sign_backups() {
-            tell("warning: only the key file of the cluster can sign a backup, so `cluster restore` will need --trust");
+            tell(
+                "warning: only the key file of the cluster can sign a backup, so `cluster \
+                 restore` will need --trust",
+            );
         } else if !is_new {
             // The snapshot store has kept the file that was there, and anyone may have written
             // that.
-            keys.verify_backup(&path).map_err(|error| Failure::new(error).todo("Back up into a new directory."))?;
+            keys.verify_backup(&path)
+                .map_err(|error| Failure::new(error).todo("Back up into a new directory."))?;
         } else {
-            keys.sign_backup(&args.directory, &info).map_err(Failure::new)?;
+            keys.sign_backup(&args.directory, &info)
+                .map_err(Failure::new)?;
         }
     }
     if let Some(keep) = args.keep {
-        let failed = |error: StorageError| Failure::new(format!("cannot delete old backups: {}", error.detail()));
+        let failed = |error: StorageError| {
+            Failure::new(format!("cannot delete old backups: {}", error.detail()))
+        };
         archive::prune(&args.directory, keep, Some(backup.cluster)).map_err(failed)?;
     }
     match Backup::list(&files(), &args.directory) {
         Ok(all) if latest(&all).len() > 1 => tell(
-            "note: the directory also has backups of another cluster or timeline, so `cluster restore` will ask which \
-             one you mean",
+            "note: the directory also has backups of another cluster or timeline, so `cluster \
+             restore` will ask which one you mean",
         ),
         Ok(_) => {}
-        Err(error) => tell(format_args!("warning: an earlier backup in the directory cannot be read: {error}")),
+        Err(error) => tell(format_args!(
+            "warning: an earlier backup in the directory cannot be read: {error}"
+        )),
     }
     if args.options.json {
         say(json!({

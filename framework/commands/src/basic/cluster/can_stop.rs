@@ -18,10 +18,11 @@ use crate::output::{Failure, say};
 /// No node can stop while the replicas differ and an operator has to decide, or while the service
 /// has panicked during an upgrade. The reply then says what to do.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 0 if the node can stop. Exit code 1 if it cannot, or if that is unknown.\n\n\
-    Examples:\n  \
-        hovercraft cluster can-stop 2 && systemctl restart hovercraft-node@2\n  \
-        hovercraft cluster can-stop 2 --json | jq .reasons")]
+#[command(
+    after_help = "Exit code 0 if the node can stop. Exit code 1 if it cannot, or if that is \
+                  unknown.\n\nExamples:\n  hovercraft cluster can-stop 2 && systemctl restart \
+                  hovercraft-node@2\n  hovercraft cluster can-stop 2 --json | jq .reasons"
+)]
 pub(super) struct Args {
     /// Node that is to stop.
     #[arg(value_name = "NODE", value_parser = parse_node)]
@@ -37,12 +38,24 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let can_stop = verdict.reasons.is_empty();
     if args.options.json {
         let remaining: Vec<u16> = verdict.remaining.iter().map(|node| node.0).collect();
-        say(json!({ "node": node.0, "can_stop": can_stop, "remaining": remaining, "reasons": verdict.reasons }));
+        say(
+            json!({ "node": node.0, "can_stop": can_stop, "remaining": remaining, "reasons": verdict.reasons }),
+        );
     } else if can_stop {
         let remaining: Vec<String> = verdict.remaining.iter().map(NodeId::to_string).collect();
-        say(format_args!("{node} can stop: a majority is ready without it ({})", remaining.join(", ")));
+        say(format_args!(
+            "{node} can stop: a majority is ready without it ({})",
+            remaining.join(", ")
+        ));
     } else {
-        say(format_args!("{node} cannot stop: {}", verdict.reasons.join("; ")));
+        say(format_args!(
+            "{node} cannot stop: {}",
+            verdict.reasons.join("; ")
+        ));
     }
-    Ok(if can_stop { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if can_stop {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }

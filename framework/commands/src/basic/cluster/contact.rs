@@ -47,7 +47,11 @@ impl Contact {
         let path = find_config(options.config.as_deref())?;
         let (config, timeout) = within(options.timeout, || load_config(&path))?;
         let operator = Operator::connect(&config.client_options()).map_err(Failure::new)?;
-        Ok(Self { config, operator, timeout })
+        Ok(Self {
+            config,
+            operator,
+            timeout,
+        })
     }
 }
 
@@ -57,8 +61,9 @@ impl Drop for Contact {
     fn drop(&mut self) {
         if let Some((cluster, address)) = self.operator.ignored_cluster() {
             tell(format_args!(
-                "warning: this command has ignored the node at {address}, which belongs to another cluster ({cluster}) \
-                 without a leader. Check with `hovercraft status` that the right cluster is serving"
+                "warning: this command has ignored the node at {address}, which belongs to \
+                 another cluster ({cluster}) without a leader. Check with `hovercraft status` \
+                 that the right cluster is serving"
             ));
         }
     }
@@ -66,15 +71,25 @@ impl Drop for Contact {
 
 /// Returns the error of a command that timed out while it waited for a leader.
 pub(super) fn no_leader() -> Failure {
-    Failure::new("the nodes that answer have no leader")
-        .todo("Run `hovercraft doctor`, read the logs of the nodes that do not answer, and repeat the command.")
+    Failure::new("the nodes that answer have no leader").todo(
+        "Run `hovercraft doctor`, read the logs of the nodes that do not answer, and repeat the \
+         command.",
+    )
 }
 
 /// Parses a node id, written as `3` or `n3`.
 pub(super) fn parse_node(text: &str) -> Result<NodeId, String> {
     let number = text.strip_prefix('n').unwrap_or(text);
-    let number = number.parse().ok().filter(|number| (1..=NodeId::MAX).contains(number));
-    number.map(NodeId).ok_or_else(|| format!("expected a node id from 1 to {}, such as 3 or n3", NodeId::MAX))
+    let number = number
+        .parse()
+        .ok()
+        .filter(|number| (1..=NodeId::MAX).contains(number));
+    number.map(NodeId).ok_or_else(|| {
+        format!(
+            "expected a node id from 1 to {}, such as 3 or n3",
+            NodeId::MAX
+        )
+    })
 }
 
 #[cfg(test)]

@@ -7,7 +7,9 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use hovercraft_archive::{Archive, ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging, Target};
+use hovercraft_archive::{
+    Archive, ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging, Target,
+};
 use hovercraft_config::ClusterConfig;
 use hovercraft_control::admin::{BackupError, Operator};
 use hovercraft_control::metrics::ArchiverMetrics;
@@ -37,12 +39,23 @@ pub(super) fn run(
     let metrics = metrics.map(|address| ArchiverMetrics::start(address, &contact.config));
     let metrics = metrics.transpose().map_err(Failure::new)?;
     let keys = contact.config.key_source();
-    if keys.load().map_err(Failure::new)?.is_some_and(|keys| !keys.can_sign_backups()) {
-        tracing::warn!("only the key file of the cluster can sign an archive, so `cluster replay` will need --trust");
+    if keys
+        .load()
+        .map_err(Failure::new)?
+        .is_some_and(|keys| !keys.can_sign_backups())
+    {
+        tracing::warn!(
+            "only the key file of the cluster can sign an archive, so `cluster replay` will need \
+             --trust"
+        );
     }
 
-    let bases =
-        Bases { config: contact.config.clone(), directory: directory.to_owned(), timeout: contact.timeout, keep };
+    let bases = Bases {
+        config: contact.config.clone(),
+        directory: directory.to_owned(),
+        timeout: contact.timeout,
+        keep,
+    };
     // The disk may be too full for the first segment. No cluster is known yet, so each keeps its
     // newest base.
     bases.prune(None);
@@ -51,7 +64,13 @@ pub(super) fn run(
     // Entries are deleted only together with their base.
     config.base_interval = config.base_interval.min(keep.unwrap_or(Duration::MAX));
     let operator = &mut contact.operator;
-    let mut archiver = Archiver::new(operator.now(), &files(), directory, Box::new(CurrentKeys(keys)), config);
+    let mut archiver = Archiver::new(
+        operator.now(),
+        &files(),
+        directory,
+        Box::new(CurrentKeys(keys)),
+        config,
+    );
 
     let mut running: Option<JoinHandle<Done>> = None;
     let mut checked_at = None;
@@ -59,7 +78,10 @@ pub(super) fn run(
         operator.step_archiver(&mut archiver).map_err(explain)?;
 
         let now = operator.now();
-        match running.take_if(|thread| thread.is_finished()).map(JoinHandle::join) {
+        match running
+            .take_if(|thread| thread.is_finished())
+            .map(JoinHandle::join)
+        {
             Some(Ok(Done::Base(base))) => archiver.finish_base(now, base.as_ref()),
             Some(Ok(Done::Check(Err(error)))) => {
                 tracing::error!(%error, "the newest entries cannot be recovered without a new base backup");
@@ -72,8 +94,15 @@ pub(super) fn run(
         let is_check_due = checked_at.is_none_or(|at| now.since(at) >= CHECK_INTERVAL);
         if running.is_none() && archiver.start_base(now) {
             running = Some(bases.spawn(Bases::take_and_prune)?);
-        } else if let Some(cluster) = archiver.recoverable().filter(|_| running.is_none() && is_check_due) {
-            let depth = if checked_at.replace(now).is_none() { Depth::Contents } else { Depth::Names };
+        } else if let Some(cluster) = archiver
+            .recoverable()
+            .filter(|_| running.is_none() && is_check_due)
+        {
+            let depth = if checked_at.replace(now).is_none() {
+                Depth::Contents
+            } else {
+                Depth::Names
+            };
             running = Some(bases.spawn(move |bases| Done::Check(bases.check(cluster, depth)))?);
         }
 
@@ -83,8 +112,13 @@ pub(super) fn run(
     }
 
     // An unfinished base is abandoned here, and resumed at the next start.
-    operator.finish_archiver(&mut archiver).map_err(|error| explain(error.into()))?;
-    tracing::info!(entry = archiver.status(operator.now()).archived, "stopped archiving");
+    operator
+        .finish_archiver(&mut archiver)
+        .map_err(|error| explain(error.into()))?;
+    tracing::info!(
+        entry = archiver.status(operator.now()).archived,
+        "stopped archiving"
+    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -115,9 +149,14 @@ struct Bases {
 }
 
 impl Bases {
-    fn spawn(&self, job: impl FnOnce(&Self) -> Done + Send + 'static) -> Result<JoinHandle<Done>, Failure> {
+    fn spawn(
+        &self,
+        job: impl FnOnce(&Self) -> Done + Send + 'static,
+    ) -> Result<JoinHandle<Done>, Failure> {
         let bases = self.clone();
-        let spawned = thread::Builder::new().name("base backup".to_owned()).spawn(move || job(&bases));
+        let spawned = thread::Builder::new()
+            .name("base backup".to_owned())
+            .spawn(move || job(&bases));
         spawned.map_err(|error| Failure::new(format!("cannot start a thread: {error}")))
     }
 
@@ -126,7 +165,9 @@ impl Bases {
         let history = archive.history(cluster).ok_or(ArchiveError::NoBase)?;
         match depth {
             Depth::Names => history.base_for(Target::Entry(history.last())).map(drop),
-            Depth::Contents => history.verify_newest(&CurrentKeys(self.config.key_source()).trust()?),
+            Depth::Contents => {
+                history.verify_newest(&CurrentKeys(self.config.key_source()).trust()?)
+            }
         }
     }
 
@@ -137,7 +178,10 @@ impl Bases {
                 Done::Base(Some(base))
             }
             Err(failure) => {
-                tracing::error!(error = failure.what(), "the base backup has failed, and will be retried");
+                tracing::error!(
+                    error = failure.what(),
+                    "the base backup has failed, and will be retried"
+                );
                 Done::Base(None)
             }
         }
@@ -145,14 +189,23 @@ impl Bases {
 
     fn take(&self) -> Result<Backup, Failure> {
         let mut operator = Operator::connect(&self.config.client_options())?;
-        let mut staging = Staging::open(&files(), &self.directory).map_err(|error| Failure::new(error.detail()))?;
+        let mut staging = Staging::open(&files(), &self.directory)
+            .map_err(|error| Failure::new(error.detail()))?;
 
-        let copied = operator.backup(None, staging.store(), self.timeout, |_, _| {}).map_err(|error| match error {
-            // The usual message has advice for a single backup.
-            BackupError::Storage(error) => Failure::new(error.detail()),
-            error => Failure::new(error),
-        })?;
-        staging.publish_base(&copied.info, archive::now(), &CurrentKeys(self.config.key_source())).map_err(Failure::new)
+        let copied = operator
+            .backup(None, staging.store(), self.timeout, |_, _| {})
+            .map_err(|error| match error {
+                // The usual message has advice for a single backup.
+                BackupError::Storage(error) => Failure::new(error.detail()),
+                error => Failure::new(error),
+            })?;
+        staging
+            .publish_base(
+                &copied.info,
+                archive::now(),
+                &CurrentKeys(self.config.key_source()),
+            )
+            .map_err(Failure::new)
     }
 
     fn prune(&self, cluster: Option<ClusterId>) {
@@ -172,7 +225,9 @@ fn explain(error: ArchiverError) -> Failure {
         ArchiverError::Archive(ArchiveError::Storage(StorageError::Full(fault))) => {
             Failure::disk_full(format!("the archive's disk is full: {fault}"))
                 .means("The existing files are intact, and the cluster is not affected.")
-                .todo(format!("Enlarge the disk, shorten --keep, or delete the oldest .log files. {RESTART}"))
+                .todo(format!(
+                    "Enlarge the disk, shorten --keep, or delete the oldest .log files. {RESTART}"
+                ))
         }
         ArchiverError::Archive(ArchiveError::Damaged { .. } | ArchiveError::Foreign { .. }) => {
             Failure::new(error).todo(format!("Move that file out of the archive. {RESTART}"))

@@ -16,10 +16,12 @@ use crate::reports::members;
 /// Run it once, by hand, and never from a script that also runs after a failure. If the nodes that
 /// answer have lost their data, and others with data are silent, it begins a second cluster.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if a node has data, or does not answer within the timeout.\n\n\
-    Examples:\n  \
-        hovercraft cluster init --config cluster.toml\n  \
-        hovercraft cluster init --config cluster.toml --without 3     n3 takes its place when it starts")]
+#[command(
+    after_help = "Exit code 1 if a node has data, or does not answer within the \
+                  timeout.\n\nExamples:\n  hovercraft cluster init --config cluster.toml\n  \
+                  hovercraft cluster init --config cluster.toml --without 3     n3 takes its \
+                  place when it starts"
+)]
 pub(super) struct Args {
     /// Initialise the cluster without waiting for these nodes, which have never run or are
     /// permanently lost. They must be a minority of the initial members (the nodes that do not have
@@ -32,7 +34,13 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let report = contact.operator.init(&contact.config, &args.without, contact.timeout).map_err(Failure::new)?;
-    args.options.print(members::to_json(&report), format_args!("the cluster has begun: {}", members::heading(&report)));
+    let report = contact
+        .operator
+        .init(&contact.config, &args.without, contact.timeout)
+        .map_err(Failure::new)?;
+    args.options.print(
+        members::to_json(&report),
+        format_args!("the cluster has begun: {}", members::heading(&report)),
+    );
     Ok(ExitCode::SUCCESS)
 }

@@ -28,11 +28,12 @@ use crate::output::{Failure, has_stdout_failed, say, say_bytes, tell};
 /// Only execution shows whether a write took effect, so the command replays the entries. It needs
 /// no cluster, but the binary of the nodes.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if some of the requested entries are missing or cannot be replayed.\n\n\
-    Examples:\n  \
-        hovercraft cluster log ./archive\n  \
-        hovercraft cluster log ./archive --since 2027-01-04T09:00:00Z\n  \
-        hovercraft cluster log ./archive --until end --client-key 7")]
+#[command(
+    after_help = "Exit code 1 if some of the requested entries are missing or cannot be \
+                  replayed.\n\nExamples:\n  hovercraft cluster log ./archive\n  hovercraft \
+                  cluster log ./archive --since 2027-01-04T09:00:00Z\n  hovercraft cluster log \
+                  ./archive --until end --client-key 7"
+)]
 pub(super) struct Args {
     #[command(flatten)]
     archive: ArchiveArgs,
@@ -81,9 +82,14 @@ fn list_ranges(histories: &[History], as_json: bool) -> Result<ExitCode, Failure
     for history in histories {
         let cluster = history.cluster().to_string();
         let of_history = history.ranges();
-        if of_history.last().is_none_or(|range| range.last < history.last()) {
+        if of_history
+            .last()
+            .is_none_or(|range| range.last < history.last())
+        {
             let last = history.last();
-            tell(format_args!("warning: cluster {cluster} has entries up to {last} that no base backup reaches"));
+            tell(format_args!(
+                "warning: cluster {cluster} has entries up to {last} that no base backup reaches"
+            ));
         }
         ranges.extend(of_history.iter().map(|range| {
             json!({ "cluster": cluster, "first": range.first, "last": range.last, "from": range.from, "until": range.until })
@@ -91,16 +97,26 @@ fn list_ranges(histories: &[History], as_json: bool) -> Result<ExitCode, Failure
     }
 
     if ranges.is_empty() {
-        return Err(Failure::new("nothing can be recovered, because the archive has no base backup"));
+        return Err(Failure::new(
+            "nothing can be recovered, because the archive has no base backup",
+        ));
     }
 
-    say(if as_json { json!({ "ranges": ranges }).to_string() } else { range_table(histories).to_string() });
+    say(if as_json {
+        json!({ "ranges": ranges }).to_string()
+    } else {
+        range_table(histories).to_string()
+    });
     Ok(ExitCode::SUCCESS)
 }
 
 /// Prints the selected entries that can be replayed. Returns the failure for the first gap among
 /// them.
-fn print_history(history: &History, filter: &Filter, reader: &Reader) -> Result<Option<Failure>, Failure> {
+fn print_history(
+    history: &History,
+    filter: &Filter,
+    reader: &Reader,
+) -> Result<Option<Failure>, Failure> {
     let cluster = history.cluster();
     let ranges = history.ranges();
     let Some(oldest) = ranges.first() else {
@@ -115,7 +131,10 @@ fn print_history(history: &History, filter: &Filter, reader: &Reader) -> Result<
         ));
     }
     if filter.ends_after(history.last()) {
-        tell(format_args!("note: the archive of cluster {cluster} ends with entry {}", history.last()));
+        tell(format_args!(
+            "note: the archive of cluster {cluster} ends with entry {}",
+            history.last()
+        ));
     }
 
     let mut first_gap = None;
@@ -126,9 +145,14 @@ fn print_history(history: &History, filter: &Filter, reader: &Reader) -> Result<
             print_entries(history, selected, filter, reader)?;
         }
 
-        let gap_end = ranges.get(position + 1).map_or(history.last(), |next| next.first);
+        let gap_end = ranges
+            .get(position + 1)
+            .map_or(history.last(), |next| next.first);
         if !filter.among(range.last + 1..=gap_end).is_empty() {
-            let means = format!("The last entry that can be reached before them is {}.", range.last);
+            let means = format!(
+                "The last entry that can be reached before them is {}.",
+                range.last
+            );
             first_gap.get_or_insert(Failure::new(history.gap_after(range.last)).means(means));
         }
     }
@@ -141,12 +165,25 @@ fn print_entries(
     filter: &Filter,
     reader: &Reader,
 ) -> Result<(), Failure> {
-    let base = history.base_for(Target::Entry(entries.start() - 1)).map_err(Failure::new)?;
+    let base = history
+        .base_for(Target::Entry(entries.start() - 1))
+        .map_err(Failure::new)?;
     reader.with_base(base, |app, mut replay| {
         let auditor = app.auditor(&replay.applier().settings().service);
-        let mut printer =
-            Printer { app, auditor, cluster: history.cluster(), filter, lines: Vec::new(), stop: &reader.stop };
-        let replayed = replay.run(history, Target::Entry(*entries.end()), &reader.trust, &mut printer);
+        let mut printer = Printer {
+            app,
+            auditor,
+            cluster: history.cluster(),
+            filter,
+            lines: Vec::new(),
+            stop: &reader.stop,
+        };
+        let replayed = replay.run(
+            history,
+            Target::Entry(*entries.end()),
+            &reader.trust,
+            &mut printer,
+        );
         printer.flush();
 
         match replayed {
@@ -172,8 +209,20 @@ impl Filter {
 
         let since = args.since.map(|point| point.target_in(history));
         let until = args.until.map(|point| point.target_in(history));
-        let index = |target| if let Some(Target::Entry(index)) = target { Some(index) } else { None };
-        let time = |target| if let Some(Target::Time(time)) = target { Some(time) } else { None };
+        let index = |target| {
+            if let Some(Target::Entry(index)) = target {
+                Some(index)
+            } else {
+                None
+            }
+        };
+        let time = |target| {
+            if let Some(Target::Time(time)) = target {
+                Some(time)
+            } else {
+                None
+            }
+        };
 
         let mut filter = Self {
             entries: index(since).unwrap_or(0)..=index(until).unwrap_or(LogIndex::MAX),
@@ -206,8 +255,12 @@ impl Filter {
     fn accepts(&self, executed: &Executed<'_>) -> bool {
         let operation = executed.operation;
         self.entries.contains(&operation.index)
-            && self.times.contains(&executed.time.unwrap_or(UnixTime::EPOCH))
-            && self.client_key.is_none_or(|key| operation.entry.is_request() && operation.entry.request.key == key)
+            && self
+                .times
+                .contains(&executed.time.unwrap_or(UnixTime::EPOCH))
+            && self.client_key.is_none_or(|key| {
+                operation.entry.is_request() && operation.entry.request.key == key
+            })
     }
 }
 
@@ -249,7 +302,12 @@ struct Printer<'a> {
 
 impl Printer<'_> {
     fn print_write(&mut self, executed: &Executed<'_>) {
-        let Executed { operation, effect, reply, .. } = *executed;
+        let Executed {
+            operation,
+            effect,
+            reply,
+            ..
+        } = *executed;
         let request = self.auditor.request(&operation.body);
 
         let mut line = Line::start(&mut self.lines, self.cluster, executed);
@@ -294,7 +352,9 @@ impl Observer for Printer<'_> {
 
         let Committed { entry, body, .. } = executed.operation;
         match entry.kind {
-            EntryKind::Request if !entry.read_only && self.filter.accepts(executed) => self.print_write(executed),
+            EntryKind::Request if !entry.read_only && self.filter.accepts(executed) => {
+                self.print_write(executed)
+            }
             EntryKind::Settings => {
                 let settings = Settings::parse(body).expect(CHECKED);
                 self.auditor = self.app.auditor(&settings.service);
@@ -303,7 +363,11 @@ impl Observer for Printer<'_> {
                 }
             }
             EntryKind::Membership if self.filter.accepts(executed) => {
-                self.print_change(executed, "members", &members_json(&Membership::parse(body).expect(CHECKED)));
+                self.print_change(
+                    executed,
+                    "members",
+                    &members_json(&Membership::parse(body).expect(CHECKED)),
+                );
             }
             _ => {}
         }
@@ -312,7 +376,11 @@ impl Observer for Printer<'_> {
     fn progress(&mut self, _: LogIndex) -> ControlFlow<()> {
         self.flush();
         let is_stopped = self.stop.load(Ordering::Relaxed) || has_stdout_failed();
-        if is_stopped { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if is_stopped {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     }
 }
 
@@ -339,7 +407,11 @@ fn settings_json(settings: &Settings) -> Value {
         "skipped": settings.skipped.keys().collect::<Vec<_>>(),
     });
     // The seed would let a reader predict the service's random numbers.
-    for (name, value) in settings.values().into_iter().filter(|(name, _)| *name != "seed") {
+    for (name, value) in settings
+        .values()
+        .into_iter()
+        .filter(|(name, _)| *name != "seed")
+    {
         all[name] = value.into();
     }
     all
@@ -389,7 +461,11 @@ mod tests {
             let mut effects = Effects::default();
             let mut reply = Reply::new(1000);
             let request = with_key(&encode(&amount), key);
-            sum.apply(&request, &mut Context::new(QueryContext::at(1), &mut effects), &mut reply);
+            sum.apply(
+                &request,
+                &mut Context::new(QueryContext::at(1), &mut effects),
+                &mut reply,
+            );
             name_of(Effect::Wrote, &reply)
         };
         assert_eq!(effect_of(3, "a"), "wrote");

@@ -16,11 +16,11 @@ use crate::reports::{describe_quota, quota_to_json};
 /// The default is what the disks of a majority can hold, or 8 GiB without disks. State outside
 /// tables does not count, so the quota never limits a service without them.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if no leader completes the command within the timeout.\n\n\
-    Examples:\n  \
-        hovercraft cluster quota\n  \
-        hovercraft cluster quota 20GiB\n  \
-        hovercraft cluster quota default")]
+#[command(
+    after_help = "Exit code 1 if no leader completes the command within the \
+                  timeout.\n\nExamples:\n  hovercraft cluster quota\n  hovercraft cluster quota \
+                  20GiB\n  hovercraft cluster quota default"
+)]
 pub(super) struct Args {
     /// The new quota with its unit (B, KiB, MiB, GiB or TiB), or `default`.
     #[arg(value_name = "SIZE", value_parser = parse)]
@@ -37,22 +37,37 @@ enum NewQuota {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let Contact { ref mut operator, timeout, ref config } = contact;
+    let Contact {
+        ref mut operator,
+        timeout,
+        ref config,
+    } = contact;
     let quota = match args.quota {
         Some(NewQuota::Default) => commit_quota(operator, None, timeout)?,
         Some(NewQuota::Bytes(bytes)) => commit_quota(operator, Some(bytes), timeout)?,
         None => {
             let report = operator.members(timeout / 2)?;
-            let (_, leader) = report.leader.and_then(|node| report.membership.of_node(node)).ok_or_else(no_leader)?;
-            operator.status(leader.addresses.requests, timeout / 2)?.quota.unwrap_or_default()
+            let (_, leader) = report
+                .leader
+                .and_then(|node| report.membership.of_node(node))
+                .ok_or_else(no_leader)?;
+            operator
+                .status(leader.addresses.requests, timeout / 2)?
+                .quota
+                .unwrap_or_default()
         }
     };
-    args.options.print(quota_to_json(quota), describe_quota(quota));
+    args.options
+        .print(quota_to_json(quota), describe_quota(quota));
 
     // The quota is already set, so a failed check is no failure of the command.
     if args.quota.is_some()
         && let Ok(interval) = Observer::new(config).and_then(|mut observer| observer.observe())
-        && let Some(finding) = interval.nodes.iter().filter(|node| has_applied(node, quota)).find_map(quota_too_large)
+        && let Some(finding) = interval
+            .nodes
+            .iter()
+            .filter(|node| has_applied(node, quota))
+            .find_map(quota_too_large)
     {
         tell(format_args!("warning: {}\n{}", finding.what, finding.todo));
     }
@@ -73,7 +88,9 @@ fn parse(text: &str) -> Result<NewQuota, &'static str> {
         let count: u64 = text.strip_suffix(unit)?.trim().parse().ok()?;
         count.checked_mul(1 << shift)
     });
-    bytes.map(NewQuota::Bytes).ok_or("expected a whole number with a unit, such as 512MiB or 20GiB, or `default`")
+    bytes
+        .map(NewQuota::Bytes)
+        .ok_or("expected a whole number with a unit, such as 512MiB or 20GiB, or `default`")
 }
 
 #[cfg(test)]

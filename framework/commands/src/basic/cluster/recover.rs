@@ -31,9 +31,9 @@ const OTHERS_TIMEOUT: Duration = Duration::from_millis(50);
 /// `hovercraft cluster init` begins an empty cluster.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if any node of the group still reports a leader, so there is nothing to recover.\n\n\
-    Examples:\n  \
-        hovercraft cluster recover 1 --lose-what-others-acknowledged"
+    after_help = "Exit code 1 if any node of the group still reports a leader, so there is \
+                  nothing to recover.\n\nExamples:\n  hovercraft cluster recover 1 \
+                  --lose-what-others-acknowledged"
 )]
 pub(super) struct Args {
     /// Id of the surviving node with which the cluster continues.
@@ -54,46 +54,69 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let clock = Clock::new();
     let end = clock.now() + contact.timeout;
     let Some(status) = contact.operator.steady_status(address, contact.timeout)? else {
-        return Err(Failure::new(format!("{node} still finds a leader from time to time, so nothing was changed"))
-            .todo("Check `hovercraft status`: a majority may be left."));
+        return Err(Failure::new(format!(
+            "{node} still finds a leader from time to time, so nothing was changed"
+        ))
+        .todo("Check `hovercraft status`: a majority may be left."));
     };
     if status.leader == 0 {
         warn_of_loss(&mut contact, node, &status);
     }
     // The step cannot be undone, so its result is worth a second beyond the time limit.
     let timeout = end.since(clock.now()).max(Duration::from_secs(1));
-    let Some(report) = contact.operator.recover(node, address, timeout).map_err(explain)? else {
-        return Err(Failure::new(format!("{node} has begun to continue alone, but does not lead yet"))
-            .todo("Read its log, and wait with `hovercraft cluster wait`."));
+    let Some(report) = contact
+        .operator
+        .recover(node, address, timeout)
+        .map_err(explain)?
+    else {
+        return Err(Failure::new(format!(
+            "{node} has begun to continue alone, but does not lead yet"
+        ))
+        .todo("Read its log, and wait with `hovercraft cluster wait`."));
     };
-    args.options
-        .print(members::to_json(&report), format_args!("{node} continues alone: {}", members::heading(&report)));
+    args.options.print(
+        members::to_json(&report),
+        format_args!("{node} continues alone: {}", members::heading(&report)),
+    );
     tell(
-        "Stop the other nodes, and move their data directories aside. Then start them again, and add each with \
-         `hovercraft cluster add`.",
+        "Stop the other nodes, and move their data directories aside. Then start them again, and \
+         add each with `hovercraft cluster add`.",
     );
     Ok(ExitCode::SUCCESS)
 }
 
 /// Says what `node` loses by continuing alone, and names the running nodes that have more.
 fn warn_of_loss(contact: &mut Contact, node: NodeId, status: &StatusReport) {
-    let others = contact.config.nodes.iter().filter(|entry| entry.id != node.0);
+    let others = contact
+        .config
+        .nodes
+        .iter()
+        .filter(|entry| entry.id != node.0);
     let addresses: Vec<_> = others.map(|entry| entry.requests).collect();
     // The warning is no reason to keep the cluster down.
-    let others = contact.operator.statuses(&addresses, OTHERS_TIMEOUT).unwrap_or_default();
-    loss_warnings(node, status, &others).into_iter().for_each(tell);
+    let others = contact
+        .operator
+        .statuses(&addresses, OTHERS_TIMEOUT)
+        .unwrap_or_default();
+    loss_warnings(node, status, &others)
+        .into_iter()
+        .for_each(tell);
 }
 
 fn loss_warnings(node: NodeId, status: &StatusReport, others: &[StatusReport]) -> Vec<String> {
     let mut warnings = vec![format!(
-        "warning: asking {node} to continue alone with its log up to entry {}, of which it knows {} to be committed; later \
-         writes that other nodes acknowledged are lost, and those nodes must not return with their data",
+        "warning: asking {node} to continue alone with its log up to entry {}, of which it knows \
+         {} to be committed; later writes that other nodes acknowledged are lost, and those nodes \
+         must not return with their data",
         status.last, status.commit
     )];
-    for other in others.iter().filter(|other| other.cluster == status.cluster && other.commit > status.last) {
+    for other in others
+        .iter()
+        .filter(|other| other.cluster == status.cluster && other.commit > status.last)
+    {
         warnings.push(format!(
-            "warning: n{} has committed entries up to {}, which {node} does not have. Keep its data, or take a backup \
-             with `hovercraft cluster backup --from {0}`",
+            "warning: n{} has committed entries up to {}, which {node} does not have. Keep its \
+             data, or take a backup with `hovercraft cluster backup --from {0}`",
             other.node, other.commit
         ));
     }
@@ -103,10 +126,13 @@ fn loss_warnings(node: NodeId, status: &StatusReport, others: &[StatusReport]) -
 /// Unlike other commands, an unconfirmed recovery makes it dangerous to start the missing nodes.
 fn explain(error: OperatorError) -> Failure {
     match error {
-        OperatorError::Undecided(_) => Failure::new("the recovery was not confirmed, and may have taken effect").todo(
-            "Keep the other nodes off, and repeat this command when the node answers. If you return to the old \
-             majority instead, follow \"Late commands\" in the security guide.",
-        ),
+        OperatorError::Undecided(_) => {
+            Failure::new("the recovery was not confirmed, and may have taken effect").todo(
+                "Keep the other nodes off, and repeat this command when the node answers. If you \
+                 return to the old majority instead, follow \"Late commands\" in the security \
+                 guide.",
+            )
+        }
         error => error.into(),
     }
 }
@@ -117,13 +143,34 @@ mod tests {
 
     #[test]
     fn the_warning_names_the_nodes_of_this_cluster_that_have_committed_more() {
-        let report = |node, cluster, commit| StatusReport { node, cluster, commit, last: 20, ..Default::default() };
-        let own = StatusReport { last: 10, ..report(1, 7, 8) };
-        let warnings = loss_warnings(NodeId(1), &own, &[report(2, 7, 10), report(3, 7, 11), report(4, 9, 11)]);
+        let report = |node, cluster, commit| StatusReport {
+            node,
+            cluster,
+            commit,
+            last: 20,
+            ..Default::default()
+        };
+        let own = StatusReport {
+            last: 10,
+            ..report(1, 7, 8)
+        };
+        let warnings = loss_warnings(
+            NodeId(1),
+            &own,
+            &[report(2, 7, 10), report(3, 7, 11), report(4, 9, 11)],
+        );
 
-        let [loss, other] = &warnings[..] else { panic!("{warnings:?}") };
-        assert!(loss.contains("up to entry 10, of which it knows 8 to be committed"), "{loss}");
-        assert!(other.contains("n3 has committed entries up to 11") && other.contains("--from 3`"), "{other}");
+        let [loss, other] = &warnings[..] else {
+            panic!("{warnings:?}")
+        };
+        assert!(
+            loss.contains("up to entry 10, of which it knows 8 to be committed"),
+            "{loss}"
+        );
+        assert!(
+            other.contains("n3 has committed entries up to 11") && other.contains("--from 3`"),
+            "{other}"
+        );
     }
 
     #[test]
@@ -131,7 +178,10 @@ mod tests {
         let silence = || OperatorError::NoReply { asked: Vec::new() };
         let undecided = explain(OperatorError::Undecided(Box::new(silence()))).to_string();
         assert!(undecided.contains("may have taken effect"), "{undecided}");
-        assert!(undecided.contains("Keep the other nodes off") && !undecided.contains("is safe"), "{undecided}");
+        assert!(
+            undecided.contains("Keep the other nodes off") && !undecided.contains("is safe"),
+            "{undecided}"
+        );
         assert!(explain(silence()).what().starts_with("no node answers"));
     }
 }

@@ -14,11 +14,9 @@ use crate::reports::members;
 /// learns of its removal. The same node id can join again later, but only as a new, empty member.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if the cluster refuses: the node is the last voter, or without it no majority of the \
-    remaining voters would be running.\n\n\
-    Examples:\n  \
-        hovercraft cluster remove 3\n  \
-        hovercraft cluster remove n3 --json"
+    after_help = "Exit code 1 if the cluster refuses: the node is the last voter, or without it \
+                  no majority of the remaining voters would be running.\n\nExamples:\n  \
+                  hovercraft cluster remove 3\n  hovercraft cluster remove n3 --json"
 )]
 pub(super) struct Args {
     /// Node to remove.
@@ -31,7 +29,9 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let report = contact.operator.remove(args.node, contact.timeout)?;
-    args.options
-        .print(members::to_json(&report), format_args!("{} is removed: {}", args.node, members::heading(&report)));
+    args.options.print(
+        members::to_json(&report),
+        format_args!("{} is removed: {}", args.node, members::heading(&report)),
+    );
     Ok(ExitCode::SUCCESS)
 }

@@ -25,11 +25,12 @@ use crate::progress::ProgressBar;
 /// Use the binary of the nodes. It needs as much memory as a node, and tables need disk space in
 /// TMPDIR.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if the point cannot be reached. No backup is written then.\n\n\
-    Examples:\n  \
-        hovercraft cluster replay ./archive --until 8811 --out ./before\n  \
-        hovercraft cluster replay ./archive --until 2027-01-04T09:00:00Z --out ./monday\n  \
-        hovercraft cluster replay ./archive --until end --out ./latest")]
+#[command(
+    after_help = "Exit code 1 if the point cannot be reached. No backup is written \
+                  then.\n\nExamples:\n  hovercraft cluster replay ./archive --until 8811 --out \
+                  ./before\n  hovercraft cluster replay ./archive --until 2027-01-04T09:00:00Z \
+                  --out ./monday\n  hovercraft cluster replay ./archive --until end --out ./latest"
+)]
 pub(super) struct Args {
     #[command(flatten)]
     archive: ArchiveArgs,
@@ -59,23 +60,38 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         // The newest cluster may be the worthless one, for example after an accidental
         // `cluster init`.
         several => {
-            return Err(Failure::new("the archive has several clusters, so nothing was written")
-                .means(format!("Every restore and recovery starts a new one:\n{}", range_table(several)))
-                .todo("Choose one with --cluster ID, or take the last of them with --latest."));
+            return Err(
+                Failure::new("the archive has several clusters, so nothing was written")
+                    .means(format!(
+                        "Every restore and recovery starts a new one:\n{}",
+                        range_table(several)
+                    ))
+                    .todo("Choose one with --cluster ID, or take the last of them with --latest."),
+            );
         }
     };
     let target = args.until.target_in(history);
-    let base = history.base_for(target).map_err(|error| not_covered(&error, history))?;
+    let base = history
+        .base_for(target)
+        .map_err(|error| not_covered(&error, history))?;
     let reader = args.archive.reader()?;
 
     // A restore would choose among several backups by itself.
-    if !data_in(&args.out).map_err(|error| Failure::usage(error.detail()))?.is_empty() {
-        return Err(Failure::usage(format!("{} is not empty", args.out.display())).todo("Name a new directory."));
+    if !data_in(&args.out)
+        .map_err(|error| Failure::usage(error.detail()))?
+        .is_empty()
+    {
+        return Err(
+            Failure::usage(format!("{} is not empty", args.out.display()))
+                .todo("Name a new directory."),
+        );
     }
     let is_new = !args.out.exists();
     let _lock = archive::lock(&args.out)?;
 
-    let written = reader.with_base(base, |_, replay| write(replay, history, target, &reader, &args.out));
+    let written = reader.with_base(base, |_, replay| {
+        write(replay, history, target, &reader, &args.out)
+    });
     let written = written.inspect_err(|_| {
         _ = Staging::discard(&files(), &args.out);
         if is_new {
@@ -84,7 +100,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     })?;
 
     let mut revoked_later = history.revoked_keys(&reader.trust).unwrap_or_else(|error| {
-        tell(format_args!("warning: cannot tell which keys were revoked later: {error}"));
+        tell(format_args!(
+            "warning: cannot tell which keys were revoked later: {error}"
+        ));
         Vec::new()
     });
     revoked_later.retain(|key| !written.revoked.contains(key));
@@ -102,12 +120,15 @@ fn write(
     let first = replay.index();
     let last = match target {
         Target::Entry(index) => index,
-        Target::Time(time) => {
-            history.entries_during(&(time..=time), &Unsigned).map_or(history.last(), |entries| *entries.end())
-        }
+        Target::Time(time) => history
+            .entries_during(&(time..=time), &Unsigned)
+            .map_or(history.last(), |entries| *entries.end()),
     };
-    let mut progress =
-        Progress { bar: ProgressBar::new("replaying", last.saturating_sub(first)), first, stop: &reader.stop };
+    let mut progress = Progress {
+        bar: ProgressBar::new("replaying", last.saturating_sub(first)),
+        first,
+        stop: &reader.stop,
+    };
     let replayed = replay.run(history, target, &reader.trust, &mut progress);
     drop(progress);
     replayed.map_err(|error| replay_failure(&error, &replay))?;
@@ -117,25 +138,45 @@ fn write(
         let info = replay.save(staging.store())?;
         staging.publish(&info, archive::now(), &reader.signer)
     };
-    let backup = save().map_err(|error| Failure::new(format!("cannot write the backup: {error}")))?;
+    let backup =
+        save().map_err(|error| Failure::new(format!("cannot write the backup: {error}")))?;
 
     let revoked = replay.applier().settings().revoked.clone();
-    Ok(Written { backup, time: replay.time(), verified: replay.verified(), revoked })
+    Ok(Written {
+        backup,
+        time: replay.time(),
+        verified: replay.verified(),
+        revoked,
+    })
 }
 
 fn not_covered(error: &ArchiveError, history: &History) -> Failure {
     let ranges = range_table(std::slice::from_ref(history));
-    let failure = Failure::new(error).todo(format!("No backup was written. These ranges can be recovered:\n{ranges}"));
+    let failure = Failure::new(error).todo(format!(
+        "No backup was written. These ranges can be recovered:\n{ranges}"
+    ));
     match error {
-        ArchiveError::Gap { first, .. } => {
-            failure.means(format!("The last entry that can be reached is {}.", first - 1))
+        ArchiveError::Gap { first, .. } => failure.means(format!(
+            "The last entry that can be reached is {}.",
+            first - 1
+        )),
+        ArchiveError::AfterEnd { .. } => {
+            failure.means("To get everything that was archived, use `--until end`.")
         }
-        ArchiveError::AfterEnd { .. } => failure.means("To get everything that was archived, use `--until end`."),
         _ => failure,
     }
 }
 
-fn report(args: &Args, Written { backup, time, verified, .. }: &Written, revoked_later: &[u32]) {
+fn report(
+    args: &Args,
+    Written {
+        backup,
+        time,
+        verified,
+        ..
+    }: &Written,
+    revoked_later: &[u32],
+) {
     let index = backup.info.index;
     if args.json {
         say(json!({
@@ -150,14 +191,21 @@ fn report(args: &Args, Written { backup, time, verified, .. }: &Written, revoked
         return;
     }
 
-    say(format_args!("backup written to {}: state after entry {}", args.out.display(), entry_at(index, *time)));
+    say(format_args!(
+        "backup written to {}: state after entry {}",
+        args.out.display(),
+        entry_at(index, *time)
+    ));
     match verified {
-        Some(verified) => say(format_args!("the state matched the cluster's hash at entry {verified}")),
+        Some(verified) => say(format_args!(
+            "the state matched the cluster's hash at entry {verified}"
+        )),
         None => say("the archive has no hash between the base backup and that entry"),
     }
     for key in revoked_later {
         say(format_args!(
-            "key {key} was revoked later; after a restore, run `hovercraft cluster revoke --number {key}` again"
+            "key {key} was revoked later; after a restore, run `hovercraft cluster revoke \
+             --number {key}` again"
         ));
     }
 }
@@ -171,6 +219,10 @@ struct Progress<'a> {
 impl Observer for Progress<'_> {
     fn progress(&mut self, index: LogIndex) -> ControlFlow<()> {
         self.bar.set(index - self.first);
-        if self.stop.load(Ordering::Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if self.stop.load(Ordering::Relaxed) {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     }
 }

@@ -29,10 +29,13 @@ use crate::output::{Failure, say};
 /// which includes a cluster before and after a restore, a recovery or an empty start. Before it
 /// writes anything, it loads the backup into the service, which needs as much memory as a node.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  \
-        hovercraft cluster restore ./backup --config new.toml             all nodes on this machine\n  \
-        hovercraft cluster restore ./backup --config new.toml --id 2      only n2\n  \
-        hovercraft cluster restore ./backup --config new.toml --latest    of whichever cluster")]
+#[command(
+    after_help = "Examples:\n  hovercraft cluster restore ./backup --config \
+                        new.toml             all nodes on this machine\n  hovercraft cluster \
+                        restore ./backup --config new.toml --id 2      only n2\n  hovercraft \
+                        cluster restore ./backup --config new.toml --latest    of whichever \
+                        cluster"
+)]
 pub(super) struct Args {
     /// Directory written by `hovercraft cluster backup`, or one `.snapshot` file in it.
     #[arg(value_name = "BACKUP")]
@@ -68,13 +71,21 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let config = ClusterConfig::load(&args.config).map_err(Failure::usage)?;
     if config.durability() == Durability::Memory {
-        return Err(Failure::usage("a cluster with durability = \"memory\" cannot be restored from a backup")
-            .todo("Set `data_dir` in the new configuration, and remove `durability`."));
+        return Err(Failure::usage(
+            "a cluster with durability = \"memory\" cannot be restored from a backup",
+        )
+        .todo("Set `data_dir` in the new configuration, and remove `durability`."));
     }
     if !args.backup.exists() {
-        return Err(Failure::usage(format!("there is no directory {}", args.backup.display())));
+        return Err(Failure::usage(format!(
+            "there is no directory {}",
+            args.backup.display()
+        )));
     }
-    let source = args.key.clone().map_or_else(|| config.key_source(), KeySource::File);
+    let source = args
+        .key
+        .clone()
+        .map_or_else(|| config.key_source(), KeySource::File);
     if !args.trust {
         verify(&source, &args.backup)?;
     }
@@ -83,9 +94,16 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     mention_later_entries(&args.backup, backup);
     let nodes: Vec<NodeId> = match args.id {
         Some(id) => vec![id],
-        None => config.nodes.iter().filter(|entry| !entry.join).map(|entry| entry.node()).collect(),
+        None => config
+            .nodes
+            .iter()
+            .filter(|entry| !entry.join)
+            .map(|entry| entry.node())
+            .collect(),
     };
-    let Some(first) = nodes.first() else { return Err(Failure::usage("all nodes have `join = true`")) };
+    let Some(first) = nodes.first() else {
+        return Err(Failure::usage("all nodes have `join = true`"));
+    };
     let of_node = |node: NodeId| move |error| Failure::new(format!("node {node}: {error}"));
     for node in &nodes {
         node::check_restore(&config, *node).map_err(of_node(*node))?;
@@ -93,7 +111,12 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let open = || FileSnapshotStore::inspect(&files(), &backup.path).map_err(Failure::new);
     let mut service = backup.label.as_ref().map(|label| label.service.as_str());
     if !args.unchecked {
-        service = Some(load(args.app.as_deref().or(service), &config, *first, open()?)?);
+        service = Some(load(
+            args.app.as_deref().or(service),
+            &config,
+            *first,
+            open()?,
+        )?);
     }
     for node in &nodes {
         node::restore(&config, *node, &mut open()?).map_err(of_node(*node))?;
@@ -110,7 +133,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }));
     } else {
         let nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
-        say(format_args!("restored {}; start the nodes, which continue after log entry {index}", nodes.join(", ")));
+        say(format_args!(
+            "restored {}; start the nodes, which continue after log entry {index}",
+            nodes.join(", ")
+        ));
         say(format_args!("took {}", describe(backup)));
     }
     Ok(ExitCode::SUCCESS)
@@ -126,13 +152,23 @@ pub(super) fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Failur
         Err(candidates) => {
             let has_times = candidates.iter().all(|backup| backup.label.is_some());
             let lines: Vec<String> = candidates.iter().map(|backup| describe(backup)).collect();
-            let or = if has_times { ", or take the last of them with --latest" } else { "" };
-            Err(Failure::new("the directory has backups of different clusters or timelines, so nothing was restored")
-                .means(format!(
-                    "A restore, a recovery and an empty start each begin a new timeline. The latest backup of each is:\n{}",
-                    lines.join("\n")
-                ))
-                .todo(format!("Name one of these files in place of the directory{or}.")))
+            let or = if has_times {
+                ", or take the last of them with --latest"
+            } else {
+                ""
+            };
+            Err(Failure::new(
+                "the directory has backups of different clusters or timelines, so nothing was \
+                 restored",
+            )
+            .means(format!(
+                "A restore, a recovery and an empty start each begin a new timeline. The latest \
+                 backup of each is:\n{}",
+                lines.join("\n")
+            ))
+            .todo(format!(
+                "Name one of these files in place of the directory{or}."
+            )))
         }
     }
 }
@@ -146,13 +182,17 @@ fn load(
     backup: FileSnapshotStore,
 ) -> Result<&'static str, Failure> {
     if let Some(name) = name.filter(|name| catalog().apps_named(Some(name)).next().is_none()) {
-        return Err(Failure::new(format!("the backup is of the service {name:?}, which this program does not have"))
-            .todo("Restore it with the program of the nodes. See also --unchecked."));
+        return Err(Failure::new(format!(
+            "the backup is of the service {name:?}, which this program does not have"
+        ))
+        .todo("Restore it with the program of the nodes. See also --unchecked."));
     }
     let mut state = StoredState::of_backup(backup).map_err(Failure::new)?;
     let loaded = AnyApp::first_to_load(catalog().apps_named(name), config, node, &mut state);
     loaded.map(|(app, _)| app.name.as_str()).map_err(|error| {
-        Failure::new(format!("this program cannot load the backup, so nothing was restored: {error}"))
-            .todo("Use the program that has written the backup. If the file is damaged, name another.")
+        Failure::new(format!(
+            "this program cannot load the backup, so nothing was restored: {error}"
+        ))
+        .todo("Use the program that has written the backup. If the file is damaged, name another.")
     })
 }

@@ -14,10 +14,10 @@ use crate::output::Failure;
 /// only provides the values with which a cluster begins. `hovercraft status --verbose` shows the
 /// present values.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if the change is not complete within the timeout.\n\n\
-    Examples:\n  \
-        hovercraft cluster set limits.sessions_max=100000\n  \
-        hovercraft cluster set timing.session_expiry_s=1200")]
+#[command(after_help = "Exit code 1 if the change is not complete within the \
+                        timeout.\n\nExamples:\n  hovercraft cluster set \
+                        limits.sessions_max=100000\n  hovercraft cluster set \
+                        timing.session_expiry_s=1200")]
 pub(super) struct Args {
     /// Name of the setting, as in the configuration file, and its new value.
     #[arg(value_name = "KEY=VALUE", value_parser = parse)]
@@ -29,17 +29,31 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let (name, value) = &args.setting;
-    let command = AdminCommand::Set(Setting { name: name.clone(), value: *value });
-    contact.operator.settle(&command, contact.timeout, |status| {
-        status.settings.iter().any(|setting| setting.name == *name && setting.value == *value)
-    })?;
-    args.options.print(json!({ "setting": name, "value": value }), format_args!("{name} = {value} on all nodes"));
+    let command = AdminCommand::Set(Setting {
+        name: name.clone(),
+        value: *value,
+    });
+    contact
+        .operator
+        .settle(&command, contact.timeout, |status| {
+            status
+                .settings
+                .iter()
+                .any(|setting| setting.name == *name && setting.value == *value)
+        })?;
+    args.options.print(
+        json!({ "setting": name, "value": value }),
+        format_args!("{name} = {value} on all nodes"),
+    );
     Ok(ExitCode::SUCCESS)
 }
 
 fn parse(text: &str) -> Result<(String, u64), String> {
-    let parts = text.split_once('=').and_then(|(name, value)| Some((name.trim(), value.trim().parse().ok()?)));
-    let (name, value) = parts.ok_or("expected a setting and a number, such as limits.sessions_max=100000")?;
+    let parts = text
+        .split_once('=')
+        .and_then(|(name, value)| Some((name.trim(), value.trim().parse().ok()?)));
+    let (name, value) =
+        parts.ok_or("expected a setting and a number, such as limits.sessions_max=100000")?;
     Ok((name.to_owned(), value))
 }
 
@@ -49,7 +63,10 @@ mod tests {
 
     #[test]
     fn settings_are_parsed() {
-        assert_eq!(parse("limits.sessions_max=4"), Ok(("limits.sessions_max".to_owned(), 4)));
+        assert_eq!(
+            parse("limits.sessions_max=4"),
+            Ok(("limits.sessions_max".to_owned(), 4))
+        );
         for wrong in ["limits.sessions_max", "seed=", "seed=-1", "seed=x"] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }

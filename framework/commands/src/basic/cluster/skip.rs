@@ -17,9 +17,10 @@ use crate::output::Failure;
 /// If several operations share the entry, only the one that has panicked is skipped. Repeat the
 /// command if the service then panics on another one.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if the cluster refuses, or is not ready within the timeout.\n\n\
-    Examples:\n  \
-        hovercraft cluster skip 4711")]
+#[command(
+    after_help = "Exit code 1 if the cluster refuses, or is not ready within the \
+                  timeout.\n\nExamples:\n  hovercraft cluster skip 4711"
+)]
 pub(super) struct Args {
     /// Index of the entry.
     #[arg(value_name = "INDEX")]
@@ -32,6 +33,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let index = args.index;
     contact.operator.skip(index, contact.timeout)?;
-    args.options.print(json!({ "skipped": index }), format_args!("entry {index} is skipped on all nodes"));
+    args.options.print(
+        json!({ "skipped": index }),
+        format_args!("entry {index} is skipped on all nodes"),
+    );
     Ok(ExitCode::SUCCESS)
 }

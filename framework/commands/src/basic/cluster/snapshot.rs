@@ -13,9 +13,10 @@ use crate::output::{Failure, say, tell};
 /// snapshot taken by hand shortens the next restart. The command returns when the nodes have
 /// started; it does not wait for the snapshots.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  \
-        hovercraft cluster snapshot          all members\n  \
-        hovercraft cluster snapshot 2")]
+#[command(
+    after_help = "Examples:\n  hovercraft cluster snapshot          all members\n  hovercraft \
+                  cluster snapshot 2"
+)]
 pub(super) struct Args {
     /// Node that takes a snapshot [default: all members].
     #[arg(value_name = "NODE", value_parser = parse_node)]
@@ -26,9 +27,12 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let results = contact.operator.begin_snapshots(args.node, contact.timeout)?;
+    let results = contact
+        .operator
+        .begin_snapshots(args.node, contact.timeout)?;
     if results.is_empty() {
-        return Err(Failure::new("there is no such node in this cluster").todo("`hovercraft status` lists the nodes."));
+        return Err(Failure::new("there is no such node in this cluster")
+            .todo("`hovercraft status` lists the nodes."));
     }
     let mut begun = Vec::new();
     for (node, result) in &results {
@@ -43,5 +47,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let names: Vec<String> = begun.iter().map(|node| format!("n{node}")).collect();
         say(format_args!("snapshot started on {}", names.join(", ")));
     }
-    Ok(if begun.len() == results.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if begun.len() == results.len() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }

@@ -13,10 +13,10 @@ use crate::output::Failure;
 ///
 /// A leader that is asked to stop (Ctrl-C or SIGTERM) transfers its leadership by itself.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if the transfer is not complete within the timeout.\n\n\
-    Examples:\n  \
-        hovercraft cluster transfer 2        make n2 the leader\n  \
-        hovercraft cluster transfer          make any other node the leader")]
+#[command(after_help = "Exit code 1 if the transfer is not complete within the \
+                        timeout.\n\nExamples:\n  hovercraft cluster transfer 2        make n2 \
+                        the leader\n  hovercraft cluster transfer          make any other node \
+                        the leader")]
 pub(super) struct Args {
     /// The new leader [default: the other node with the most complete log].
     #[arg(value_name = "NODE", value_parser = parse_node)]
@@ -27,14 +27,23 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let (before, after) = contact.operator.transfer(args.to, contact.timeout).map_err(|error| match error {
-        TransferError::Operator(error) => error.into(),
-        TransferError::NoLeader => no_leader(),
-        TransferError::Diverged(_) => Failure::new(error).todo("`hovercraft status` says more."),
-        TransferError::OnlyVoter => Failure::new(error).todo("`hovercraft status` lists the nodes and their roles."),
-    })?;
+    let (before, after) = contact
+        .operator
+        .transfer(args.to, contact.timeout)
+        .map_err(|error| match error {
+            TransferError::Operator(error) => error.into(),
+            TransferError::NoLeader => no_leader(),
+            TransferError::Diverged(_) => {
+                Failure::new(error).todo("`hovercraft status` says more.")
+            }
+            TransferError::OnlyVoter => {
+                Failure::new(error).todo("`hovercraft status` lists the nodes and their roles.")
+            }
+        })?;
     let leader = after.leader.map(|leader| leader.0);
-    args.options
-        .print(json!({ "before": before.0, "leader": leader }), format_args!("n{} is the leader", leader.unwrap_or(0)));
+    args.options.print(
+        json!({ "before": before.0, "leader": leader }),
+        format_args!("n{} is the leader", leader.unwrap_or(0)),
+    );
     Ok(ExitCode::SUCCESS)
 }

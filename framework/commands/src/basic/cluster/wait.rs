@@ -29,7 +29,12 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let report = contact.operator.wait_ready(args.node, contact.timeout)?;
-    let who = args.node.map_or_else(|| "all members are".to_owned(), |node| format!("{node} is"));
-    args.options.print(members::to_json(&report), format_args!("{who} ready: {}", members::heading(&report)));
+    let who = args
+        .node
+        .map_or_else(|| "all members are".to_owned(), |node| format!("{node} is"));
+    args.options.print(
+        members::to_json(&report),
+        format_args!("{who} ready: {}", members::heading(&report)),
+    );
     Ok(ExitCode::SUCCESS)
 }

@@ -40,18 +40,26 @@ pub(crate) fn measure(
         answered: 0,
         unknown: 0,
         throughput_ops_s: 0,
-        latency_us: Histogram::new_with_bounds(1, LATENCY_MAX_US, 3).expect("the bounds of the histogram are valid"),
+        latency_us: Histogram::new_with_bounds(1, LATENCY_MAX_US, 3)
+            .expect("the bounds of the histogram are valid"),
         failover: None,
         replies_by_step: Vec::new(),
     };
-    let (mut last_before, mut first_after, mut last) = (start, None::<Instant>, end);
-    for operation in history.operations().filter(|operation| (start..end).contains(&operation.call)) {
+    let mut last_before = start;
+    let mut first_after = None::<Instant>;
+    let mut last = end;
+    for operation in history
+        .operations()
+        .filter(|operation| (start..end).contains(&operation.call))
+    {
         let Some(ret) = operation.ret else {
             measures.unknown += 1;
             continue;
         };
         measures.answered += 1;
-        measures.latency_us.saturating_record(ret.since(operation.call).as_micros() as u64);
+        measures
+            .latency_us
+            .saturating_record(ret.since(operation.call).as_micros() as u64);
         let step = (ret.since(start).as_millis() as u64 / STEP_MS) as usize;
         if measures.replies_by_step.len() <= step {
             measures.replies_by_step.resize(step + 1, 0);
@@ -66,7 +74,8 @@ pub(crate) fn measure(
         }
     }
     measures.failover = first_after.map(|first| first.since(last_before));
-    measures.throughput_ops_s = (measures.answered as f64 / last.since(start).as_secs_f64().max(1e-9)) as u64;
+    measures.throughput_ops_s =
+        (measures.answered as f64 / last.since(start).as_secs_f64().max(1e-9)) as u64;
     measures
 }
 
@@ -100,7 +109,10 @@ mod tests {
         assert_eq!(measures.failover, Some(Duration::from_millis(100)));
         assert_eq!((measures.answered, measures.unknown), (5, 1));
         assert_eq!(measures.throughput_ops_s, 25);
-        assert_eq!(measures.replies_by_step, [1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
+        assert_eq!(
+            measures.replies_by_step,
+            [1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1]
+        );
         assert_eq!(measures.latency_us.max() / 1000, 97);
         assert_eq!(measures.latency_us.value_at_quantile(0.5) / 1000, 13);
     }

@@ -37,13 +37,12 @@ use crate::requests::missing_requests;
 /// exactly once.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 0 only if every check passes. Needs no privileges, and leaves only its report on disk.\n\n\
-    Examples:\n  \
-        hovercraft demo\n  \
-        hovercraft demo --nodes 5 --drop 1%      every node discards 1 % of its datagrams\n  \
-        hovercraft demo --mode hovercraft        without an aggregator\n  \
-        hovercraft demo --mode raft              plain Raft, the baseline\n  \
-        hovercraft demo --json | tail -1 | jq .failover_ms"
+    after_help = "Exit code 0 only if every check passes. Needs no privileges, and leaves only its \
+                  report on disk.\n\n\
+    Examples:\n  hovercraft demo\n  hovercraft demo --nodes 5 --drop 1%      every node discards 1 \
+                  % of its datagrams\n  hovercraft demo --mode hovercraft        without an \
+                  aggregator\n  hovercraft demo --mode raft              plain Raft, the \
+                  baseline\n  hovercraft demo --json | tail -1 | jq .failover_ms"
 )]
 pub(crate) struct Args {
     /// Number of nodes, 3 to 9; at least 3, because one is killed.
@@ -88,25 +87,45 @@ const INTERRUPTED: &str = "interrupted";
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.mode == ModeArg::Unreplicated {
-        return Err(Failure::usage("the demo kills a node, but mode unreplicated has only one")
-            .todo("Use --mode hovercraft++, hovercraft or raft."));
+        return Err(
+            Failure::usage("the demo kills a node, but mode unreplicated has only one")
+                .todo("Use --mode hovercraft++, hovercraft or raft."),
+        );
     }
-    let checked = catalog().apps.iter().find_map(|app| Some((app, app.checked.as_ref()?)));
+    let checked = catalog()
+        .apps
+        .iter()
+        .find_map(|app| Some((app, app.checked.as_ref()?)));
     let (app, new_load) = checked.ok_or_else(|| missing_requests("demo"))?;
-    let load = Arc::from(new_load(usize::from(args.clients) * usize::from(args.in_flight)));
-    let progress = ProgressLog { clock: Clock::new(), to_stderr: args.json };
+    let load = Arc::from(new_load(
+        usize::from(args.clients) * usize::from(args.in_flight),
+    ));
+    let progress = ProgressLog {
+        clock: Clock::new(),
+        to_stderr: args.json,
+    };
     let events = Events::listen()?;
-    let (mut config, ports, note) = local::new_config(usize::from(args.nodes), args.fan_out.map(FanOut::from))?;
+    let (mut config, ports, note) =
+        local::new_config(usize::from(args.nodes), args.fan_out.map(FanOut::from))?;
     if let Some(note) = note {
         progress.tell(format_args!("note: {note}"));
     }
     config.mode = args.mode.into();
     config.faults.loss = args.drop;
-    progress.tell(format_args!("starting {} nodes in mode {}", args.nodes, config.mode.name()));
-    let node =
-        if app.recording_factory.is_some() { NodeCommand::Recording(&app.name) } else { NodeCommand::Own(&app.name) };
+    progress.tell(format_args!(
+        "starting {} nodes in mode {}",
+        args.nodes,
+        config.mode.name()
+    ));
+    let node = if app.recording_factory.is_some() {
+        NodeCommand::Recording(&app.name)
+    } else {
+        NodeCommand::Own(&app.name)
+    };
     let mut cluster = LocalCluster::start(config, Some(ports), ClusterFiles::temporary()?, node)?;
-    let Some(leader) = cluster.wait_ready(&events)? else { return Err(interrupted()) };
+    let Some(leader) = cluster.wait_ready(&events)? else {
+        return Err(interrupted());
+    };
     progress.tell(format_args!("ready: n{leader} is the leader"));
 
     let directory = args.report.clone().unwrap_or_else(local::report_directory);
@@ -114,13 +133,19 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut report = examined.inspect_err(|failure| {
         if failure.what() != INTERRUPTED {
             copy_logs(&mut cluster, &directory);
-            tell(format_args!("the nodes' logs are in {}", directory.display()));
+            tell(format_args!(
+                "the nodes' logs are in {}",
+                directory.display()
+            ));
         }
     })?;
     cluster.stop(&events);
     let html = report.write(&directory).map_err(|error| {
-        Failure::new(format!("cannot write the report to {}: {error}", directory.display()))
-            .todo("Choose another directory with --report DIRECTORY.")
+        Failure::new(format!(
+            "cannot write the report to {}: {error}",
+            directory.display()
+        ))
+        .todo("Choose another directory with --report DIRECTORY.")
     });
     if !report.passed {
         copy_logs(&mut cluster, &directory);
@@ -132,7 +157,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.json {
         say(report.to_json());
     }
-    Ok(if report.passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report.passed {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Prints the progress, with the time since the start.
@@ -148,7 +177,11 @@ impl ProgressLog {
     }
 
     fn plain(&self, line: impl Display) {
-        if self.to_stderr { tell(line) } else { say(line) }
+        if self.to_stderr {
+            tell(line)
+        } else {
+            say(line)
+        }
     }
 }
 
@@ -175,9 +208,11 @@ impl<'a> Run<'a> {
         progress: &'a ProgressLog,
     ) -> Self {
         let clock = Clock::new();
-        let (length, options) = (Duration::from_secs(args.seconds.into()), cluster.client_options());
-        let may_submit =
-            move |it: Progress| it.all as f64 <= OPERATIONS_MAX * it.elapsed.div_duration_f64(length).clamp(0.05, 1.0);
+        let length = Duration::from_secs(args.seconds.into());
+        let options = cluster.client_options();
+        let may_submit = move |it: Progress| {
+            it.all as f64 <= OPERATIONS_MAX * it.elapsed.div_duration_f64(length).clamp(0.05, 1.0)
+        };
         let mut clients = Clients::start(Plan {
             clock,
             clients: args.clients.into(),
@@ -197,7 +232,15 @@ impl<'a> Run<'a> {
         ));
         let start = clock.now();
         clients.begin(load);
-        Self { cluster, events, progress, clients, clock, start, length }
+        Self {
+            cluster,
+            events,
+            progress,
+            clients,
+            clock,
+            start,
+            length,
+        }
     }
 
     /// Runs the rest of the demo. Under load, it kills the aggregator (the process that merges the
@@ -209,19 +252,44 @@ impl<'a> Run<'a> {
         self.wait_until(self.start + self.length * 2 / 5, || false)?;
         let (victim, killed, dead) = self.kill_the_leader()?;
         self.wait_until(self.start + self.length, || false)?;
-        let (end, cluster, progress) = (self.clock.now(), &*self.cluster, self.progress);
-        let Record { history, replies, retransmitted, bundled, errors, .. } = self.clients.finish();
+        let end = self.clock.now();
+        let cluster = &*self.cluster;
+        let progress = self.progress;
+        let Record {
+            history,
+            replies,
+            retransmitted,
+            bundled,
+            errors,
+            ..
+        } = self.clients.finish();
         let reports = cluster.reports();
-        progress
-            .tell(format_args!("checking the history of {} operations", grouped(history.operations().count() as u64)));
-        let Measures { answered, unknown, throughput_ops_s, latency_us, failover, replies_by_step } =
-            measures::measure(&history, self.start, end, killed, dead);
+        progress.tell(format_args!(
+            "checking the history of {} operations",
+            grouped(history.operations().count() as u64)
+        ));
+        let Measures {
+            answered,
+            unknown,
+            throughput_ops_s,
+            latency_us,
+            failover,
+            replies_by_step,
+        } = measures::measure(&history, self.start, end, killed, dead);
         let mut judgement = self.clients.judge(load, history);
-        let no_recovery = failover.is_none().then(|| "no operation submitted after the kill was answered".to_owned());
-        judgement.reason = judgement.reason.or(errors.into_iter().next()).or(no_recovery);
+        let no_recovery = failover
+            .is_none()
+            .then(|| "no operation submitted after the kill was answered".to_owned());
+        judgement.reason = judgement
+            .reason
+            .or(errors.into_iter().next())
+            .or(no_recovery);
         let replies = |entry: &hovercraft_config::NodeEntry| {
             let count = |address| replies.get(address).copied().unwrap_or(0);
-            Replies { node: entry.id, replies: count(&entry.requests) }
+            Replies {
+                node: entry.id,
+                replies: count(&entry.requests),
+            }
         };
         Ok(Report {
             passed: judgement.passed(),
@@ -248,7 +316,10 @@ impl<'a> Run<'a> {
             killed_at_ms: killed.since(self.start).as_secs_f64() * 1e3,
             judgement,
             replies: cluster.config.nodes.iter().map(replies).collect(),
-            bodies_fetched: reports.iter().map(|report| counter(report, "node.bodies_fetched")).sum(),
+            bodies_fetched: reports
+                .iter()
+                .map(|report| counter(report, "node.bodies_fetched"))
+                .sum(),
             retransmitted,
             bundled,
             report: None,
@@ -271,10 +342,21 @@ impl<'a> Run<'a> {
     /// duration of the load.
     fn kill_the_aggregator(&mut self) -> Result<(), Failure> {
         let missed = |cluster: &LocalCluster| {
-            let of = |name| cluster.reports().iter().map(|report| counter(report, name)).sum::<u64>();
-            (of("node.agg_commits_received"), of("node.agg_commits_missed"))
+            let of = |name| {
+                cluster
+                    .reports()
+                    .iter()
+                    .map(|report| counter(report, name))
+                    .sum::<u64>()
+            };
+            (
+                of("node.agg_commits_received"),
+                of("node.agg_commits_missed"),
+            )
         };
-        let Some(mut aggregator) = self.cluster.aggregator.take() else { return Ok(()) };
+        let Some(mut aggregator) = self.cluster.aggregator.take() else {
+            return Ok(());
+        };
         let (taken, before) = missed(self.cluster);
         aggregator.kill();
         self.progress.tell(format_args!(
@@ -287,13 +369,16 @@ impl<'a> Run<'a> {
         self.wait_until(self.clock.now() + self.length / 10, || false)?;
         let (taken, after) = missed(self.cluster);
         self.progress.tell(format_args!(
-            "{} more operations answered without an aggregator; timeouts of the leader waiting for it: {}",
+            "{} more operations answered without an aggregator; timeouts of the leader waiting \
+             for it: {}",
             grouped(self.clients.total() - answered),
             after.saturating_sub(before)
         ));
         self.cluster.start_roles()?;
         self.progress.tell("started a new aggregator");
-        self.wait_until(self.clock.now() + RECOVERY_TIMEOUT, || missed(self.cluster).0 > taken)?;
+        self.wait_until(self.clock.now() + RECOVERY_TIMEOUT, || {
+            missed(self.cluster).0 > taken
+        })?;
         if missed(self.cluster).0 == taken {
             return Err(Failure::new(format!(
                 "the leader did not start to use the new aggregator within {RECOVERY_TIMEOUT:?}"
@@ -306,39 +391,63 @@ impl<'a> Run<'a> {
     /// Kills the leader, and waits until the cluster answers again. Returns the killed node, the
     /// time at which the signal was sent, and the time at which the process was gone.
     fn kill_the_leader(&mut self) -> Result<(u16, Instant, Instant), Failure> {
-        let (clock, progress, answered) = (self.clock, self.progress, self.clients.total());
-        progress.tell(format_args!("{} operations answered so far", grouped(answered)));
+        let clock = self.clock;
+        let progress = self.progress;
+        let answered = self.clients.total();
+        progress.tell(format_args!(
+            "{} operations answered so far",
+            grouped(answered)
+        ));
         if answered == 0 {
-            return Err(Failure::new("the cluster has a leader but answers no requests")
-                .means("Requests do not reach the nodes, or replies do not reach the clients.")
-                .todo("A firewall may filter multicast on loopback: try --fan-out unicast."));
+            return Err(
+                Failure::new("the cluster has a leader but answers no requests")
+                    .means("Requests do not reach the nodes, or replies do not reach the clients.")
+                    .todo("A firewall may filter multicast on loopback: try --fan-out unicast."),
+            );
         }
         let mut victim = None;
         self.wait_until(clock.now() + RECOVERY_TIMEOUT, || {
             victim = self.cluster.leader();
             victim.is_some()
         })?;
-        let no_leader = || Failure::new("the cluster lost its leader under load and did not elect another");
+        let no_leader =
+            || Failure::new("the cluster lost its leader under load and did not elect another");
         let victim = victim.ok_or_else(no_leader)?;
         let node = self.cluster.nodes.get_mut(&victim).ok_or_else(no_leader)?;
         let killed = clock.now();
         node.kill();
         let dead = clock.now();
         self.clients.note_fault(dead);
-        progress.tell(format_args!("killed the leader n{victim} with kill -9 (pid {})", node.pid()));
-        self.wait_until(dead + RECOVERY_TIMEOUT, || self.clients.recovered().is_some())?;
-        progress.tell(match self.clients.recovered().map(|back| back.since(killed).as_secs_f64() * 1e3) {
-            Some(ms) => format!("the cluster answers again {ms:.0} ms after the kill"),
-            None => format!("the cluster did not answer within {RECOVERY_TIMEOUT:?} after the kill"),
-        });
+        progress.tell(format_args!(
+            "killed the leader n{victim} with kill -9 (pid {})",
+            node.pid()
+        ));
+        self.wait_until(dead + RECOVERY_TIMEOUT, || {
+            self.clients.recovered().is_some()
+        })?;
+        progress.tell(
+            match self
+                .clients
+                .recovered()
+                .map(|back| back.since(killed).as_secs_f64() * 1e3)
+            {
+                Some(ms) => format!("the cluster answers again {ms:.0} ms after the kill"),
+                None => {
+                    format!("the cluster did not answer within {RECOVERY_TIMEOUT:?} after the kill")
+                }
+            },
+        );
         Ok((victim, killed, dead))
     }
 }
 
 fn summarize(report: &Report, progress: &ProgressLog) {
     let judgement = &report.judgement;
-    let replies: Vec<String> =
-        report.replies.iter().map(|replies| format!("n{} {}", replies.node, grouped(replies.replies))).collect();
+    let replies: Vec<String> = report
+        .replies
+        .iter()
+        .map(|replies| format!("n{} {}", replies.node, grouped(replies.replies)))
+        .collect();
     progress.plain("");
     progress.plain(format_args!(
         "operations       {} answered, {} with unknown outcome, {} sent in bundles",
@@ -346,7 +455,11 @@ fn summarize(report: &Report, progress: &ProgressLog) {
         report.unknown,
         grouped(report.bundled)
     ));
-    let note = if report.limited_by_clients { " (limited by the clients, to keep the history checkable)" } else { "" };
+    let note = if report.limited_by_clients {
+        " (limited by the clients, to keep the history checkable)"
+    } else {
+        ""
+    };
     progress.plain(format_args!(
         "throughput       {} operations/s, including the failover{note}",
         grouped(report.throughput_ops_s)
@@ -357,11 +470,19 @@ fn summarize(report: &Report, progress: &ProgressLog) {
         grouped(report.p99_us),
         grouped(report.max_us)
     ));
-    progress.plain(format_args!("failover         {:.1} ms without a reply", report.failover_ms));
-    progress.plain(format_args!("replies          {} (n{} was killed)", replies.join(", "), report.killed));
+    progress.plain(format_args!(
+        "failover         {:.1} ms without a reply",
+        report.failover_ms
+    ));
+    progress.plain(format_args!(
+        "replies          {} (n{} was killed)",
+        replies.join(", "),
+        report.killed
+    ));
     if report.drop > 0.0 {
         progress.plain(format_args!(
-            "loss             {} % of datagrams; {} request bodies fetched from other nodes, {} requests retransmitted",
+            "loss             {} % of datagrams; {} request bodies fetched from other nodes, {} \
+             requests retransmitted",
             report.drop * 100.0,
             grouped(report.bodies_fetched),
             grouped(report.retransmitted)
@@ -399,6 +520,7 @@ fn copy_logs(cluster: &mut LocalCluster, directory: &std::path::Path) {
     _ = hovercraft_config::trusted::create_directory(directory);
     let logs = cluster.files.directory().to_owned();
     for (role, _) in cluster.processes() {
-        _ = std::fs::read(role.log(&logs)).and_then(|log| hovercraft_config::trusted::write(&role.log(directory), log));
+        _ = std::fs::read(role.log(&logs))
+            .and_then(|log| hovercraft_config::trusted::write(&role.log(directory), log));
     }
 }

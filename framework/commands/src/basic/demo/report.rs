@@ -110,7 +110,10 @@ impl Report {
         let mut value = serde_json::to_value(&*self).map_err(io::Error::other)?;
         value["step_ms"] = STEP_MS.into();
         value["replies_by_step"] = self.replies_by_step.clone().into();
-        trusted::write(&directory.join("report.json"), serde_json::to_string_pretty(&value)?)?;
+        trusted::write(
+            &directory.join("report.json"),
+            serde_json::to_string_pretty(&value)?,
+        )?;
         trusted::write(&html, self.to_html())?;
         Ok(html)
     }
@@ -120,12 +123,26 @@ impl Report {
         let verdict = if self.passed { "passed" } else { "FAILED" };
         let mut rows = String::new();
         let mut row = |name: &str, value: String| {
-            _ = write!(rows, "<tr><th>{}</th><td>{}</td></tr>", escaped(name), escaped(&value));
+            _ = write!(
+                rows,
+                "<tr><th>{}</th><td>{}</td></tr>",
+                escaped(name),
+                escaped(&value)
+            );
         };
-        row("cluster", format!("{} nodes, mode {}, fan-out by {}", self.nodes, self.mode, self.fan_out));
+        row(
+            "cluster",
+            format!(
+                "{} nodes, mode {}, fan-out by {}",
+                self.nodes, self.mode, self.fan_out
+            ),
+        );
         row(
             "load",
-            format!("{} clients, {} operations in flight each, {:.1} s", self.clients, self.in_flight, self.seconds),
+            format!(
+                "{} clients, {} operations in flight each, {:.1} s",
+                self.clients, self.in_flight, self.seconds
+            ),
         );
         if self.drop > 0.0 {
             row(
@@ -139,21 +156,64 @@ impl Report {
         }
         row(
             "operations",
-            format!("{} answered, {} with unknown outcome", grouped(self.operations), grouped(self.unknown)),
+            format!(
+                "{} answered, {} with unknown outcome",
+                grouped(self.operations),
+                grouped(self.unknown)
+            ),
         );
-        row("throughput", format!("{} operations/s, including the failover", grouped(self.throughput_ops_s)));
-        row("latency", format!("p50 {} µs, p99 {} µs, max {} µs", self.p50_us, self.p99_us, self.max_us));
-        row("failover", format!("{:.1} ms without a reply after leader n{} was killed", self.failover_ms, self.killed));
-        let replies: Vec<_> = self.replies.iter().map(|r| format!("n{} {}", r.node, grouped(r.replies))).collect();
+        row(
+            "throughput",
+            format!(
+                "{} operations/s, including the failover",
+                grouped(self.throughput_ops_s)
+            ),
+        );
+        row(
+            "latency",
+            format!(
+                "p50 {} µs, p99 {} µs, max {} µs",
+                self.p50_us, self.p99_us, self.max_us
+            ),
+        );
+        row(
+            "failover",
+            format!(
+                "{:.1} ms without a reply after leader n{} was killed",
+                self.failover_ms, self.killed
+            ),
+        );
+        let replies: Vec<_> = self
+            .replies
+            .iter()
+            .map(|r| format!("n{} {}", r.node, grouped(r.replies)))
+            .collect();
         row("replies by node", replies.join(", "));
-        row(&format!("acknowledged {}s lost", judgement.counted), judgement.lost_acknowledged.to_string());
-        row(&format!("{}s executed twice", judgement.counted), judgement.duplicated.to_string());
-        row("linearizable", format!("{} ({} {})", self.verdict(), judgement.parts, judgement.parts_name));
-        let reason = judgement.reason.as_deref().map_or_else(String::new, |why| format!("<pre>{}</pre>", escaped(why)));
+        row(
+            &format!("acknowledged {}s lost", judgement.counted),
+            judgement.lost_acknowledged.to_string(),
+        );
+        row(
+            &format!("{}s executed twice", judgement.counted),
+            judgement.duplicated.to_string(),
+        );
+        row(
+            "linearizable",
+            format!(
+                "{} ({} {})",
+                self.verdict(),
+                judgement.parts,
+                judgement.parts_name
+            ),
+        );
+        let reason = judgement
+            .reason
+            .as_deref()
+            .map_or_else(String::new, |why| format!("<pre>{}</pre>", escaped(why)));
         format!(
-            "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>HovercRaft demo: {verdict}</title>\n\
-             <style>{STYLE}</style></head>\n<body><h1>HovercRaft demo: {verdict}</h1>\n{svg}\n\
-             <table>{rows}</table>\n{reason}\n</body></html>\n",
+            "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>HovercRaft \
+             demo: {verdict}</title>\n<style>{STYLE}</style></head>\n<body><h1>HovercRaft demo: \
+             {verdict}</h1>\n{svg}\n<table>{rows}</table>\n{reason}\n</body></html>\n",
             svg = self.to_svg(),
         )
     }
@@ -168,14 +228,26 @@ impl Report {
         const BOTTOM: f64 = TOP + HEIGHT;
         let steps = self.replies_by_step.len().max(1) as f64;
         let per_second = 1000.0 / STEP_MS as f64;
-        let highest = f64::from(self.replies_by_step.iter().copied().max().unwrap_or(0).max(1));
+        let highest = f64::from(
+            self.replies_by_step
+                .iter()
+                .copied()
+                .max()
+                .unwrap_or(0)
+                .max(1),
+        );
         let x = |ms: f64| LEFT + ms / (steps * STEP_MS as f64) * WIDTH;
         let y = |count: f64| BOTTOM - count / highest * HEIGHT;
 
         let mut area = format!("M{:.1} {BOTTOM:.1}", x(0.0));
         for (step, &count) in self.replies_by_step.iter().enumerate() {
-            let (from, to) = (x((step as u64 * STEP_MS) as f64), x(((step as u64 + 1) * STEP_MS) as f64));
-            _ = write!(area, "L{from:.1} {level:.1}L{to:.1} {level:.1}", level = y(f64::from(count)));
+            let from = x((step as u64 * STEP_MS) as f64);
+            let to = x(((step as u64 + 1) * STEP_MS) as f64);
+            _ = write!(
+                area,
+                "L{from:.1} {level:.1}L{to:.1} {level:.1}",
+                level = y(f64::from(count))
+            );
         }
         _ = write!(area, "L{:.1} {BOTTOM:.1}Z", x(steps * STEP_MS as f64));
 
@@ -186,16 +258,30 @@ impl Report {
             BOTTOM + 50.0
         );
         let mut text = |x: f64, y: f64, anchor: &str, text: &str| {
-            _ = write!(svg, "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{}</text>", escaped(text));
+            _ = write!(
+                svg,
+                "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{}</text>",
+                escaped(text)
+            );
         };
-        text(LEFT, TOP - 12.0, "start", &format!("completed operations per second, in steps of {STEP_MS} ms"));
+        text(
+            LEFT,
+            TOP - 12.0,
+            "start",
+            &format!("completed operations per second, in steps of {STEP_MS} ms"),
+        );
         for share in [0.0, 0.5, 1.0] {
             let rate = (highest * share * per_second) as u64;
             text(LEFT - 8.0, y(highest * share) + 4.0, "end", &grouped(rate));
         }
         let seconds = (steps * STEP_MS as f64 / 1000.0) as u64;
         for second in 0..=seconds {
-            text(x(second as f64 * 1000.0), BOTTOM + 18.0, "middle", &format!("{second} s"));
+            text(
+                x(second as f64 * 1000.0),
+                BOTTOM + 18.0,
+                "middle",
+                &format!("{second} s"),
+            );
         }
         let killed = format!("leader n{} killed", self.killed);
         text(
@@ -206,10 +292,11 @@ impl Report {
         );
         _ = write!(
             svg,
-            "<rect class=\"gap\" x=\"{:.1}\" y=\"{TOP}\" width=\"{:.1}\" height=\"{HEIGHT}\"/>\
-             <path class=\"area\" d=\"{area}\"/>\
-             <line class=\"axis\" x1=\"{LEFT}\" y1=\"{BOTTOM}\" x2=\"{:.1}\" y2=\"{BOTTOM}\"/>\
-             <line class=\"kill\" x1=\"{kill:.1}\" y1=\"{TOP}\" x2=\"{kill:.1}\" y2=\"{:.1}\"><title>{killed}</title></line></svg>",
+            "<rect class=\"gap\" x=\"{:.1}\" y=\"{TOP}\" width=\"{:.1}\" \
+             height=\"{HEIGHT}\"/><path class=\"area\" d=\"{area}\"/><line class=\"axis\" \
+             x1=\"{LEFT}\" y1=\"{BOTTOM}\" x2=\"{:.1}\" y2=\"{BOTTOM}\"/><line class=\"kill\" \
+             x1=\"{kill:.1}\" y1=\"{TOP}\" x2=\"{kill:.1}\" \
+             y2=\"{:.1}\"><title>{killed}</title></line></svg>",
             x(self.killed_at_ms),
             self.failover_ms / (steps * STEP_MS as f64) * WIDTH,
             LEFT + WIDTH,
@@ -220,13 +307,18 @@ impl Report {
     }
 }
 
-const STYLE: &str = ":root{color-scheme:light dark}body{font:15px system-ui,sans-serif;max-width:1050px;margin:2em auto;padding:0 1em}\
-svg{width:100%;height:auto}text{font:12px system-ui,sans-serif;fill:currentColor}.area{fill:#2a7de1;fill-opacity:.75}\
-.axis{stroke:currentColor}.kill{stroke:#d33;stroke-width:2}.gap{fill:#d33;fill-opacity:.15}\
-table{border-collapse:collapse}th{text-align:left;font-weight:normal;opacity:.7;padding:.2em 2em .2em 0}pre{overflow-x:auto}";
+const STYLE: &str = ":root{color-scheme:light dark}body{font:15px \
+                     system-ui,sans-serif;max-width:1050px;margin:2em auto;padding:0 \
+                     1em}svg{width:100%;height:auto}text{font:12px \
+                     system-ui,sans-serif;fill:currentColor}.area{fill:#2a7de1;fill-opacity:.75}.\
+                     axis{stroke:currentColor}.kill{stroke:#d33;stroke-width:2}.gap{fill:#d33;\
+                     fill-opacity:.15}table{border-collapse:collapse}th{text-align:left;\
+                     font-weight:normal;opacity:.7;padding:.2em 2em .2em 0}pre{overflow-x:auto}";
 
 fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
 }
 
 #[cfg(test)]
@@ -243,7 +335,11 @@ mod tests {
             killed_at_ms: 20.0,
             failover_ms: 10.0,
             replies_by_step: vec![5, 9, 0, 7],
-            judgement: Judgement { linearizable: true, reason: Some("a < b & c".into()), ..Judgement::default() },
+            judgement: Judgement {
+                linearizable: true,
+                reason: Some("a < b & c".into()),
+                ..Judgement::default()
+            },
             ..Report::default()
         }
     }
@@ -270,10 +366,15 @@ mod tests {
 
     #[test]
     fn the_html_report_has_no_external_dependencies() {
-        let directory = std::env::temp_dir().join(format!("hovercraft-test-report-{}", std::process::id()));
+        let directory =
+            std::env::temp_dir().join(format!("hovercraft-test-report-{}", std::process::id()));
         let html = report().write(&directory).expect("written");
         let text = fs::read_to_string(html).expect("HTML");
-        assert!(text.contains("<svg") && text.contains("leader n2 killed") && text.contains("a &lt; b &amp; c"));
+        assert!(
+            text.contains("<svg")
+                && text.contains("leader n2 killed")
+                && text.contains("a &lt; b &amp; c")
+        );
         let outside = text.replace("http://www.w3.org/2000/svg", "");
         assert!(!outside.contains("http"), "the page must not load anything");
         let json = fs::read_to_string(directory.join("report.json")).expect("JSON");

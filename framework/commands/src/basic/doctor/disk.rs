@@ -20,32 +20,58 @@ const SYNCS_MAX: usize = 15;
 const TIME_MAX: Duration = Duration::from_secs(1);
 
 pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
-    let Some(data) = config.data_dir.as_ref().filter(|_| config.durability() != Durability::Memory) else {
+    let Some(data) = config
+        .data_dir
+        .as_ref()
+        .filter(|_| config.durability() != Durability::Memory)
+    else {
         return Vec::new();
     };
     // A node creates missing directories.
-    let directory = data.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    let directory = data
+        .ancestors()
+        .find(|path| path.exists())
+        .unwrap_or(Path::new("."));
     let failed = |error: io::Error| {
         let todo = match error.kind() {
-            io::ErrorKind::StorageFull => "Enlarge the disk, or delete other files on it.".to_owned(),
-            _ => format!("Give the user of the nodes the directory {}, with free space.", data.display()),
+            io::ErrorKind::StorageFull => {
+                "Enlarge the disk, or delete other files on it.".to_owned()
+            }
+            _ => format!(
+                "Give the user of the nodes the directory {}, with free space.",
+                data.display()
+            ),
         };
-        Critical.of("disk", format!("cannot write to {}: {error}", directory.display())).todo(todo)
+        Critical
+            .of(
+                "disk",
+                format!("cannot write to {}: {error}", directory.display()),
+            )
+            .todo(todo)
     };
-    [space(directory), speed(config, directory)].map(|found| found.unwrap_or_else(failed)).into()
+    [space(directory), speed(config, directory)]
+        .map(|found| found.unwrap_or_else(failed))
+        .into()
 }
 
 fn space(directory: &Path) -> io::Result<Finding> {
     let (available, size) = disk_space(directory)?;
-    let what = format!("{} has {} of {} left", directory.display(), short_bytes(available), short_bytes(size));
+    let what = format!(
+        "{} has {} of {} left",
+        directory.display(),
+        short_bytes(available),
+        short_bytes(size)
+    );
     let space = DiskSpace { available, size };
-    let exits =
-        format!("A node exits below {}. Enlarge the disk, or delete other files on it.", short_bytes(space.floor()));
+    let exits = format!(
+        "A node exits below {}. Enlarge the disk, or delete other files on it.",
+        short_bytes(space.floor())
+    );
     Ok(if size < DiskSpace::SIZE_MIN {
         let minimum = DiskSpace::SIZE_MIN >> 20;
-        Warning
-            .of("disk", what)
-            .todo(format!("A node needs a file system of at least {minimum} MiB. Enlarge the disk."))
+        Warning.of("disk", what).todo(format!(
+            "A node needs a file system of at least {minimum} MiB. Enlarge the disk."
+        ))
     } else if available < space.floor() {
         Critical.of("disk", what).todo(exits)
     } else if available < space.reserve() || is_nearly_full(available, size) {
@@ -57,7 +83,8 @@ fn space(directory: &Path) -> io::Result<Finding> {
 
 fn speed(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
     let mut file = create_unnamed(directory)?;
-    let (clock, mut times) = (Clock::new(), Vec::new());
+    let clock = Clock::new();
+    let mut times = Vec::new();
     while times.is_empty() || times.len() < SYNCS_MAX && clock.now() < Instant::ZERO + TIME_MAX {
         let began = clock.now();
         file.write_all(&[0xa5; 4096])?;
@@ -65,11 +92,20 @@ fn speed(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
         times.push(clock.now().since(began));
     }
     times.sort();
-    let (median, max) = (times[times.len() / 2], times[times.len() - 1]);
-    let what = format!("a write with fdatasync takes {}, at most {}", short_time(median), short_time(max));
-    Ok(if median > SYNC_MAX && config.durability() == Durability::Sync {
-        Warning.of("disk", what).todo("Every operation waits that long. Move `data_dir` to a faster disk.")
-    } else {
-        Severity::Ok.of("disk", what)
-    })
+    let median = times[times.len() / 2];
+    let max = times[times.len() - 1];
+    let what = format!(
+        "a write with fdatasync takes {}, at most {}",
+        short_time(median),
+        short_time(max)
+    );
+    Ok(
+        if median > SYNC_MAX && config.durability() == Durability::Sync {
+            Warning
+                .of("disk", what)
+                .todo("Every operation waits that long. Move `data_dir` to a faster disk.")
+        } else {
+            Severity::Ok.of("disk", what)
+        },
+    )
 }

@@ -55,7 +55,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let config = ClusterConfig::load(&find_config(args.config.as_deref())?).map_err(Failure::usage)?;
+    let config =
+        ClusterConfig::load(&find_config(args.config.as_deref())?).map_err(Failure::usage)?;
     let own = network::own_nodes(&config);
     let mut local = configuration(&config);
     local.extend(keys(&config));
@@ -67,7 +68,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     let mut cluster = Vec::new();
     if args.before_start {
-        let nodes = args.id.map_or_else(|| own.iter().map(|entry| entry.node()).collect(), |id| vec![NodeId(id)]);
+        let nodes = args.id.map_or_else(
+            || own.iter().map(|entry| entry.node()).collect(),
+            |id| vec![NodeId(id)],
+        );
         for finding in start::check(&config, &nodes, args.app.as_deref()) {
             // All nodes of a machine share a key file, for example.
             if !local.iter().any(|known| known.what == finding.what) {
@@ -79,7 +83,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         cluster = watch(&config, args.watch, &mut service)
             .unwrap_or_else(|failure| vec![Critical.of("cluster", failure.what())]);
         if service.is_some() && !own.is_empty() {
-            local.extend(catalog().apps_named(service.as_deref()).flat_map(|app| (app.examine)()));
+            local.extend(
+                catalog()
+                    .apps_named(service.as_deref())
+                    .flat_map(|app| (app.examine)()),
+            );
         }
     }
     let problems = problems(&local) + problems(&cluster);
@@ -88,26 +96,49 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     } else {
         print("This machine", &local);
         print("The cluster", &cluster);
-        say(format_args!("Found {}.", counted(problems as u64, "problem")));
+        say(format_args!(
+            "Found {}.",
+            counted(problems as u64, "problem")
+        ));
     }
-    Ok(if problems == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if problems == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Counts the findings that are warnings or worse. Any such finding makes the `doctor` command
 /// fail.
 fn problems(findings: &[Finding]) -> usize {
-    findings.iter().filter(|finding| finding.severity <= Warning).count()
+    findings
+        .iter()
+        .filter(|finding| finding.severity <= Warning)
+        .count()
 }
 
 fn configuration(config: &ClusterConfig) -> Vec<Finding> {
     const CHECK: &str = "configuration";
-    let (nodes, mode) = (counted(config.nodes.len() as u64, "node"), config.mode.name());
-    let mut findings =
-        vec![Severity::Ok.of(CHECK, format!("{nodes}, mode {mode}, durability {}", config.durability().name()))];
+    let nodes = counted(config.nodes.len() as u64, "node");
+    let mode = config.mode.name();
+    let mut findings = vec![Severity::Ok.of(
+        CHECK,
+        format!(
+            "{nodes}, mode {mode}, durability {}",
+            config.durability().name()
+        ),
+    )];
     let warnings = config.warnings();
     // The warnings have this advice only for a cluster on several machines.
-    let memory = config.memory_advice().filter(|advice| !warnings.contains(advice));
-    findings.extend(warnings.iter().chain(&memory).map(|warning| Advice.of(CHECK, warning)));
+    let memory = config
+        .memory_advice()
+        .filter(|advice| !warnings.contains(advice));
+    findings.extend(
+        warnings
+            .iter()
+            .chain(&memory)
+            .map(|warning| Advice.of(CHECK, warning)),
+    );
     findings
 }
 
@@ -117,11 +148,16 @@ fn keys(config: &ClusterConfig) -> Option<Finding> {
         // The configuration warns about it.
         KeySource::Insecure => return None,
         KeySource::Own(path) | KeySource::File(path) => match source.peek() {
-            Ok(None) => Severity::Ok.of("keys", format!("the first process creates {}", path.display())),
+            Ok(None) => Severity::Ok.of(
+                "keys",
+                format!("the first process creates {}", path.display()),
+            ),
             Ok(Some(keys)) => match (keys.check_expiry(), keys.warning()) {
                 (Err(error), _) => Critical.of("keys", error),
                 (Ok(()), Some(warning)) => Warning.of("keys", warning),
-                (Ok(()), None) => Severity::Ok.of("keys", format!("{} is valid and private", path.display())),
+                (Ok(()), None) => {
+                    Severity::Ok.of("keys", format!("{} is valid and private", path.display()))
+                }
             },
             Err(error) => Critical.of("keys", error),
         },
@@ -129,8 +165,15 @@ fn keys(config: &ClusterConfig) -> Option<Finding> {
 }
 
 /// Returns the findings about the cluster, and sets `service` to the name that its nodes report.
-#[expect(clippy::disallowed_methods, reason = "rates need two reports with time between them")]
-fn watch(config: &ClusterConfig, time: Duration, service: &mut Option<String>) -> Result<Vec<Finding>, Failure> {
+#[expect(
+    clippy::disallowed_methods,
+    reason = "rates need two reports with time between them"
+)]
+fn watch(
+    config: &ClusterConfig,
+    time: Duration,
+    service: &mut Option<String>,
+) -> Result<Vec<Finding>, Failure> {
     let mut observer = Observer::new(config)?;
     let first = observer.observe()?;
     if let Some(finding) = other_group(config, first.nodes.iter().map(|node| &node.now)) {
@@ -138,7 +181,10 @@ fn watch(config: &ClusterConfig, time: Duration, service: &mut Option<String>) -
     }
     if first.nodes.is_empty() {
         let mut findings = diagnose(&first);
-        findings.push(Advice.of("cluster", "to check a machine before its node runs, use --before-start"));
+        findings.push(Advice.of(
+            "cluster",
+            "to check a machine before its node runs, use --before-start",
+        ));
         return Ok(findings);
     }
     std::thread::sleep(time);
@@ -148,16 +194,37 @@ fn watch(config: &ClusterConfig, time: Duration, service: &mut Option<String>) -
     findings.extend(differences(config, &interval));
     if let Some(leader) = interval.leader().filter(|_| findings.is_empty()) {
         let replies = interval.increase(crate::reports::REPLIES);
-        let what = format!("n{} leads, and all nodes keep up; {replies} replies in {time:?}", leader.node);
+        let what = format!(
+            "n{} leads, and all nodes keep up; {replies} replies in {time:?}",
+            leader.node
+        );
         findings.push(Severity::Ok.of("cluster", what));
     }
-    if interval.leader().is_some_and(|leader| leader.is_upgrade_held && leader.upgrade_waits.is_none()) {
-        let finding = Advice.of("upgrade", "an operator holds the next change of the service's version");
-        findings.push(finding.todo("If no trial is planned, run `hovercraft cluster upgrade release`."));
+    if interval
+        .leader()
+        .is_some_and(|leader| leader.is_upgrade_held && leader.upgrade_waits.is_none())
+    {
+        let finding = Advice.of(
+            "upgrade",
+            "an operator holds the next change of the service's version",
+        );
+        findings.push(
+            finding.todo("If no trial is planned, run `hovercraft cluster upgrade release`."),
+        );
     }
-    for peer in interval.leader().iter().flat_map(|leader| &leader.peers).filter(|peer| peer.without_multicast) {
-        let finding = Advice.of("multicast", format!("that of the leader does not reach n{}", peer.node));
-        findings.push(finding.todo("Check `interface`, firewalls and switches (IGMP), or set fan_out = \"unicast\"."));
+    for peer in interval
+        .leader()
+        .iter()
+        .flat_map(|leader| &leader.peers)
+        .filter(|peer| peer.without_multicast)
+    {
+        let finding = Advice.of(
+            "multicast",
+            format!("that of the leader does not reach n{}", peer.node),
+        );
+        findings.push(finding.todo(
+            "Check `interface`, firewalls and switches (IGMP), or set fan_out = \"unicast\".",
+        ));
     }
     Ok(findings)
 }
@@ -165,11 +232,17 @@ fn watch(config: &ClusterConfig, time: Duration, service: &mut Option<String>) -
 /// Reports the nodes whose mode or durability differs from that in `config`.
 fn differences(config: &ClusterConfig, interval: &Interval) -> impl Iterator<Item = Finding> {
     interval.nodes.iter().filter_map(|node| {
-        let (id, mode, durability) = (node.now.node, &node.now.mode, &node.now.durability);
-        let what = format!("n{id} runs with mode {mode} and durability {durability}, unlike this file");
+        let id = node.now.node;
+        let mode = &node.now.mode;
+        let durability = &node.now.durability;
+        let what =
+            format!("n{id} runs with mode {mode} and durability {durability}, unlike this file");
         let differs = mode != config.mode.name() || durability != config.durability().name();
-        differs
-            .then(|| Warning.of("configuration", what).todo("Give all machines the same file, and restart the node."))
+        differs.then(|| {
+            Warning
+                .of("configuration", what)
+                .todo("Give all machines the same file, and restart the node.")
+        })
     })
 }
 
@@ -178,16 +251,23 @@ fn print(heading: &str, findings: &[Finding]) {
         return;
     }
     say(heading);
-    findings.iter().flat_map(|finding| lines(finding, terminal_width())).for_each(say);
+    findings
+        .iter()
+        .flat_map(|finding| lines(finding, terminal_width()))
+        .for_each(say);
     say("");
 }
 
 /// Formats a finding as lines for a terminal that is `columns` wide.
 fn lines(finding: &Finding, columns: usize) -> Vec<String> {
     let mut margin = format!("  {:<9}{:<16}", finding.severity.name(), finding.check);
-    let (blank, width) = (" ".repeat(margin.len()), columns.saturating_sub(margin.len()).max(30));
+    let blank = " ".repeat(margin.len());
+    let width = columns.saturating_sub(margin.len()).max(30);
     let text = wrapped(&format!("{}\n{}", finding.what, finding.todo), width);
-    text.trim_end().lines().map(|line| std::mem::replace(&mut margin, blank.clone()) + line).collect()
+    text.trim_end()
+        .lines()
+        .map(|line| std::mem::replace(&mut margin, blank.clone()) + line)
+        .collect()
 }
 
 #[cfg(test)]
@@ -207,14 +287,27 @@ mod tests {
                 behind_us: Some(0),
                 is_serving: true,
                 is_overloaded: true,
-                waits: Waits { socket_us: 40, disk_us: 12_000, service_us: 300 },
+                waits: Waits {
+                    socket_us: 40,
+                    disk_us: 12_000,
+                    service_us: 300,
+                },
                 ..StatusReport::default()
             };
-            let findings = diagnose(&Interval { nodes: vec![Activity::new(None, report, 0.0)], ..Interval::default() });
+            let findings = diagnose(&Interval {
+                nodes: vec![Activity::new(None, report, 0.0)],
+                ..Interval::default()
+            });
             assert_eq!((findings.len(), problems(&findings)), (1, 0));
             let lines = lines(&findings[0], 120);
-            assert_eq!(lines[0], "  advice   Overloaded      n2 is overloaded; clients wait");
-            assert_eq!(lines[1].trim(), "n2 waits: socket 40 µs, disk 12 ms, service 300 µs");
+            assert_eq!(
+                lines[0],
+                "  advice   Overloaded      n2 is overloaded; clients wait"
+            );
+            assert_eq!(
+                lines[1].trim(),
+                "n2 waits: socket 40 µs, disk 12 ms, service 300 µs"
+            );
         }
     }
 }

@@ -12,7 +12,11 @@ use crate::health::Severity::{self, Advice, Warning};
 
 /// The nodes whose addresses belong to this machine.
 pub(super) fn own_nodes(config: &ClusterConfig) -> Vec<&NodeEntry> {
-    config.nodes.iter().filter(|entry| UdpSocket::bind((entry.peers.ip(), 0)).is_ok()).collect()
+    config
+        .nodes
+        .iter()
+        .filter(|entry| UdpSocket::bind((entry.peers.ip(), 0)).is_ok())
+        .collect()
 }
 
 pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
@@ -20,7 +24,12 @@ pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
         Ok(()) => Severity::Ok.of("multicast", "works on this machine"),
         Err(error) => Advice.of("multicast", error),
     });
-    [datapath(config)].into_iter().chain(multicast).chain(paths(config)).chain(buffers(config)).collect()
+    [datapath(config)]
+        .into_iter()
+        .chain(multicast)
+        .chain(paths(config))
+        .chain(buffers(config))
+        .collect()
 }
 
 fn datapath(config: &ClusterConfig) -> Finding {
@@ -34,9 +43,10 @@ fn datapath(config: &ClusterConfig) -> Finding {
         Ok::<_, SetupError>(provider.name())
     };
     match open() {
-        Ok(Provider::PORTABLE) => {
-            Advice.of("datapath", "portable, which does not count the datagrams that the system drops")
-        }
+        Ok(Provider::PORTABLE) => Advice.of(
+            "datapath",
+            "portable, which does not count the datagrams that the system drops",
+        ),
         Ok(name) => Severity::Ok.of("datapath", name),
         Err(error) => Warning.of("datapath", error),
     }
@@ -48,18 +58,25 @@ fn bypassing_datapath(config: &ClusterConfig) -> Finding {
     match Provider::named(name) {
         // A machine with only clients does not need the datapath.
         Err(error) if !own_nodes(config).is_empty() => Warning.of("datapath", error),
-        _ => Severity::Ok.of("datapath", format!("nodes and network roles are configured to use {name}")),
+        _ => Severity::Ok.of(
+            "datapath",
+            format!("nodes and network roles are configured to use {name}"),
+        ),
     }
 }
 
 fn paths(config: &ClusterConfig) -> Vec<Finding> {
-    let (mut findings, mut smallest) = (Vec::new(), None);
+    let mut findings = Vec::new();
+    let mut smallest = None;
     for entry in &config.nodes {
         match Route::to(entry.peers) {
             Ok(route) => smallest = smallest.into_iter().chain([route.packet_max]).min(),
             Err(error) => findings.push(
                 Warning
-                    .of("route", format!("cannot send to n{} at {}: {error}", entry.id, entry.peers))
+                    .of(
+                        "route",
+                        format!("cannot send to n{} at {}: {error}", entry.id, entry.peers),
+                    )
                     .todo("Check its address, and `ip route`."),
             ),
         }
@@ -70,7 +87,9 @@ fn paths(config: &ClusterConfig) -> Vec<Finding> {
         if payload >= config.packet_max().min(BASE_PACKET_MAX) {
             return Severity::Ok.of("MTU", what);
         }
-        Warning.of("MTU", what).todo(format!("Set `limits.packet_max = {payload}` on nodes and clients."))
+        Warning.of("MTU", what).todo(format!(
+            "Set `limits.packet_max = {payload}` on nodes and clients."
+        ))
     }));
     findings
 }
@@ -85,5 +104,9 @@ fn buffers(config: &ClusterConfig) -> Option<Finding> {
         send,
     };
     let enough = || Severity::Ok.of("buffers", "the system permits the configured sizes");
-    Some(sizes.advice().map_or_else(enough, |advice| Advice.of("buffers", advice)))
+    Some(
+        sizes
+            .advice()
+            .map_or_else(enough, |advice| Advice.of("buffers", advice)),
+    )
 }

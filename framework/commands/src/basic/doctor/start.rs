@@ -17,10 +17,18 @@ use crate::health::Severity::{self, Critical, Warning};
 /// with `None`, any service of this program may be used.
 pub(super) fn check(config: &ClusterConfig, nodes: &[NodeId], app: Option<&str>) -> Vec<Finding> {
     if nodes.is_empty() {
-        let finding = Critical.of("ports", "no node has an address of this machine, so no start was checked");
-        return vec![finding.todo("Compare `nodes` with `ip addr`. Behind NAT, name the node with --id.")];
+        let finding = Critical.of(
+            "ports",
+            "no node has an address of this machine, so no start was checked",
+        );
+        return vec![
+            finding.todo("Compare `nodes` with `ip addr`. Behind NAT, name the node with --id."),
+        ];
     }
-    nodes.iter().flat_map(|node| of_node(config, *node, app)).collect()
+    nodes
+        .iter()
+        .flat_map(|node| of_node(config, *node, app))
+        .collect()
 }
 
 fn of_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Finding> {
@@ -35,18 +43,28 @@ fn of_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Findi
         findings.push(Critical.of("service", format!("{node} cannot start: {error}")));
     }
     if let Some(what) = state.lost_data() {
-        let finding =
-            Warning.of("disk", format!("{node} cannot read {what}, and would not vote until it has fetched that"));
-        findings.push(finding.todo("Make sure that a member with intact data runs, or restore a backup."));
+        let finding = Warning.of(
+            "disk",
+            format!("{node} cannot read {what}, and would not vote until it has fetched that"),
+        );
+        findings.push(
+            finding.todo("Make sure that a member with intact data runs, or restore a backup."),
+        );
     }
     // A node starts without this port, but the others then notice its end only by its silence.
     let watched = config.entry(node).map(|entry| entry.local(entry.peers));
     if let Some((at, error)) = watched.and_then(|at| Some((at, TcpListener::bind(at).err()?))) {
-        let finding = Warning.of("ports", format!("{node} cannot listen for TCP connections at {at}: {error}"));
+        let finding = Warning.of(
+            "ports",
+            format!("{node} cannot listen for TCP connections at {at}: {error}"),
+        );
         findings.push(finding.todo("Find the program with `ss -tulnp`, or choose another port."));
     }
     if findings.is_empty() {
-        findings.push(Severity::Ok.of("start", format!("{node} can use its key, its ports and its data")));
+        findings.push(Severity::Ok.of(
+            "start",
+            format!("{node} can use its key, its ports and its data"),
+        ));
     }
     findings.extend(loaded.iter().flat_map(|(app, _)| (app.examine)()));
     findings

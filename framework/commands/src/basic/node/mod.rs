@@ -29,13 +29,15 @@ const NAMES_TIMEOUT: Duration = Duration::from_secs(30);
 /// again (docs/internals/protocol/restart.md). A new cluster begins only with
 /// `hovercraft cluster init`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Logs go to stderr. RUST_LOG sets the level, such as RUST_LOG=debug [default: info].\n\n\
-    Exit code 75 if the disk is full: restart the node with a backoff, because each start frees what it can.\n\
-    Exit code 78 if this program does not fit the stored data or the cluster, or has changed replies.\n\n\
-    Examples:\n  \
-        hovercraft node --config cluster.toml --id 1\n  \
-        hovercraft node --config cluster.toml --id 3 --join    a new node, or one on another machine\n  \
-        RUST_LOG=hovercraft=debug hovercraft node --config cluster.toml --id 2")]
+#[command(
+    after_help = "Logs go to stderr. RUST_LOG sets the level, such as RUST_LOG=debug [default: \
+                  info].\n\nExit code 75 if the disk is full: restart the node with a backoff, \
+                  because each start frees what it can.\nExit code 78 if this program does not \
+                  fit the stored data or the cluster, or has changed replies.\n\nExamples:\n  \
+                  hovercraft node --config cluster.toml --id 1\n  hovercraft node --config \
+                  cluster.toml --id 3 --join    a new node, or one on another machine\n  \
+                  RUST_LOG=hovercraft=debug hovercraft node --config cluster.toml --id 2"
+)]
 pub(crate) struct Args {
     /// Configuration of the cluster (TOML).
     #[arg(long, value_name = "FILE")]
@@ -65,7 +67,8 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     logging::start();
     let id = NodeId(args.id);
-    let mut config = ClusterConfig::load_for_node(&args.config, id, NAMES_TIMEOUT).map_err(Failure::usage)?;
+    let mut config =
+        ClusterConfig::load_for_node(&args.config, id, NAMES_TIMEOUT).map_err(Failure::usage)?;
     for entry in config.nodes.iter_mut().filter(|entry| entry.id == args.id) {
         entry.join |= args.join;
         entry.accept_changed_replies = args.accept_changed_replies.or(entry.accept_changed_replies);
@@ -82,7 +85,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if let Some(entry) = config.entry(id) {
         bypass::attach_and_drop_capabilities(&config, entry.peers)?;
     }
-    let node = Supervisor::spawn(&config, id, &app.name, factory.clone(), OnFailure::Stop).map_err(failed)?;
+    let node = Supervisor::spawn(&config, id, &app.name, factory.clone(), OnFailure::Stop)
+        .map_err(failed)?;
     let stopped_by_signals = node.clone();
     signals.forward(move || stopped_by_signals.stop())?;
     let _watchdog = Watchdog::start(node.clone())?;
@@ -98,11 +102,16 @@ fn failure(config: &ClusterConfig, id: NodeId, error: &NodeError) -> Failure {
         NodeErrorKind::Config => Failure::usage(message),
         NodeErrorKind::Incompatible => Failure::incompatible(message),
         NodeErrorKind::DiskFull => {
-            let disk = config.node_dir(id).map(|directory| describe_full_disk(&directory));
-            Failure::disk_full(message).means(disk.unwrap_or_default()).todo(
-                "Enlarge the disk or delete other files on it. Delete no other files in the data directory. After the \
-                 restart, `hovercraft doctor` checks whether the quota fits the disk.",
-            )
+            let disk = config
+                .node_dir(id)
+                .map(|directory| describe_full_disk(&directory));
+            Failure::disk_full(message)
+                .means(disk.unwrap_or_default())
+                .todo(
+                    "Enlarge the disk or delete other files on it. Delete no other files in the \
+                     data directory. After the restart, `hovercraft doctor` checks whether the \
+                     quota fits the disk.",
+                )
         }
         _ => Failure::new(message),
     }

@@ -31,8 +31,12 @@ impl Watchdog {
     pub(super) fn start(node: Supervisor) -> Result<Self, Failure> {
         let (stop, stopped) = mpsc::channel();
         if std::env::var_os("NOTIFY_SOCKET").is_some() {
-            let thread = std::thread::Builder::new().name("watchdog".to_owned()).spawn(move || report(&node, &stopped));
-            thread.map_err(|error| Failure::new(format!("cannot start the thread for the watchdog: {error}")))?;
+            let thread = std::thread::Builder::new()
+                .name("watchdog".to_owned())
+                .spawn(move || report(&node, &stopped));
+            thread.map_err(|error| {
+                Failure::new(format!("cannot start the thread for the watchdog: {error}"))
+            })?;
         }
         Ok(Self { _stop: stop })
     }
@@ -40,10 +44,12 @@ impl Watchdog {
 
 fn report(node: &Supervisor, stopped: &Receiver<()>) {
     let mut timeout_us = 0;
-    let pace = sd_notify::watchdog_enabled(false, &mut timeout_us).then(|| Duration::from_micros(timeout_us / 4));
+    let pace = sd_notify::watchdog_enabled(false, &mut timeout_us)
+        .then(|| Duration::from_micros(timeout_us / 4));
     let has_passed = |time| stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
     loop {
-        let status = NotifyState::Status("not ready yet; `hovercraft status` says what the node waits for");
+        let status =
+            NotifyState::Status("not ready yet; `hovercraft status` says what the node waits for");
         if let Err(error) = sd_notify::notify(false, &[status]) {
             tracing::warn!(%error, "cannot notify systemd; check NOTIFY_SOCKET, and that the unit permits AF_UNIX");
         }

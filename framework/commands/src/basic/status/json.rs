@@ -13,7 +13,12 @@ use crate::reports::{REPLIES, counter, members, quota_to_json};
 /// Describes the cluster. `nodes` has every process that was asked, and `members` has the
 /// membership with the state of each member. Unreported values are `null` or an empty list.
 /// `problem` says why the command fails, if it does.
-pub(super) fn all(config: &Path, survey: &Survey, roles: &[RoleReply], problem: Option<&str>) -> Value {
+pub(super) fn all(
+    config: &Path,
+    survey: &Survey,
+    roles: &[RoleReply],
+    problem: Option<&str>,
+) -> Value {
     let mut json = match survey.members() {
         Some(all) => {
             let mut json = membership(all);
@@ -28,9 +33,17 @@ pub(super) fn all(config: &Path, survey: &Survey, roles: &[RoleReply], problem: 
     };
 
     let newest = survey.newest();
-    json["settings"] = newest.map(|report| counters_to_json(&report.settings)).into();
-    json["quota"] = newest.and_then(|report| report.quota).map(quota_to_json).into();
-    json["skipped"] = newest.map(|report| report.skipped.clone()).unwrap_or_default().into();
+    json["settings"] = newest
+        .map(|report| counters_to_json(&report.settings))
+        .into();
+    json["quota"] = newest
+        .and_then(|report| report.quota)
+        .map(quota_to_json)
+        .into();
+    json["skipped"] = newest
+        .map(|report| report.skipped.clone())
+        .unwrap_or_default()
+        .into();
 
     json["config"] = json!(config);
     json["serving"] = survey.outage().is_none().into();
@@ -59,7 +72,9 @@ fn membership(all: &MembersReport) -> Value {
 /// Adds what a member has reported to its entry in the membership.
 fn add_state(member: &mut Value, report: Option<&StatusReport>) {
     member["reachable"] = report.is_some().into();
-    member["ready"] = report.is_some_and(|report| report.unready().is_none()).into();
+    member["ready"] = report
+        .is_some_and(|report| report.unready().is_none())
+        .into();
     let Some(report) = report else { return };
 
     member["state"] = report.role.clone().into();
@@ -76,7 +91,11 @@ fn add_state(member: &mut Value, report: Option<&StatusReport>) {
     member["repair_held"] = report.is_repair_held.into();
     member["disputed_at"] = report.disputed_at.into();
     member["confirmed"] = report.confirmed.into();
-    member["affected_from"] = report.difference.as_ref().map(|difference| difference.affected_from).into();
+    member["affected_from"] = report
+        .difference
+        .as_ref()
+        .map(|difference| difference.affected_from)
+        .into();
     member["build"] = format!("{:016x}", report.build).into();
 }
 
@@ -100,7 +119,11 @@ fn node_to_json(node: &NodeReply) -> Value {
             "heard_us_ago": peer.heard_us_ago,
         })
     };
-    let Waits { socket_us, disk_us, service_us } = report.waits;
+    let Waits {
+        socket_us,
+        disk_us,
+        service_us,
+    } = report.waits;
     let waits = json!({ "socket_us": socket_us, "disk_us": disk_us, "service_us": service_us });
 
     json!({
@@ -144,8 +167,11 @@ fn node_to_json(node: &NodeReply) -> Value {
 }
 
 fn histogram_to_json(histogram: &Histogram) -> (String, Value) {
-    let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|at| histogram.quantile(at).map(|time| time.as_micros() as u64));
-    let buckets = histogram.cumulative().map(|(bound, count)| [bound.as_micros() as u64, count]);
+    let [p50, p99, p999] =
+        [0.5, 0.99, 0.999].map(|at| histogram.quantile(at).map(|time| time.as_micros() as u64));
+    let buckets = histogram
+        .cumulative()
+        .map(|(bound, count)| [bound.as_micros() as u64, count]);
     let value = json!({
         "count": histogram.count(),
         "sum_us": histogram.sum_ns / 1000.0,
@@ -160,7 +186,9 @@ fn histogram_to_json(histogram: &Histogram) -> (String, Value) {
 fn role_to_json(RoleReply { name, status }: &RoleReply) -> Value {
     let status = match status {
         Ok(status) => status,
-        Err(error) => return json!({ "role": name, "reachable": false, "error": error.to_string() }),
+        Err(error) => {
+            return json!({ "role": name, "reachable": false, "error": error.to_string() });
+        }
     };
     json!({
         "role": status.role,
@@ -172,7 +200,10 @@ fn role_to_json(RoleReply { name, status }: &RoleReply) -> Value {
 }
 
 fn counters_to_json(counters: &[CounterValue]) -> Value {
-    counters.iter().map(|counter| (counter.name.clone(), counter.value)).collect()
+    counters
+        .iter()
+        .map(|counter| (counter.name.clone(), counter.value))
+        .collect()
 }
 
 #[cfg(test)]
@@ -182,7 +213,12 @@ mod tests {
 
     #[test]
     fn members_have_their_role_and_their_state() {
-        let json = all(Path::new("c.toml"), &survey(&[1], &[report(1, "leader", 0)]), &[], Some("no majority"));
+        let json = all(
+            Path::new("c.toml"),
+            &survey(&[1], &[report(1, "leader", 0)]),
+            &[],
+            Some("no majority"),
+        );
         assert_eq!(json["problem"], "no majority");
         assert_eq!(json["cluster"], "0000000000000007");
         assert_eq!(json["leader"], 1);
@@ -196,7 +232,11 @@ mod tests {
     fn the_fields_are_the_same_without_a_membership() {
         let fields = |running: &[StatusReport]| -> Vec<String> {
             let json = all(Path::new("c.toml"), &survey(&[1], running), &[], None);
-            json.as_object().expect("the output is an object").keys().cloned().collect()
+            json.as_object()
+                .expect("the output is an object")
+                .keys()
+                .cloned()
+                .collect()
         };
         assert_eq!(fields(&[]), fields(&[report(1, "leader", 0)]));
     }

@@ -31,27 +31,29 @@ use crate::place::find_config;
 /// receives the log and has no vote. While a change is in progress, majorities of the old and of
 /// the new voters are needed: `joining` counts only in the new one, `leaving` only in the old one.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Columns:\n  \
-        first, last      indexes of the first and the last entry in the log\n  \
-        commit, applied  indexes of the last committed and the last executed entry\n  \
-        replies          replies sent by the node, and its share of all replies\n  \
-        program          version of the service in the node's program\n  \
-        member           role in the membership, or else `awaited` (has to join again), `removed`, `no` (has not \
-        joined) or `other cluster`\n  \
-        address          address at which the node was asked\n\n\
-    With --verbose:\n  \
-        unordered        requests that were received but are not in the log yet\n  \
-        pending          requests that the leader has not ordered yet\n  \
-        missing          request bodies that the node has to fetch from others\n\n\
-    Exit code 1 if the cluster does not serve, if no leader with a majority answers, if the nodes belong to \
-    different clusters, or if the key may not operate the cluster. With --json, `problem` or `error` says which. A \
-    failed minority leaves the exit code at 0; `hovercraft cluster wait` succeeds only if all members are ready.\n\n\
-    Examples:\n  \
-        hovercraft status\n  \
-        hovercraft status --verbose          also queues, all addresses, and the settings\n  \
-        hovercraft status --counters         every counter of every node\n  \
-        hovercraft status --json | jq '.nodes[] | .role'\n  \
-        hovercraft status --json | jq '.members[] | select(.reachable | not) | .node'")]
+#[command(
+    after_help = "Columns:\n  first, last      indexes of the first and the last entry in \
+                        the log\n  commit, applied  indexes of the last committed and the last \
+                        executed entry\n  replies          replies sent by the node, and its share \
+                        of all replies\n  program          version of the service in the node's \
+                        program\n  member           role in the membership, or else `awaited` (has \
+                        to join again), `removed`, `no` (has not joined) or `other cluster`\n  \
+                        address          address at which the node was asked\n\n\
+    With --verbose:\n  unordered        requests that were received but are not in the log yet\n  \
+                        pending          requests that the leader has not ordered yet\n  \
+                        missing          request bodies that the node has to fetch from \
+                        others\n\n\
+    Exit code 1 if the cluster does not serve, if no leader with a majority answers, if the nodes \
+                        belong to different clusters, or if the key may not operate the cluster. \
+                        With --json, `problem` or `error` says which. A failed minority leaves the \
+                        exit code at 0; `hovercraft cluster wait` succeeds only if all members are \
+                        ready.\n\n\
+    Examples:\n  hovercraft status\n  hovercraft status --verbose          also queues, all \
+                        addresses, and the settings\n  hovercraft status --counters         every \
+                        counter of every node\n  hovercraft status --json | jq '.nodes[] | \
+                        .role'\n  hovercraft status --json | jq '.members[] | select(.reachable | \
+                        not) | .node'"
+)]
 pub(crate) struct Args {
     /// Configuration of the cluster [default: that of the cluster started by `hovercraft up`].
     #[arg(long, value_name = "FILE")]
@@ -90,30 +92,55 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::new(error));
     }
 
-    let split = health::other_group(&config, survey.reports()).or_else(|| health::two_clusters(survey.reports()));
-    let problem = split.as_ref().map(|finding| finding.what.clone()).or_else(|| survey.problem());
+    let split = health::other_group(&config, survey.reports())
+        .or_else(|| health::two_clusters(survey.reports()));
+    let problem = split
+        .as_ref()
+        .map(|finding| finding.what.clone())
+        .or_else(|| survey.problem());
     if args.json {
         say(json::all(&path, &survey, &roles, problem.as_deref()));
     } else {
-        say(text::all(&survey, &roles, Detail { verbose: args.verbose, counters: args.counters }));
+        say(text::all(
+            &survey,
+            &roles,
+            Detail {
+                verbose: args.verbose,
+                counters: args.counters,
+            },
+        ));
     }
 
     if let Some(finding) = &split {
         tell(format_args!("error: {}\n{}", finding.what, finding.todo));
     }
-    Ok(if problem.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if problem.is_none() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Asks the nodes and the network roles at the same time, so that they share the time limit.
 fn ask(config: &ClusterConfig, timeout: Duration) -> (Survey, Vec<RoleReply>) {
-    let options = &ClientOptions { timeout, ..config.client_options() };
+    let options = &ClientOptions {
+        timeout,
+        ..config.client_options()
+    };
     thread::scope(|scope| {
-        let ask_role =
-            |(name, address)| scope.spawn(move || RoleReply { name, status: admin::role_status(options, address) });
+        let ask_role = |(name, address)| {
+            scope.spawn(move || RoleReply {
+                name,
+                status: admin::role_status(options, address),
+            })
+        };
         let roles: Vec<_> = health::roles(config).map(ask_role).collect();
         let survey = Survey::take(options);
 
-        let roles = roles.into_iter().map(|role| role.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        let roles = roles.into_iter().map(|role| {
+            role.join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        });
         (survey, roles.collect())
     })
 }

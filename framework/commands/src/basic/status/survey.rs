@@ -64,11 +64,22 @@ pub(super) enum Standing {
 impl Survey {
     /// Asks all nodes in `options`, and then the other members. No reply depends on a leader.
     pub(super) fn take(options: &ClientOptions) -> Self {
-        Self::with(&options.nodes, |nodes| ask_all(&ClientOptions { nodes: nodes.to_vec(), ..options.clone() }))
+        Self::with(&options.nodes, |nodes| {
+            ask_all(&ClientOptions {
+                nodes: nodes.to_vec(),
+                ..options.clone()
+            })
+        })
     }
 
-    fn with(configured: &[(NodeId, Address)], ask: impl Fn(&[(NodeId, Address)]) -> Vec<NodeReply>) -> Self {
-        let mut survey = Self { nodes: ask(configured), overview: None };
+    fn with(
+        configured: &[(NodeId, Address)],
+        ask: impl Fn(&[(NodeId, Address)]) -> Vec<NodeReply>,
+    ) -> Self {
+        let mut survey = Self {
+            nodes: ask(configured),
+            overview: None,
+        };
         let mut asked: Vec<Address> = configured.iter().map(|(_, address)| *address).collect();
         loop {
             survey.match_with_members();
@@ -79,17 +90,24 @@ impl Survey {
             }
 
             asked.extend(further.iter().map(|(_, address)| *address));
-            ask(&further).into_iter().for_each(|reply| survey.add(reply));
+            ask(&further)
+                .into_iter()
+                .for_each(|reply| survey.add(reply));
         }
     }
 
     fn match_with_members(&mut self) {
-        let Some(members) = newest_members(&self.nodes).cloned() else { return };
+        let Some(members) = newest_members(&self.nodes).cloned() else {
+            return;
+        };
         let all = &members.membership.members;
 
         // With one name for all nodes, the configuration does not tell which node has an address.
         for node in self.nodes.iter_mut().filter(|node| node.status.is_err()) {
-            if let Some((id, _)) = all.iter().find(|(_, member)| member.addresses.requests == node.address) {
+            if let Some((id, _)) = all
+                .iter()
+                .find(|(_, member)| member.addresses.requests == node.address)
+            {
                 node.id = id.node();
             }
         }
@@ -104,14 +122,23 @@ impl Survey {
     /// Returns the members without a report. One that has answered at another address, as behind
     /// NAT, is not among them.
     fn silent_members(&self) -> Vec<(NodeId, Address)> {
-        let members = self.members().into_iter().flat_map(|members| &members.membership.members);
+        let members = self
+            .members()
+            .into_iter()
+            .flat_map(|members| &members.membership.members);
         let silent = members.filter(|(id, _)| self.report_of(**id).is_none());
-        silent.map(|(id, member)| (id.node(), member.addresses.requests)).collect()
+        silent
+            .map(|(id, member)| (id.node(), member.addresses.requests))
+            .collect()
     }
 
     /// Adds the reply of a member. It replaces the silence at an outdated address of that node.
     fn add(&mut self, reply: NodeReply) {
-        match self.nodes.iter_mut().find(|node| node.id == reply.id && node.status.is_err()) {
+        match self
+            .nodes
+            .iter_mut()
+            .find(|node| node.id == reply.id && node.status.is_err())
+        {
             Some(outdated) => *outdated = reply,
             None => self.nodes.push(reply),
         }
@@ -124,18 +151,24 @@ impl Survey {
 
     /// The reports of all nodes that have answered, whether they are members or not.
     pub(super) fn reports(&self) -> impl Iterator<Item = &StatusReport> + Clone {
-        self.nodes.iter().filter_map(|node| node.status.as_ref().ok())
+        self.nodes
+            .iter()
+            .filter_map(|node| node.status.as_ref().ok())
     }
 
     /// The reports without those of other clusters, whose terms and leaders say nothing about this
     /// one.
     pub(super) fn own_reports(&self) -> impl Iterator<Item = &StatusReport> {
-        self.reports().filter(move |report| !self.is_foreign(report))
+        self.reports()
+            .filter(move |report| !self.is_foreign(report))
     }
 
     fn is_foreign(&self, report: &StatusReport) -> bool {
-        let Some(members) = self.members() else { return false };
-        let belongs = report.group == members.group.0 && ClusterId(report.cluster).agrees_with(members.cluster);
+        let Some(members) = self.members() else {
+            return false;
+        };
+        let belongs = report.group == members.group.0
+            && ClusterId(report.cluster).agrees_with(members.cluster);
         !belongs && !members.is_unreplicated()
     }
 
@@ -146,14 +179,19 @@ impl Survey {
     /// Returns the report of a member. Another node, incarnation or cluster may answer at its
     /// address.
     pub(super) fn report_of(&self, id: MemberId) -> Option<&StatusReport> {
-        self.overview.as_ref()?.status(id.node()).filter(|report| is_from(report, id))
+        self.overview
+            .as_ref()?
+            .status(id.node())
+            .filter(|report| is_from(report, id))
     }
 
     /// Returns the report of the member with the highest commit index, which knows the latest
     /// settings and quota.
     pub(super) fn newest(&self) -> Option<&StatusReport> {
         let members = self.members()?.membership.members.keys();
-        members.filter_map(|id| self.report_of(*id)).max_by_key(|report| report.commit)
+        members
+            .filter_map(|id| self.report_of(*id))
+            .max_by_key(|report| report.commit)
     }
 
     /// Returns the node that reports itself as the leader.
@@ -163,14 +201,24 @@ impl Survey {
 
     /// Returns the report of the leader. Unreplicated nodes have no leader.
     pub(super) fn leader_report(&self) -> Option<&StatusReport> {
-        self.own_reports().filter(|report| report.role == "leader").max_by_key(|report| report.term)
+        self.own_reports()
+            .filter(|report| report.role == "leader")
+            .max_by_key(|report| report.term)
     }
 
     pub(super) fn standing(&self, node: &NodeReply) -> Standing {
-        let Some(overview) = self.overview.as_ref().filter(|overview| !overview.members().is_unreplicated()) else {
+        let Some(overview) = self
+            .overview
+            .as_ref()
+            .filter(|overview| !overview.members().is_unreplicated())
+        else {
             return Standing::Unknown;
         };
-        if node.status.as_ref().is_ok_and(|report| self.is_foreign(report)) {
+        if node
+            .status
+            .as_ref()
+            .is_ok_and(|report| self.is_foreign(report))
+        {
             return Standing::Foreign;
         }
 
@@ -187,18 +235,33 @@ impl Survey {
     /// Returns why the members are not ready, as `cluster wait` does, and then why other nodes are
     /// not.
     pub(super) fn unready(&self) -> Vec<String> {
-        let mut reasons = self.overview.as_ref().map(|overview| overview.unready(None)).unwrap_or_default();
-        let is_member = |node: &NodeReply| self.members().is_some_and(|all| all.membership.of_node(node.id).is_some());
+        let mut reasons = self
+            .overview
+            .as_ref()
+            .map(|overview| overview.unready(None))
+            .unwrap_or_default();
+        let is_member = |node: &NodeReply| {
+            self.members()
+                .is_some_and(|all| all.membership.of_node(node.id).is_some())
+        };
         let others = self.nodes.iter().filter(|node| !is_member(node));
-        reasons
-            .extend(others.filter_map(|node| Some(format!("{}: {}", node.id, node.status.as_ref().ok()?.unready()?))));
+        reasons.extend(others.filter_map(|node| {
+            Some(format!(
+                "{}: {}",
+                node.id,
+                node.status.as_ref().ok()?.unready()?
+            ))
+        }));
         reasons
     }
 
     /// Returns a finding if the cluster does not serve.
     pub(super) fn outage(&self) -> Option<Finding> {
         // The outage advises starting each silent node, but a removed one would only exit again.
-        let silent = self.nodes.iter().filter(|node| node.status.is_err() && self.standing(node) != Standing::Removed);
+        let silent = self
+            .nodes
+            .iter()
+            .filter(|node| node.status.is_err() && self.standing(node) != Standing::Removed);
         let silent: Vec<u32> = silent.map(|node| node.id.into()).collect();
         health::outage(&Vec::from_iter(self.own_reports()), &silent)
     }
@@ -213,13 +276,19 @@ impl Survey {
         // counts as running, because that voter may be unreachable only from this machine.
         let leader = self.leader_report()?;
         let is_running = |id: MemberId| {
-            let peer = leader.peers.iter().find(|peer| peer.node == u32::from(id.node()));
+            let peer = leader
+                .peers
+                .iter()
+                .find(|peer| peer.node == u32::from(id.node()));
             self.report_of(id).is_some() || peer.is_some_and(is_heard)
         };
         if self.members()?.membership.is_quorum(is_running) {
             return None;
         }
-        Some("the leader has no contact with a majority of the voters; read the logs of the missing ones")
+        Some(
+            "the leader has no contact with a majority of the voters; read the logs of the \
+             missing ones",
+        )
     }
 
     /// Returns the outage or the problem of the leader, in one line.
@@ -259,15 +328,33 @@ fn is_from(report: &StatusReport, id: MemberId) -> bool {
 /// removed, so there its higher term decides.
 fn newest_members(nodes: &[NodeReply]) -> Option<&MembersReport> {
     let all = nodes.iter().filter_map(|node| node.members.as_ref());
-    let known = |report: &MembersReport| nodes.iter().filter(|node| knows(&report.membership, node)).count();
-    let cluster = all.clone().max_by_key(|report| (report.leader.is_some(), known(report), report.term))?.cluster;
+    let known = |report: &MembersReport| {
+        nodes
+            .iter()
+            .filter(|node| knows(&report.membership, node))
+            .count()
+    };
+    let cluster = all
+        .clone()
+        .max_by_key(|report| (report.leader.is_some(), known(report), report.term))?
+        .cluster;
     all.filter(|report| report.cluster.agrees_with(cluster))
-        .max_by_key(|report| (report.membership.epoch, report.term, report.leader.is_some(), report.cluster.0))
+        .max_by_key(|report| {
+            (
+                report.membership.epoch,
+                report.term,
+                report.leader.is_some(),
+                report.cluster.0,
+            )
+        })
 }
 
 fn knows(membership: &Membership, node: &NodeReply) -> bool {
     membership.removed.contains_key(&node.id)
-        || membership.members.values().any(|member| member.addresses.requests == node.address)
+        || membership
+            .members
+            .values()
+            .any(|member| member.addresses.requests == node.address)
 }
 
 /// Asks each node in a thread of its own, so that a silent one does not delay the others.
@@ -275,12 +362,24 @@ fn ask_all(options: &ClientOptions) -> Vec<NodeReply> {
     thread::scope(|scope| {
         let spawn = |&(id, address)| scope.spawn(move || ask(options, id, address));
         let asked: Vec<_> = options.nodes.iter().map(spawn).collect();
-        asked.into_iter().map(|asked| asked.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+        asked
+            .into_iter()
+            .map(|asked| {
+                asked
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            })
+            .collect()
     })
 }
 
 fn ask(options: &ClientOptions, id: NodeId, address: Address) -> NodeReply {
-    let failed = |why, members| NodeReply { id, address, status: Err(why), members };
+    let failed = |why, members| NodeReply {
+        id,
+        address,
+        status: Err(why),
+        members,
+    };
     let mut operator = match Operator::connect(options) {
         Ok(operator) => operator,
         Err(error) => return failed(NoStatus::Denied(error.to_string()), None),
@@ -289,12 +388,18 @@ fn ask(options: &ClientOptions, id: NodeId, address: Address) -> NodeReply {
     match operator.status(address, options.timeout) {
         Ok(report) => {
             let members = operator.members_of(address, options.timeout).ok();
-            NodeReply { id: NodeId(report.node as u16), address, status: Ok(report), members }
+            NodeReply {
+                id: NodeId(report.node as u16),
+                address,
+                status: Ok(report),
+                members,
+            }
         }
         // Every valid key may ask for the members.
-        Err(OperatorError::Forbidden(error)) => {
-            failed(NoStatus::Denied(error), operator.members_of(address, options.timeout).ok())
-        }
+        Err(OperatorError::Forbidden(error)) => failed(
+            NoStatus::Denied(error),
+            operator.members_of(address, options.timeout).ok(),
+        ),
         Err(error) => failed(NoStatus::Unreachable(error.to_string()), None),
     }
 }
@@ -314,7 +419,11 @@ pub(super) mod tests {
         let survey = survey(&[2], &[report(1, "leader", 0), report(2, "follower", 0)]);
         assert_eq!(ids(&survey), [2, 1, 3]);
         assert_eq!(survey.leader(), Some(NodeId(1)));
-        assert!(survey.unready().contains(&"n3: it does not answer".to_owned()));
+        assert!(
+            survey
+                .unready()
+                .contains(&"n3: it does not answer".to_owned())
+        );
     }
 
     #[test]
@@ -328,19 +437,50 @@ pub(super) mod tests {
 
     #[test]
     fn other_clusters_and_incarnations_are_no_members() {
-        let foreign = StatusReport { cluster: 8, ..report(2, "follower", 0) };
-        let later = StatusReport { incarnation: 2, ..report(3, "follower", 0) };
-        let survey = survey(&[1, 2, 3, 4], &[report(1, "leader", 0), foreign, later, report(4, "follower", 0)]);
+        let foreign = StatusReport {
+            cluster: 8,
+            ..report(2, "follower", 0)
+        };
+        let later = StatusReport {
+            incarnation: 2,
+            ..report(3, "follower", 0)
+        };
+        let survey = survey(
+            &[1, 2, 3, 4],
+            &[
+                report(1, "leader", 0),
+                foreign,
+                later,
+                report(4, "follower", 0),
+            ],
+        );
 
-        let standings: Vec<_> = survey.nodes().iter().map(|node| survey.standing(node)).collect();
+        let standings: Vec<_> = survey
+            .nodes()
+            .iter()
+            .map(|node| survey.standing(node))
+            .collect();
         let member = Standing::Member(MemberId::new(NodeId(1), Incarnation(1)), MemberRole::Voter);
-        assert_eq!(standings, [member, Standing::Foreign, Standing::NoMember, Standing::NoMember]);
+        assert_eq!(
+            standings,
+            [
+                member,
+                Standing::Foreign,
+                Standing::NoMember,
+                Standing::NoMember
+            ]
+        );
     }
 
     #[test]
     fn the_cluster_with_a_leader_counts_despite_a_lower_epoch() {
         let mut nodes = replies(&[1, 2].map(|id| (NodeId(id), address(id))), &[]);
-        let mut abandoned = MembersReport { cluster: ClusterId(8), leader: None, term: 9, ..members() };
+        let mut abandoned = MembersReport {
+            cluster: ClusterId(8),
+            leader: None,
+            term: 9,
+            ..members()
+        };
         abandoned.membership.epoch = 5;
         nodes[0].members = Some(members());
         nodes[1].members = Some(abandoned);
@@ -350,20 +490,40 @@ pub(super) mod tests {
     #[test]
     fn a_higher_term_counts_only_for_a_cluster_that_knows_the_other_nodes() {
         let mut nodes = replies(&[1, 2, 3].map(|id| (NodeId(id), address(id))), &[]);
-        let mut other = MembersReport { cluster: ClusterId(8), leader: Some(NodeId(3)), term: 9, ..members() };
-        other.membership.members.retain(|id, _| id.node() == NodeId(3));
+        let mut other = MembersReport {
+            cluster: ClusterId(8),
+            leader: Some(NodeId(3)),
+            term: 9,
+            ..members()
+        };
+        other
+            .membership
+            .members
+            .retain(|id, _| id.node() == NodeId(3));
         nodes[0].members = Some(members());
         nodes[2].members = Some(other.clone());
-        assert_eq!(newest_members(&nodes), Some(&members()), "an unrelated cluster");
+        assert_eq!(
+            newest_members(&nodes),
+            Some(&members()),
+            "an unrelated cluster"
+        );
 
-        other.membership.removed.extend([1, 2].map(|id| (NodeId(id), Incarnation(1))));
+        other
+            .membership
+            .removed
+            .extend([1, 2].map(|id| (NodeId(id), Incarnation(1))));
         nodes[2].members = Some(other.clone());
         assert_eq!(newest_members(&nodes), Some(&other), "a recovered cluster");
     }
 
     #[test]
     fn the_leader_of_another_cluster_does_not_hide_an_outage() {
-        let foreign = StatusReport { cluster: 8, term: 9, is_serving: true, ..report(3, "leader", 0) };
+        let foreign = StatusReport {
+            cluster: 8,
+            term: 9,
+            is_serving: true,
+            ..report(3, "leader", 0)
+        };
         let survey = survey(&[1, 2, 3], &[report(1, "candidate", 0), foreign]);
         assert_eq!(survey.leader(), None);
         assert!(survey.outage().is_some());
@@ -372,33 +532,68 @@ pub(super) mod tests {
     #[test]
     fn a_leader_needs_a_majority_that_answers_or_that_it_hears() {
         let problem = |heard_us_ago: Option<u64>| {
-            let peers = vec![PeerStatus { node: 2, heard_us_ago, ..PeerStatus::default() }];
-            survey(&[1, 2, 3], &[StatusReport { is_serving: true, peers, ..report(1, "leader", 0) }]).problem()
+            let peers = vec![PeerStatus {
+                node: 2,
+                heard_us_ago,
+                ..PeerStatus::default()
+            }];
+            survey(
+                &[1, 2, 3],
+                &[StatusReport {
+                    is_serving: true,
+                    peers,
+                    ..report(1, "leader", 0)
+                }],
+            )
+            .problem()
         };
         assert_eq!(problem(Some(5_000)), None);
         assert!(problem(None).is_some_and(|problem| problem.contains("majority")));
 
-        let leader = StatusReport { is_serving: true, ..report(1, "leader", 0) };
-        assert_eq!(survey(&[1, 2, 3], &[leader, report(2, "follower", 0)]).problem(), None);
+        let leader = StatusReport {
+            is_serving: true,
+            ..report(1, "leader", 0)
+        };
+        assert_eq!(
+            survey(&[1, 2, 3], &[leader, report(2, "follower", 0)]).problem(),
+            None
+        );
     }
 
     #[test]
     fn a_removed_node_is_not_missed() {
-        let mut nodes = replies(&[1, 2, 3, 4].map(|id| (NodeId(id), address(id))), &[report(1, "candidate", 0)]);
-        nodes[0].members.as_mut().expect("n1 answers").membership.removed.insert(NodeId(4), Incarnation(1));
-        let mut survey = Survey { nodes, overview: None };
+        let mut nodes = replies(
+            &[1, 2, 3, 4].map(|id| (NodeId(id), address(id))),
+            &[report(1, "candidate", 0)],
+        );
+        nodes[0]
+            .members
+            .as_mut()
+            .expect("n1 answers")
+            .membership
+            .removed
+            .insert(NodeId(4), Incarnation(1));
+        let mut survey = Survey {
+            nodes,
+            overview: None,
+        };
         survey.match_with_members();
 
         assert_eq!(survey.standing(&survey.nodes()[3]), Standing::Removed);
         let what = survey.outage().expect("there is no leader").what;
-        assert!(what.contains("n3 does not answer") && !what.contains("n4"), "{what}");
+        assert!(
+            what.contains("n3 does not answer") && !what.contains("n4"),
+            "{what}"
+        );
     }
 
     #[test]
     fn nodes_that_wait_for_a_cluster_have_no_membership() {
         let survey = survey(&[1, 2], &[report(1, "waiting", 0)]);
         assert_eq!(ids(&survey), [1, 2]);
-        assert!(survey.members().is_none() && survey.outage().is_some() && survey.denial().is_none());
+        assert!(
+            survey.members().is_none() && survey.outage().is_some() && survey.denial().is_none()
+        );
     }
 
     #[test]
@@ -409,14 +604,19 @@ pub(super) mod tests {
             status: Err(NoStatus::Denied("no right".into())),
             members: Some(members()),
         };
-        let survey = Survey::with(&[(NodeId(1), address(1))], |nodes| nodes.iter().map(refuse).collect());
+        let survey = Survey::with(&[(NodeId(1), address(1))], |nodes| {
+            nodes.iter().map(refuse).collect()
+        });
         assert_eq!(survey.denial(), Some("no right"));
         assert_eq!(survey.members(), Some(&members()));
     }
 
     /// Surveys a cluster of the voters 1 to 3, in which only the nodes of `running` answer.
     pub(in crate::basic::status) fn survey(configured: &[u16], running: &[StatusReport]) -> Survey {
-        let configured: Vec<_> = configured.iter().map(|id| (NodeId(*id), address(*id))).collect();
+        let configured: Vec<_> = configured
+            .iter()
+            .map(|id| (NodeId(*id), address(*id)))
+            .collect();
         Survey::with(&configured, |nodes| replies(nodes, running))
     }
 
@@ -434,23 +634,43 @@ pub(super) mod tests {
             cluster: 7,
             role: role.into(),
             term: 3,
-            counters: counters.map(|(name, value)| CounterValue { name: name.into(), value }).into(),
+            counters: counters
+                .map(|(name, value)| CounterValue {
+                    name: name.into(),
+                    value,
+                })
+                .into(),
             ..StatusReport::default()
         }
     }
 
     fn replies(nodes: &[(NodeId, Address)], running: &[StatusReport]) -> Vec<NodeReply> {
         let reply = |&(id, at)| {
-            let report = running.iter().find(|report| address(report.node as u16) == at);
-            let members = report.filter(|report| !report.is_waiting()).map(|_| members());
-            let status = report.cloned().ok_or(NoStatus::Unreachable("no reply".into()));
-            NodeReply { id, address: at, status, members }
+            let report = running
+                .iter()
+                .find(|report| address(report.node as u16) == at);
+            let members = report
+                .filter(|report| !report.is_waiting())
+                .map(|_| members());
+            let status = report
+                .cloned()
+                .ok_or(NoStatus::Unreachable("no reply".into()));
+            NodeReply {
+                id,
+                address: at,
+                status,
+                members,
+            }
         };
         nodes.iter().map(reply).collect()
     }
 
     fn members() -> MembersReport {
-        let addresses = |id| Addresses { requests: address(id), peers: address(id + 100), group_requests: None };
+        let addresses = |id| Addresses {
+            requests: address(id),
+            peers: address(id + 100),
+            group_requests: None,
+        };
         let voters = [1, 2, 3].map(|id| (MemberId::new(NodeId(id), Incarnation(1)), addresses(id)));
         MembersReport {
             group: hovercraft_core::id::GroupId(0),

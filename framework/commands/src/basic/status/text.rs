@@ -13,7 +13,9 @@ use hovercraft_multicast::CounterValue;
 use super::survey::{RoleReply, Standing, Survey, is_heard};
 use crate::health;
 use crate::output::Table;
-use crate::reports::{REPLIES, UPGRADE_FAILED, counter, counts_drops, describe_quota, members, version};
+use crate::reports::{
+    REPLIES, UPGRADE_FAILED, counter, counts_drops, describe_quota, members, version,
+};
 
 /// What the text shows beyond the summary.
 #[derive(Clone, Copy)]
@@ -42,12 +44,26 @@ pub(super) fn all(survey: &Survey, roles: &[RoleReply], detail: Detail) -> Strin
         lines.extend(health::overload_of(survey.reports()).map(|finding| finding.what));
     }
     lines.extend(survey.reports().flat_map(divergence));
-    lines.extend(survey.reports().filter_map(health::missing_room).map(|finding| finding.what));
-    lines.extend(survey.reports().find_map(health::unsafe_rollback).map(|finding| finding.what));
+    lines.extend(
+        survey
+            .reports()
+            .filter_map(health::missing_room)
+            .map(|finding| finding.what),
+    );
+    lines.extend(
+        survey
+            .reports()
+            .find_map(health::unsafe_rollback)
+            .map(|finding| finding.what),
+    );
 
     for report in survey.reports() {
         if detail.counters {
-            lines.push(format!("\nn{} counters{}", report.node, counter_lines(&report.counters)));
+            lines.push(format!(
+                "\nn{} counters{}",
+                report.node,
+                counter_lines(&report.counters)
+            ));
         } else if let Some(drops) = drops(&report.counters) {
             lines.push(format!("n{} dropped: {drops}", report.node));
         }
@@ -56,12 +72,20 @@ pub(super) fn all(survey: &Survey, roles: &[RoleReply], detail: Detail) -> Strin
 
     if detail.verbose {
         lines.push(format!("\n{}", queues(survey)));
-        lines.extend(survey.members().map(|all| format!("\n{}", members::table(all))));
+        lines.extend(
+            survey
+                .members()
+                .map(|all| format!("\n{}", members::table(all))),
+        );
         lines.extend(survey.newest().and_then(settings));
     }
 
     if let Some(outage) = outage {
-        lines.push(format!("\n{}\n{}", outage.what, outage.todo).trim_end().to_owned());
+        lines.push(
+            format!("\n{}\n{}", outage.what, outage.todo)
+                .trim_end()
+                .to_owned(),
+        );
     } else if let Some(problem) = survey.leader_problem() {
         lines.push(format!("\n{problem}"));
     }
@@ -80,27 +104,47 @@ fn heading(all: &MembersReport) -> Option<String> {
     if all.is_unreplicated() {
         return None;
     }
-    Some(format!("cluster {:016x}, {}", all.cluster.0, members::heading(all)))
+    Some(format!(
+        "cluster {:016x}, {}",
+        all.cluster.0,
+        members::heading(all)
+    ))
 }
 
 fn table(survey: &Survey) -> Table {
     let mut table = Table::new(&[
-        "node", "role", "term", "first", "last", "commit", "applied", "replies", "program", "member", "address",
+        "node", "role", "term", "first", "last", "commit", "applied", "replies", "program",
+        "member", "address",
     ]);
-    let total: u64 = survey.reports().map(|report| counter(report, REPLIES)).sum();
+    let total: u64 = survey
+        .reports()
+        .map(|report| counter(report, REPLIES))
+        .sum();
     for node in survey.nodes() {
         let mut row = vec![node.id.to_string()];
         if let Ok(report) = &node.status {
             let replies = counter(report, REPLIES);
             row.push(report.role.clone());
-            row.extend([report.term, report.first, report.last, report.commit, report.applied].map(|n| n.to_string()));
+            row.extend(
+                [
+                    report.term,
+                    report.first,
+                    report.last,
+                    report.commit,
+                    report.applied,
+                ]
+                .map(|n| n.to_string()),
+            );
             row.push(format!("{replies} ({}%)", replies * 100 / total.max(1)));
             row.push(format!("v{}", report.program_version));
         } else {
             row.push("unreachable".to_owned());
             row.extend(["-"; 7].map(str::to_owned));
         }
-        row.extend([describe_standing(survey.standing(node)), node.address.to_string()]);
+        row.extend([
+            describe_standing(survey.standing(node)),
+            node.address.to_string(),
+        ]);
         table.row(row);
     }
     table
@@ -121,20 +165,35 @@ fn describe_standing(standing: Standing) -> String {
 /// Names what all nodes should have in common. If they differ, it lists each value.
 fn setup(survey: &Survey) -> Option<String> {
     let describe = |name: &str, value: fn(&StatusReport) -> &str| {
-        let values: BTreeSet<&str> = survey.own_reports().map(value).filter(|value| !value.is_empty()).collect();
-        if values.is_empty() { None } else { Some(format!("{name} {}", Vec::from_iter(values).join(" and "))) }
+        let values: BTreeSet<&str> = survey
+            .own_reports()
+            .map(value)
+            .filter(|value| !value.is_empty())
+            .collect();
+        if values.is_empty() {
+            None
+        } else {
+            Some(format!("{name} {}", Vec::from_iter(values).join(" and ")))
+        }
     };
     let parts = [
         describe("service", |report| &report.service),
         describe("mode", |report| &report.mode),
         describe("durability", |report| &report.durability),
     ];
-    parts.into_iter().flatten().reduce(|line, part| format!("{line}, {part}"))
+    parts
+        .into_iter()
+        .flatten()
+        .reduce(|line, part| format!("{line}, {part}"))
 }
 
 fn unready(survey: &Survey) -> Option<String> {
     let reasons = survey.unready();
-    if reasons.is_empty() { None } else { Some(format!("not ready:\n  {}", reasons.join("\n  "))) }
+    if reasons.is_empty() {
+        None
+    } else {
+        Some(format!("not ready:\n  {}", reasons.join("\n  ")))
+    }
 }
 
 /// Says what to do if the service of a node executes nothing.
@@ -144,8 +203,8 @@ fn halt(report: &StatusReport) -> Option<String> {
         return Some(format!("n{} {UPGRADE_FAILED}", report.node));
     }
     Some(format!(
-        "n{} executes nothing, because the service has panicked on entry {index}; its log says more, and `hovercraft \
-         cluster skip {index}` skips the entry",
+        "n{} executes nothing, because the service has panicked on entry {index}; its log says \
+         more, and `hovercraft cluster skip {index}` skips the entry",
         report.node
     ))
 }
@@ -155,12 +214,19 @@ fn divergence(report: &StatusReport) -> Vec<String> {
     let node = report.node;
     let mut lines = Vec::new();
     if let Some(index) = report.diverged_at {
-        let repair = if report.is_repair_held { "keeps its state" } else { "fetches a fresh state" };
-        lines.push(format!("n{node} differs from the majority at entry {index}, and {repair}"));
+        let repair = if report.is_repair_held {
+            "keeps its state"
+        } else {
+            "fetches a fresh state"
+        };
+        lines.push(format!(
+            "n{node} differs from the majority at entry {index}, and {repair}"
+        ));
     }
     if let Some(index) = report.disputed_at {
         lines.push(format!(
-            "n{node} differs from another replica at entry {index}, and no majority agrees; its log says more"
+            "n{node} differs from another replica at entry {index}, and no majority agrees; its \
+             log says more"
         ));
     }
     if !lines.is_empty() {
@@ -170,10 +236,27 @@ fn divergence(report: &StatusReport) -> Vec<String> {
 }
 
 fn queues(survey: &Survey) -> Table {
-    let mut table = Table::new(&["node", "epoch", "unordered", "pending", "missing", "mode", "service", "durability"]);
+    let mut table = Table::new(&[
+        "node",
+        "epoch",
+        "unordered",
+        "pending",
+        "missing",
+        "mode",
+        "service",
+        "durability",
+    ]);
     for report in survey.reports() {
         let mut row = vec![format!("n{}", report.node)];
-        row.extend([report.epoch, report.unordered, report.pending, report.missing].map(|n| n.to_string()));
+        row.extend(
+            [
+                report.epoch,
+                report.unordered,
+                report.pending,
+                report.missing,
+            ]
+            .map(|n| n.to_string()),
+        );
         row.extend([&report.mode, &report.service, &report.durability].map(String::clone));
         table.row(row);
     }
@@ -186,9 +269,19 @@ fn settings(report: &StatusReport) -> Option<String> {
         return None;
     }
 
-    let values = report.settings.iter().map(|setting| format!("\n  {} = {}", setting.name, setting.value));
-    let skipped = if report.skipped.is_empty() { String::new() } else { format!("\n  skipped: {:?}", report.skipped) };
-    Some(format!("\nsettings:{}{skipped}", values.collect::<String>()))
+    let values = report
+        .settings
+        .iter()
+        .map(|setting| format!("\n  {} = {}", setting.name, setting.value));
+    let skipped = if report.skipped.is_empty() {
+        String::new()
+    } else {
+        format!("\n  skipped: {:?}", report.skipped)
+    };
+    Some(format!(
+        "\nsettings:{}{skipped}",
+        values.collect::<String>()
+    ))
 }
 
 /// Formats the gauges of the aggregator, gateway or router, followed by its counters.
@@ -197,13 +290,26 @@ fn describe_role(RoleReply { name, status }: &RoleReply, detail: Detail) -> Stri
         Ok(status) => status,
         Err(error) => return format!("{name}: {error}"),
     };
-    let short = |name: &str| name.split_once('.').map_or(name, |(_, short)| short).to_owned();
-    let gauges = status.gauges.iter().map(|gauge| format!("{} {}", short(&gauge.name), gauge.value));
+    let short = |name: &str| {
+        name.split_once('.')
+            .map_or(name, |(_, short)| short)
+            .to_owned()
+    };
+    let gauges = status
+        .gauges
+        .iter()
+        .map(|gauge| format!("{} {}", short(&gauge.name), gauge.value));
     let gauges = gauges.collect::<Vec<_>>().join(", ");
     if detail.counters {
-        return format!("\n{name} at {}: {gauges}{}", status.address, counter_lines(&status.counters));
+        return format!(
+            "\n{name} at {}: {gauges}{}",
+            status.address,
+            counter_lines(&status.counters)
+        );
     }
-    let dropped = drops(&status.counters).map(|drops| format!("\n{name} dropped: {drops}")).unwrap_or_default();
+    let dropped = drops(&status.counters)
+        .map(|drops| format!("\n{name} dropped: {drops}"))
+        .unwrap_or_default();
     format!("{name} at {}: {gauges}{dropped}", status.address)
 }
 
@@ -216,9 +322,17 @@ fn peers(survey: &Survey) -> Option<String> {
             Some(us) => format!("last heard {:.1} s ago", us as f64 / 1_000_000.0),
             None => "no contact".to_owned(),
         };
-        let copies = if peer.without_multicast { ", gets copies because multicast does not reach it" } else { "" };
+        let copies = if peer.without_multicast {
+            ", gets copies because multicast does not reach it"
+        } else {
+            ""
+        };
         let own = survey.own_reports().find(|report| report.node == peer.node);
-        let lost = if own.is_none() && is_heard(peer) { "; its own report did not arrive in time" } else { "" };
+        let lost = if own.is_none() && is_heard(peer) {
+            "; its own report did not arrive in time"
+        } else {
+            ""
+        };
         let step = match (peer.needs_snapshot, peer.in_step) {
             (true, _) => "needs a snapshot, ",
             // Without contact the leader does not know how far the follower is.
@@ -238,19 +352,34 @@ fn peers(survey: &Survey) -> Option<String> {
     if lines.is_empty() {
         return None;
     }
-    Some(format!("n{} leads and reports:\n{}", leader.node, lines.join("\n")))
+    Some(format!(
+        "n{} leads and reports:\n{}",
+        leader.node,
+        lines.join("\n")
+    ))
 }
 
 /// Lists those counters of dropped packets and requests that are not 0. `None` if all are.
 fn drops(counters: &[CounterValue]) -> Option<String> {
-    let dropped = counters.iter().filter(|counter| counter.value > 0 && counts_drops(&counter.name));
-    let dropped: Vec<_> = dropped.map(|counter| format!("{} {}", counter.name, counter.value)).collect();
-    if dropped.is_empty() { None } else { Some(dropped.join(", ")) }
+    let dropped = counters
+        .iter()
+        .filter(|counter| counter.value > 0 && counts_drops(&counter.name));
+    let dropped: Vec<_> = dropped
+        .map(|counter| format!("{} {}", counter.name, counter.value))
+        .collect();
+    if dropped.is_empty() {
+        None
+    } else {
+        Some(dropped.join(", "))
+    }
 }
 
 /// Lists all counters, each after a line break.
 fn counter_lines(counters: &[CounterValue]) -> String {
-    counters.iter().map(|counter| format!("\n  {:<40} {:>14}", counter.name, counter.value)).collect()
+    counters
+        .iter()
+        .map(|counter| format!("\n  {:<40} {:>14}", counter.name, counter.value))
+        .collect()
 }
 
 #[cfg(test)]
@@ -260,38 +389,100 @@ mod tests {
 
     #[test]
     fn the_table_shows_shares_and_unreachable_nodes() {
-        let text = table(&survey(&[1, 2, 3], &[report(1, "leader", 30), report(3, "follower", 10)])).to_string();
-        assert!(text.contains("30 (75%)") && text.contains("10 (25%)"), "{text}");
-        assert!(text.lines().any(|line| line.starts_with("n2") && line.contains("unreachable")), "{text}");
+        let text = table(&survey(
+            &[1, 2, 3],
+            &[report(1, "leader", 30), report(3, "follower", 10)],
+        ))
+        .to_string();
+        assert!(
+            text.contains("30 (75%)") && text.contains("10 (25%)"),
+            "{text}"
+        );
+        assert!(
+            text.lines()
+                .any(|line| line.starts_with("n2") && line.contains("unreachable")),
+            "{text}"
+        );
     }
 
     #[test]
     fn unreachable_members_are_listed() {
         let text = table(&survey(&[1], &[report(1, "leader", 0)])).to_string();
-        assert!(text.lines().any(|line| line.starts_with("n1") && line.contains("leader")), "{text}");
-        assert!(text.lines().any(|line| line.contains("unreachable") && line.ends_with("127.0.0.1:7402")), "{text}");
+        assert!(
+            text.lines()
+                .any(|line| line.starts_with("n1") && line.contains("leader")),
+            "{text}"
+        );
+        assert!(
+            text.lines()
+                .any(|line| line.contains("unreachable") && line.ends_with("127.0.0.1:7402")),
+            "{text}"
+        );
     }
 
     #[test]
     fn scripts_find_the_leader_and_its_indexes() {
-        let leader = StatusReport { first: 4, last: 7, commit: 6, applied: 5, ..report(1, "leader", 0) };
-        let survey = survey(&[1, 2, 3], &[StatusReport { is_serving: true, ..leader }, report(2, "follower", 0)]);
-        let text = all(&survey, &[], Detail { verbose: true, counters: true });
+        let leader = StatusReport {
+            first: 4,
+            last: 7,
+            commit: 6,
+            applied: 5,
+            ..report(1, "leader", 0)
+        };
+        let survey = survey(
+            &[1, 2, 3],
+            &[
+                StatusReport {
+                    is_serving: true,
+                    ..leader
+                },
+                report(2, "follower", 0),
+            ],
+        );
+        let text = all(
+            &survey,
+            &[],
+            Detail {
+                verbose: true,
+                counters: true,
+            },
+        );
 
-        let lines = text.lines().map(|line| line.split_whitespace().take(7).collect::<Vec<_>>());
-        let found: Vec<_> = lines.filter(|words| words.get(1) == Some(&"leader")).collect();
+        let lines = text
+            .lines()
+            .map(|line| line.split_whitespace().take(7).collect::<Vec<_>>());
+        let found: Vec<_> = lines
+            .filter(|words| words.get(1) == Some(&"leader"))
+            .collect();
         assert_eq!(found, [["n1", "leader", "3", "4", "7", "6", "5"]], "{text}");
-        assert!(text.starts_with("cluster 0000000000000007, epoch 1, leader n1\n"), "{text}");
+        assert!(
+            text.starts_with("cluster 0000000000000007, epoch 1, leader n1\n"),
+            "{text}"
+        );
     }
 
     #[test]
     fn a_follower_without_contact_is_not_said_to_lag() {
-        let silent = PeerStatus { node: 2, matched: 9, applied: 9, ..PeerStatus::default() };
-        let leader = StatusReport { peers: vec![silent], ..report(1, "leader", 0) };
-        let foreign = StatusReport { cluster: 8, term: 9, ..report(3, "leader", 0) };
+        let silent = PeerStatus {
+            node: 2,
+            matched: 9,
+            applied: 9,
+            ..PeerStatus::default()
+        };
+        let leader = StatusReport {
+            peers: vec![silent],
+            ..report(1, "leader", 0)
+        };
+        let foreign = StatusReport {
+            cluster: 8,
+            term: 9,
+            ..report(3, "leader", 0)
+        };
         assert_eq!(
             peers(&survey(&[1, 2, 3], &[leader, foreign])).as_deref(),
-            Some("n1 leads and reports:\n  n2: matched 9, applied 9, 0 replies pending, no contact")
+            Some(
+                "n1 leads and reports:\n  n2: matched 9, applied 9, 0 replies pending, no contact"
+            )
         );
     }
 

@@ -26,15 +26,26 @@ impl LocalFrontEnd {
     /// `port`, or on any free port if `port` is 0 or in use.
     pub(super) fn start(kind: FrontEnd, port: u16, files: &ClusterFiles) -> Result<Self, Failure> {
         let free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port))?.local_addr();
-        let cannot = |error| Failure::new(format!("cannot start the process of the front end: {error}"));
+        let cannot = |error| {
+            Failure::new(format!(
+                "cannot start the process of the front end: {error}"
+            ))
+        };
         let address = free(port).or_else(|_| free(0)).map_err(cannot)?;
         Self::spawn(kind, address, files)
     }
 
     fn spawn(kind: FrontEnd, address: SocketAddr, files: &ClusterFiles) -> Result<Self, Failure> {
-        let (role, mut command) = (Role::FrontEnd(kind.command), processes::this_program());
-        command.args(role.arguments(&files.config())).args(["--listen", &address.to_string()]);
-        Ok(Self { kind, address, process: local::launch(role, &mut command, files)? })
+        let role = Role::FrontEnd(kind.command);
+        let mut command = processes::this_program();
+        command
+            .args(role.arguments(&files.config()))
+            .args(["--listen", &address.to_string()]);
+        Ok(Self {
+            kind,
+            address,
+            process: local::launch(role, &mut command, files)?,
+        })
     }
 
     /// Waits until the front end, a child process that serves clients over TCP, accepts
@@ -42,9 +53,12 @@ impl LocalFrontEnd {
     pub(super) fn wait_ready(&mut self, events: &Events) -> Result<bool, Failure> {
         while TcpStream::connect(self.address).is_err() {
             if let Some(status) = self.process.just_ended() {
-                return Err(Failure::new(format!("the front end {} at its start", processes::describe(status)))
-                    .means(format!("Its log ends with:\n{}", self.process.log_tail()))
-                    .todo("The whole cluster is stopped. Fix the cause, then start it again."));
+                return Err(Failure::new(format!(
+                    "the front end {} at its start",
+                    processes::describe(status)
+                ))
+                .means(format!("Its log ends with:\n{}", self.process.log_tail()))
+                .todo("The whole cluster is stopped. Fix the cause, then start it again."));
             }
             if events.wait(PACE) == Some(Event::Stop) {
                 return Ok(false);
@@ -54,7 +68,10 @@ impl LocalFrontEnd {
     }
 
     pub(super) fn replace_if_killed(&mut self, files: &ClusterFiles) -> Result<(), Failure> {
-        if self.process.needs_replacement(Role::FrontEnd(self.kind.command)) {
+        if self
+            .process
+            .needs_replacement(Role::FrontEnd(self.kind.command))
+        {
             *self = Self::spawn(self.kind, self.address, files)?;
         }
         Ok(())

@@ -85,30 +85,51 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let (mut config, ports) = match &args.config {
         Some(path) => (ClusterConfig::load(path).map_err(Failure::usage)?, None),
         None => {
-            let nodes = usize::from(args.nodes.unwrap_or(if args.mode == Some(ModeArg::Unreplicated) { 1 } else { 3 }));
-            let (mut config, ports, note) = local::new_config(nodes, args.fan_out.map(FanOut::from))?;
+            let nodes = usize::from(args.nodes.unwrap_or(
+                if args.mode == Some(ModeArg::Unreplicated) {
+                    1
+                } else {
+                    3
+                },
+            ));
+            let (mut config, ports, note) =
+                local::new_config(nodes, args.fan_out.map(FanOut::from))?;
             if let Some(note) = note {
                 tell(format_args!("note: {note}"));
             }
             // A single node without a data directory needs no log.
             let bare = nodes == 1 && args.data.is_none();
-            let default = if bare { ModeArg::Unreplicated } else { ModeArg::Hovercraft };
+            let default = if bare {
+                ModeArg::Unreplicated
+            } else {
+                ModeArg::Hovercraft
+            };
             config.mode = args.mode.unwrap_or(default).into();
             if let Some(data) = &args.data {
                 let data = std::path::absolute(data).map_err(|error| {
-                    Failure::usage(format!("cannot resolve the path of the data directory {}: {error}", data.display()))
+                    Failure::usage(format!(
+                        "cannot resolve the path of the data directory {}: {error}",
+                        data.display()
+                    ))
                 })?;
                 config.durability = args.durability.map(Durability::from);
                 config.data_dir = Some(data);
             }
             if args.gateway {
-                config.gateway = Some(GatewaySection { address: ports.gateway(), ..GatewaySection::default() });
+                config.gateway = Some(GatewaySection {
+                    address: ports.gateway(),
+                    ..GatewaySection::default()
+                });
             }
             config.faults.loss = args.drop;
             (config, Some(ports))
         }
     };
-    let own = if args.exec.is_none() { Some(args.service.app()?) } else { None };
+    let own = if args.exec.is_none() {
+        Some(args.service.app()?)
+    } else {
+        None
+    };
     if let Some(app) = own {
         (app.configure)(&mut config);
     }
@@ -151,7 +172,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                     tell(failure);
                 }
                 if let Some(front_end) = &mut front_end {
-                    front_end.replace_if_killed(&cluster.files).unwrap_or_else(tell);
+                    front_end
+                        .replace_if_killed(&cluster.files)
+                        .unwrap_or_else(tell);
                 }
                 if report_dead(&mut cluster) == 0 {
                     let failure = Failure::new("all nodes are dead");
@@ -160,7 +183,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                             .means("The state of the cluster was in memory and is lost.")
                             .todo("Start a new cluster."),
                         Some(data) => failure
-                            .means(format!("All acknowledged writes are in {}.", data.display()))
+                            .means(format!(
+                                "All acknowledged writes are in {}.",
+                                data.display()
+                            ))
                             .todo("Start it again to continue with this data."),
                     });
                 }
@@ -177,8 +203,12 @@ fn say_aside(line: String) -> Result<Receiver<()>, Failure> {
         say(line);
         drop(done);
     };
-    let thread = std::thread::Builder::new().name("stdout".to_owned()).spawn(write);
-    thread.map(|_| said).map_err(|error| Failure::new(format!("cannot start a thread: {error}")))
+    let thread = std::thread::Builder::new()
+        .name("stdout".to_owned())
+        .spawn(write);
+    thread
+        .map(|_| said)
+        .map_err(|error| Failure::new(format!("cannot start a thread: {error}")))
 }
 
 /// The line that reports a ready cluster, and how to use it.
@@ -192,9 +222,15 @@ fn ready_line(
     let config = cluster.files.config();
     let mode = cluster.config.mode.name();
     let service = cluster.ask(&[leader]).pop().map(|status| status.service);
-    let app = own.map(|app| app.name.clone()).or(service).unwrap_or_default();
+    let app = own
+        .map(|app| app.name.clone())
+        .or(service)
+        .unwrap_or_default();
     let address = |id| {
-        cluster.config.entry(hovercraft_core::NodeId(id)).map_or_else(String::new, |entry| entry.requests.to_string())
+        cluster
+            .config
+            .entry(hovercraft_core::NodeId(id))
+            .map_or_else(String::new, |entry| entry.requests.to_string())
     };
     if args.json {
         let node = |(&id, node): (&u16, &Process)| json!({ "id": id, "pid": node.pid(), "requests": address(id) });
@@ -224,27 +260,49 @@ fn ready_line(
         None => String::new(),
     };
     let try_this = own.map_or_else(|| "status".to_owned(), AnyApp::suggest);
-    let try_this = front_end.map_or_else(|| format!("{} {try_this}{option}", program_name()), LocalFrontEnd::client);
+    let try_this = front_end.map_or_else(
+        || format!("{} {try_this}{option}", program_name()),
+        LocalFrontEnd::client,
+    );
     nodes.extend(front_end.map(|it| format!("front end {} pid {}", it.address, it.process.pid())));
-    format!("ready: {app} in mode {mode}, leader n{leader}; {}; try `{try_this}`, stop with Ctrl-C", nodes.join(", "))
+    format!(
+        "ready: {app} in mode {mode}, leader n{leader}; {}; try `{try_this}`, stop with Ctrl-C",
+        nodes.join(", ")
+    )
 }
 
 /// Restarts the aggregator or the gateway if it was killed.
 fn replace_roles(cluster: &mut LocalCluster) -> Result<(), Failure> {
-    let roles = cluster.processes().filter(|(role, _)| !matches!(role, Role::Node(_)));
-    let killed: Vec<_> = roles.filter_map(|(role, process)| process.needs_replacement(role).then_some(role)).collect();
+    let roles = cluster
+        .processes()
+        .filter(|(role, _)| !matches!(role, Role::Node(_)));
+    let killed: Vec<_> = roles
+        .filter_map(|(role, process)| process.needs_replacement(role).then_some(role))
+        .collect();
     cluster.start_roles_among(&killed)
 }
 
 /// Prints which nodes have died. Returns the number of running nodes.
 fn report_dead(cluster: &mut LocalCluster) -> usize {
-    let dead: Vec<_> = cluster.nodes.iter_mut().filter_map(|(id, node)| Some((*id, node.just_ended()?))).collect();
+    let dead: Vec<_> = cluster
+        .nodes
+        .iter_mut()
+        .filter_map(|(id, node)| Some((*id, node.just_ended()?)))
+        .collect();
     let alive = cluster.nodes.values().filter(|node| node.alive()).count();
     for (id, status) in dead {
-        let (node, note) = (&cluster.nodes[&id], local::majority_note(alive, cluster.nodes.len()));
-        tell(format_args!("node {id} (pid {}) {}; {note}", node.pid(), processes::describe(status)));
+        let node = &cluster.nodes[&id];
+        let note = local::majority_note(alive, cluster.nodes.len());
+        tell(format_args!(
+            "node {id} (pid {}) {}; {note}",
+            node.pid(),
+            processes::describe(status)
+        ));
         if status.code().is_some_and(|code| code != 0) {
-            tell(format_args!("the log of node {id} ends with:\n{}", node.log_tail()));
+            tell(format_args!(
+                "the log of node {id} ends with:\n{}",
+                node.log_tail()
+            ));
         }
     }
     alive

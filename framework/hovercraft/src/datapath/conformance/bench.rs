@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::{Address, Instant};
-use r2p2_udp::{Clock, Datapath, ReceiveBatch, Setup, SocketId, SocketOptions, TransmitBatch, Wake};
+use r2p2_udp::{
+    Clock, Datapath, ReceiveBatch, Setup, SocketId, SocketOptions, TransmitBatch, Wake,
+};
 
 use super::host::Host;
 
@@ -26,25 +28,39 @@ pub(super) struct Bench {
 
 impl Bench {
     pub(super) fn new(here: Host, there: Option<Host>, timeout: Duration) -> Self {
-        Self { here, there, timeout, clock: Clock::new() }
+        Self {
+            here,
+            there,
+            timeout,
+            clock: Clock::new(),
+        }
     }
 
     /// Runs a check, and returns the message of its panic. A thread that hangs is left behind.
     pub(super) fn run(self, name: &str, check: fn(&Self)) -> Result<(), String> {
-        let (limit, (running, ended)) = (3 * self.timeout, mpsc::channel::<()>());
+        let limit = 3 * self.timeout;
+        let (running, ended) = mpsc::channel::<()>();
         let work = move || {
             let _running = running;
             check(&self);
         };
-        let thread =
-            std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(|error| error.to_string())?;
+        let thread = std::thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(work)
+            .map_err(|error| error.to_string())?;
         if ended.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
             return Err(format!("the check has not ended after {limit:?}"));
         }
-        thread.join().map_err(|panic| match panic.downcast::<String>() {
-            Ok(message) => *message,
-            Err(panic) => panic.downcast_ref::<&str>().copied().unwrap_or("it has panicked").to_owned(),
-        })
+        thread
+            .join()
+            .map_err(|panic| match panic.downcast::<String>() {
+                Ok(message) => *message,
+                Err(panic) => panic
+                    .downcast_ref::<&str>()
+                    .copied()
+                    .unwrap_or("it has panicked")
+                    .to_owned(),
+            })
     }
 
     pub(super) fn now(&self) -> Instant {
@@ -94,7 +110,15 @@ impl Bench {
 
     /// Opens a sender and a receiver with one socket each.
     pub(super) fn pair(&self, options: SocketOptions) -> [Box<dyn Datapath>; 2] {
-        [self.open(options), self.open_with(self.there(), vec![self.there().bind()], options, Duration::ZERO)]
+        [
+            self.open(options),
+            self.open_with(
+                self.there(),
+                vec![self.there().bind()],
+                options,
+                Duration::ZERO,
+            ),
+        ]
     }
 
     /// Opens three receivers with one socket each. They wait in different ways: by blocking, by
@@ -102,26 +126,46 @@ impl Bench {
     pub(super) fn each_spin(&self) -> impl Iterator<Item = Box<dyn Datapath>> {
         let spins = [Duration::ZERO, Duration::from_micros(50), Duration::MAX];
         let host = self.there();
-        spins.into_iter().map(move |spin| self.open_with(host, vec![host.bind()], SocketOptions::default(), spin))
+        spins.into_iter().map(move |spin| {
+            self.open_with(host, vec![host.bind()], SocketOptions::default(), spin)
+        })
     }
 
     /// Waits until a socket is readable.
     pub(super) fn wait_readable(&self, datapath: &mut dyn Datapath) {
         let deadline = self.deadline();
         let wake = wait_unwoken(datapath, deadline);
-        assert_eq!(wake, Wake::Readable, "a datagram was sent, so the wait has to report a readable socket");
+        assert_eq!(
+            wake,
+            Wake::Readable,
+            "a datagram was sent, so the wait has to report a readable socket"
+        );
     }
 
     /// Receives until `count` datagrams were delivered, and checks that there are no more.
-    pub(super) fn receive(&self, datapath: &mut dyn Datapath, socket: SocketId, count: usize) -> ReceiveBatch {
-        let (mut batch, deadline) = (ReceiveBatch::new(), self.deadline());
+    pub(super) fn receive(
+        &self,
+        datapath: &mut dyn Datapath,
+        socket: SocketId,
+        count: usize,
+    ) -> ReceiveBatch {
+        let mut batch = ReceiveBatch::new();
+        let deadline = self.deadline();
         while batch.len() < count {
-            assert!(self.now() < deadline, "only {} of {count} datagrams have arrived", batch.len());
+            assert!(
+                self.now() < deadline,
+                "only {} of {count} datagrams have arrived",
+                batch.len()
+            );
             if wait_unwoken(datapath, deadline) == Wake::Readable && datapath.readable(socket) {
                 take(datapath, socket, count + 1, &mut batch);
             }
         }
-        assert_eq!(batch.len(), count, "more datagrams have arrived than were sent");
+        assert_eq!(
+            batch.len(),
+            count,
+            "more datagrams have arrived than were sent"
+        );
         batch
     }
 }
@@ -129,22 +173,46 @@ impl Bench {
 /// Waits until a socket is readable or the deadline has passed. Waits again after spurious
 /// wake-ups, which any datapath may have.
 pub(super) fn wait_unwoken(datapath: &mut dyn Datapath, deadline: Instant) -> Wake {
-    let mut wakes = (0..100).map(|_| datapath.wait(Some(deadline)).expect("the datapath can wait"));
-    wakes.find(|wake| *wake != Wake::Woken).expect("waits end as woken all the time, although nothing uses the waker")
+    let mut wakes = (0..100).map(|_| {
+        datapath
+            .wait(Some(deadline))
+            .expect("the datapath can wait")
+    });
+    wakes
+        .find(|wake| *wake != Wake::Woken)
+        .expect("waits end as woken all the time, although nothing uses the waker")
 }
 
-pub(super) fn take(datapath: &mut dyn Datapath, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> usize {
-    datapath.receive(socket, budget, batch).expect("the socket is usable")
+pub(super) fn take(
+    datapath: &mut dyn Datapath,
+    socket: SocketId,
+    budget: usize,
+    batch: &mut ReceiveBatch,
+) -> usize {
+    datapath
+        .receive(socket, budget, batch)
+        .expect("the socket is usable")
 }
 
 /// Sends one batch from the first socket, with a copy of each packet for each receiver.
-pub(super) fn send(datapath: &mut dyn Datapath, to: &[Address], packets: impl IntoIterator<Item = Vec<u8>>) {
+pub(super) fn send(
+    datapath: &mut dyn Datapath,
+    to: &[Address],
+    packets: impl IntoIterator<Item = Vec<u8>>,
+) {
     let mut batch = TransmitBatch::new();
-    packets.into_iter().for_each(|packet| batch.push_many(FIRST, to, Bytes::from(packet)));
-    datapath.transmit(&mut batch).expect("a datagram that cannot be sent is counted, and is no error");
+    packets
+        .into_iter()
+        .for_each(|packet| batch.push_many(FIRST, to, Bytes::from(packet)));
+    datapath
+        .transmit(&mut batch)
+        .expect("a datagram that cannot be sent is counted, and is no error");
     assert!(batch.is_empty(), "`transmit` leaves its batch empty");
 }
 
 pub(super) fn contents(batch: &ReceiveBatch) -> Vec<Vec<u8>> {
-    batch.iter().map(|received| received.bytes.to_vec()).collect()
+    batch
+        .iter()
+        .map(|received| received.bytes.to_vec())
+        .collect()
 }

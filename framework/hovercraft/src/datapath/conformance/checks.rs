@@ -9,7 +9,9 @@ use bytes::Bytes;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 use r2p2::{Address, Instant};
-use r2p2_udp::{DATAGRAM_MAX, Datapath, ReceiveBatch, SocketId, SocketOptions, TransmitBatch, Wake};
+use r2p2_udp::{
+    DATAGRAM_MAX, Datapath, ReceiveBatch, SocketId, SocketOptions, TransmitBatch, Wake,
+};
 use socket2::{Domain, Socket, Type};
 
 use super::bench::{Bench, FIRST, contents, send, take, wait_unwoken};
@@ -48,69 +50,135 @@ pub(super) const ALL: &[(&str, Check)] = named![
 
 /// Returns packets whose length and content both show their position.
 fn numbered(count: u8) -> Vec<Vec<u8>> {
-    (0..count).map(|number| vec![number; number.into()]).collect()
+    (0..count)
+        .map(|number| vec![number; number.into()])
+        .collect()
 }
 
 fn a_batch_arrives_complete_and_in_order(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
     // Equal lengths invite a datapath to join datagrams, and empty ones to lose them.
-    let packets = [numbered(100), (0..100).map(|number| vec![number; 100]).collect(), numbered(1)].concat();
+    let packets = [
+        numbered(100),
+        (0..100).map(|number| vec![number; 100]).collect(),
+        numbered(1),
+    ]
+    .concat();
     let before = bench.now();
     send(&mut *left, &[right.local_address(FIRST)], packets.clone());
     let batch = bench.receive(&mut *right, FIRST, packets.len());
-    assert!(contents(&batch) == packets, "the datagrams differ from those that were sent, or have another order");
+    assert!(
+        contents(&batch) == packets,
+        "the datagrams differ from those that were sent, or have another order"
+    );
     for received in batch.iter() {
-        assert_eq!((received.socket, received.from), (FIRST, left.local_address(FIRST)), "socket and sender");
+        assert_eq!(
+            (received.socket, received.from),
+            (FIRST, left.local_address(FIRST)),
+            "socket and sender"
+        );
         // Conversions between clocks are not exact.
         let is_plausible = |at| at + Duration::from_millis(100) >= before && at <= bench.now();
-        assert!(received.arrived.is_none_or(is_plausible), "a time of arrival is on the clock of the setup");
+        assert!(
+            received.arrived.is_none_or(is_plausible),
+            "a time of arrival is on the clock of the setup"
+        );
     }
-    assert_eq!(take(&mut *right, FIRST, 1, &mut ReceiveBatch::new()), 0, "the socket is empty");
+    assert_eq!(
+        take(&mut *right, FIRST, 1, &mut ReceiveBatch::new()),
+        0,
+        "the socket is empty"
+    );
 }
 
 fn counters_count_datagrams_and_bytes(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
     send(&mut *left, &[right.local_address(FIRST)], numbered(10));
     bench.receive(&mut *right, FIRST, 10);
-    let (left, right) = (left.counters(FIRST), right.counters(FIRST));
-    assert_eq!((left.transmitted_datagrams, left.transmitted_bytes, left.received_datagrams), (10, 45, 0), "sender");
-    assert_eq!((right.received_datagrams, right.received_bytes, right.transmitted_datagrams), (10, 45, 0), "receiver");
+    let left = left.counters(FIRST);
+    let right = right.counters(FIRST);
+    assert_eq!(
+        (
+            left.transmitted_datagrams,
+            left.transmitted_bytes,
+            left.received_datagrams
+        ),
+        (10, 45, 0),
+        "sender"
+    );
+    assert_eq!(
+        (
+            right.received_datagrams,
+            right.received_bytes,
+            right.transmitted_datagrams
+        ),
+        (10, 45, 0),
+        "receiver"
+    );
 }
 
 fn each_socket_receives_its_own_datagrams(bench: &Bench) {
     let open = |host: &Host| {
         let sockets: Vec<_> = (0..4).map(|_| host.bind()).collect();
-        let addresses: Vec<Address> =
-            sockets.iter().map(|socket| socket.local_addr().expect("it is bound").into()).collect();
-        (bench.open_with(host, sockets, SocketOptions::default(), Duration::ZERO), addresses)
+        let addresses: Vec<Address> = sockets
+            .iter()
+            .map(|socket| socket.local_addr().expect("it is bound").into())
+            .collect();
+        (
+            bench.open_with(host, sockets, SocketOptions::default(), Duration::ZERO),
+            addresses,
+        )
     };
     let (mut left, sources) = open(bench.here());
     let (mut right, destinations) = open(bench.there());
 
     let mut batch = TransmitBatch::new();
     for from in 0..4 {
-        assert_eq!(left.local_address(SocketId(from)), sources[from], "the address of a socket");
-        batch.push(SocketId(from), destinations[(from + 1) % 4], Bytes::from(vec![from as u8]));
+        assert_eq!(
+            left.local_address(SocketId(from)),
+            sources[from],
+            "the address of a socket"
+        );
+        batch.push(
+            SocketId(from),
+            destinations[(from + 1) % 4],
+            Bytes::from(vec![from as u8]),
+        );
     }
     left.transmit(&mut batch).expect("the sockets are usable");
 
     for (from, address) in sources.into_iter().enumerate() {
         let to = SocketId((from + 1) % 4);
         let batch = bench.receive(&mut *right, to, 1);
-        assert!(batch.iter().all(|it| (it.socket, it.from, it.bytes) == (to, address, &[from as u8])), "{to:?}");
+        assert!(
+            batch
+                .iter()
+                .all(|it| (it.socket, it.from, it.bytes) == (to, address, &[from as u8])),
+            "{to:?}"
+        );
     }
 }
 
 fn receive_respects_its_budget(bench: &Bench) {
-    let [mut left, mut right] = bench.pair(SocketOptions { runs: false, ..SocketOptions::default() });
+    let [mut left, mut right] = bench.pair(SocketOptions {
+        runs: false,
+        ..SocketOptions::default()
+    });
     send(&mut *left, &[right.local_address(FIRST)], numbered(100));
     let mut batch = ReceiveBatch::new();
     for budget in [0, 1, 2, 3].into_iter().cycle() {
         bench.wait_readable(&mut *right);
         let before = batch.len();
         let taken = take(&mut *right, FIRST, budget, &mut batch);
-        assert!(taken <= budget && (taken > 0 || budget == 0), "{taken} datagrams for a budget of {budget}");
-        assert_eq!(batch.len(), before + taken, "`receive` appends, and returns the number of datagrams");
+        assert!(
+            taken <= budget && (taken > 0 || budget == 0),
+            "{taken} datagrams for a budget of {budget}"
+        );
+        assert_eq!(
+            batch.len(),
+            before + taken,
+            "`receive` appends, and returns the number of datagrams"
+        );
         if batch.len() >= 100 {
             break;
         }
@@ -129,7 +197,10 @@ fn received_bytes_stay_until_their_batch_is_cleared(bench: &Bench) {
         bench.receive(&mut *right, FIRST, 50);
     }
     drop(right);
-    assert!(contents(&kept) == numbered(50), "later datagrams have overwritten earlier ones");
+    assert!(
+        contents(&kept) == numbered(50),
+        "later datagrams have overwritten earlier ones"
+    );
 }
 
 /// Checks that a datapath (a UDP I/O backend) reuses the receive buffers that are returned to it.
@@ -138,46 +209,106 @@ fn received_bytes_stay_until_their_batch_is_cleared(bench: &Bench) {
 fn buffers_suffice_for_any_number_of_batches(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
     for round in 0..=u8::MAX {
-        send(&mut *left, &[right.local_address(FIRST)], vec![vec![round; 8]; 128]);
-        let (mut batch, mut count) = (bench.receive(&mut *right, FIRST, 128), 0);
+        send(
+            &mut *left,
+            &[right.local_address(FIRST)],
+            vec![vec![round; 8]; 128],
+        );
+        let mut batch = bench.receive(&mut *right, FIRST, 128);
+        let mut count = 0;
         batch.filter(0, |_, _, bytes| {
             count += 1;
             bytes[1] = !bytes[1];
             (count % 2 == 0).then_some(1..3)
         });
-        assert!(contents(&batch) == vec![[!round, round]; 64], "`bytes` and `bytes_mut` differ in round {round}");
+        assert!(
+            contents(&batch) == vec![[!round, round]; 64],
+            "`bytes` and `bytes_mut` differ in round {round}"
+        );
     }
 }
 
 fn too_long_datagrams_are_counted_and_not_delivered(bench: &Bench) {
-    let [mut left, mut right] = bench.pair(SocketOptions { datagram_max: 1000, ..SocketOptions::default() });
-    send(&mut *left, &[right.local_address(FIRST)], [999, 1001, 1400, 1000].map(|len| vec![7; len]));
+    let [mut left, mut right] = bench.pair(SocketOptions {
+        datagram_max: 1000,
+        ..SocketOptions::default()
+    });
+    send(
+        &mut *left,
+        &[right.local_address(FIRST)],
+        [999, 1001, 1400, 1000].map(|len| vec![7; len]),
+    );
     let batch = bench.receive(&mut *right, FIRST, 2);
-    assert!(batch.iter().map(|received| received.bytes.len()).eq([999, 1000]), "the limit is inclusive");
+    assert!(
+        batch
+            .iter()
+            .map(|received| received.bytes.len())
+            .eq([999, 1000]),
+        "the limit is inclusive"
+    );
     let counters = right.counters(FIRST);
-    assert_eq!((counters.received_datagrams, counters.datagrams_dropped_too_long), (2, 2), "delivered and too long");
+    assert_eq!(
+        (
+            counters.received_datagrams,
+            counters.datagrams_dropped_too_long
+        ),
+        (2, 2),
+        "delivered and too long"
+    );
 }
 
 fn a_datagram_that_cannot_be_sent_affects_no_other(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
     let open = right.local_address(FIRST);
     // If another process binds this port during the check, it only receives a few bytes.
-    let closed = bench.there().bind().local_addr().expect("the socket is bound").into();
-    send(&mut *left, &[closed, Address::new(open.ip(), 0), open], numbered(10));
-    assert!(contents(&bench.receive(&mut *right, FIRST, 10)) == numbered(10), "the other datagrams have changed");
+    let closed = bench
+        .there()
+        .bind()
+        .local_addr()
+        .expect("the socket is bound")
+        .into();
+    send(
+        &mut *left,
+        &[closed, Address::new(open.ip(), 0), open],
+        numbered(10),
+    );
+    assert!(
+        contents(&bench.receive(&mut *right, FIRST, 10)) == numbered(10),
+        "the other datagrams have changed"
+    );
 
     // Only one batch is in flight at a time, because two batches may reach different receive
     // queues.
     let errors = left.counters(FIRST).transmit_errors;
-    send(&mut *left, &[open], [vec![0; DATAGRAM_MAX + 1], vec![10; 10]]);
-    assert_eq!(contents(&bench.receive(&mut *right, FIRST, 1)), [[10; 10]], "the datagram after one that is too large");
-    assert_eq!(left.counters(FIRST).transmit_errors, errors + 1, "a datagram beyond the limit of UDP is an error");
+    send(
+        &mut *left,
+        &[open],
+        [vec![0; DATAGRAM_MAX + 1], vec![10; 10]],
+    );
+    assert_eq!(
+        contents(&bench.receive(&mut *right, FIRST, 1)),
+        [[10; 10]],
+        "the datagram after one that is too large"
+    );
+    assert_eq!(
+        left.counters(FIRST).transmit_errors,
+        errors + 1,
+        "a datagram beyond the limit of UDP is an error"
+    );
 }
 
 fn a_socket_without_a_port_is_never_readable(bench: &Bench) {
     let unbound = Socket::new(Domain::IPV4, Type::DGRAM, None).expect("a socket can be opened");
-    let mut datapath = bench.open_with(bench.here(), vec![unbound.into()], SocketOptions::default(), Duration::ZERO);
-    assert_eq!(wait_unwoken(&mut *datapath, bench.now() + Duration::from_millis(1)), Wake::Deadline);
+    let mut datapath = bench.open_with(
+        bench.here(),
+        vec![unbound.into()],
+        SocketOptions::default(),
+        Duration::ZERO,
+    );
+    assert_eq!(
+        wait_unwoken(&mut *datapath, bench.now() + Duration::from_millis(1)),
+        Wake::Deadline
+    );
     assert_eq!(take(&mut *datapath, FIRST, 1, &mut ReceiveBatch::new()), 0);
 }
 
@@ -187,19 +318,31 @@ fn multicast_reaches_each_member_of_its_group_once(bench: &Bench) {
     let there = bench.there();
     let first = here.join(group, 0);
     let port = first.local_addr().expect("the socket is bound").port();
-    let open = |host, sockets| bench.open_with(host, sockets, SocketOptions::default(), Duration::ZERO);
+    let open =
+        |host, sockets| bench.open_with(host, sockets, SocketOptions::default(), Duration::ZERO);
     // A node hears its own multicast too.
     let mut sender = open(here, vec![here.bind(), first]);
     let mut member = open(there, vec![there.join(group, port)]);
     let mut stranger = open(there, vec![there.join(other, port)]);
     send(&mut *sender, &[Address::v4(group, port)], numbered(20));
-    send(&mut *sender, &[Address::v4(other, port)], [b"other".to_vec()]);
+    send(
+        &mut *sender,
+        &[Address::v4(other, port)],
+        [b"other".to_vec()],
+    );
     let from = sender.local_address(FIRST);
     for (datapath, socket) in [(&mut sender, SocketId(1)), (&mut member, FIRST)] {
         let batch = bench.receive(&mut **datapath, socket, 20);
-        assert!(contents(&batch) == numbered(20) && batch.iter().all(|it| it.from == from), "a member's datagrams");
+        assert!(
+            contents(&batch) == numbered(20) && batch.iter().all(|it| it.from == from),
+            "a member's datagrams"
+        );
     }
-    assert_eq!(contents(&bench.receive(&mut *stranger, FIRST, 1)), [b"other"], "the datagrams of another group");
+    assert_eq!(
+        contents(&bench.receive(&mut *stranger, FIRST, 1)),
+        [b"other"],
+        "the datagrams of another group"
+    );
 }
 
 /// Number of 1000-byte datagrams in a flood: far more than a receive queue of 64 KiB can hold.
@@ -209,13 +352,25 @@ const FLOOD: u16 = 20_000;
 /// datagram that was sent after the flood arrives. Returns the sending and the receiving datapath,
 /// and the numbers of the flood's datagrams that have arrived.
 fn flood(bench: &Bench) -> ([Box<dyn Datapath>; 2], Vec<u16>) {
-    let options = SocketOptions { receive_buffer: 64 << 10, runs: false, ..SocketOptions::default() };
+    let options = SocketOptions {
+        receive_buffer: 64 << 10,
+        runs: false,
+        ..SocketOptions::default()
+    };
     let [mut left, mut right] = bench.pair(options);
     let to = [right.local_address(FIRST)];
-    send(&mut *left, &to, (0..FLOOD).map(|number| number.to_be_bytes().repeat(500)));
-    let (mut numbers, deadline) = (Vec::new(), bench.deadline());
+    send(
+        &mut *left,
+        &to,
+        (0..FLOOD).map(|number| number.to_be_bytes().repeat(500)),
+    );
+    let mut numbers = Vec::new();
+    let deadline = bench.deadline();
     loop {
-        assert!(bench.now() < deadline, "nothing arrives after the queue was full");
+        assert!(
+            bench.now() < deadline,
+            "nothing arrives after the queue was full"
+        );
         if wait_unwoken(&mut *right, bench.now() + Duration::from_millis(10)) == Wake::Deadline {
             send(&mut *left, &to, [Vec::new()]);
         }
@@ -231,8 +386,15 @@ fn flood(bench: &Bench) -> ([Box<dyn Datapath>; 2], Vec<u16>) {
 
 fn a_full_queue_drops_datagrams_and_recovers(bench: &Bench) {
     let (_, numbers) = flood(bench);
-    assert!((1..FLOOD.into()).contains(&numbers.len()), "a queue of 64 KiB has held {} datagrams", numbers.len());
-    assert!(numbers.is_sorted_by(|earlier, later| earlier < later), "datagrams are repeated or out of order");
+    assert!(
+        (1..FLOOD.into()).contains(&numbers.len()),
+        "a queue of 64 KiB has held {} datagrams",
+        numbers.len()
+    );
+    assert!(
+        numbers.is_sorted_by(|earlier, later| earlier < later),
+        "datagrams are repeated or out of order"
+    );
 }
 
 fn a_full_queue_counts_what_it_drops(bench: &Bench) {
@@ -240,7 +402,8 @@ fn a_full_queue_counts_what_it_drops(bench: &Bench) {
     if !right.counts_drops() {
         return;
     }
-    let unsent = left.counters(FIRST).datagrams_dropped_send_buffer_full + left.counters(FIRST).transmit_errors;
+    let unsent = left.counters(FIRST).datagrams_dropped_send_buffer_full
+        + left.counters(FIRST).transmit_errors;
     let unread = right.counters(FIRST).datagrams_dropped_kernel;
     let missing = u64::from(FLOOD) - numbers.len() as u64;
     // A network between two hosts may drop a part of the flood, which neither of them can count.
@@ -255,8 +418,15 @@ fn a_wait_ends_at_its_deadline_and_not_before(bench: &Bench) {
     for mut datapath in bench.each_spin() {
         for micros in [0, 1, 300, 2500] {
             let deadline = bench.now() + Duration::from_micros(micros);
-            assert_eq!(wait_unwoken(&mut *datapath, deadline), Wake::Deadline, "nothing has happened");
-            assert!(bench.now() >= deadline, "a wait of {micros} µs has ended early");
+            assert_eq!(
+                wait_unwoken(&mut *datapath, deadline),
+                Wake::Deadline,
+                "nothing has happened"
+            );
+            assert!(
+                bench.now() >= deadline,
+                "a wait of {micros} µs has ended early"
+            );
         }
     }
 }
@@ -277,17 +447,26 @@ fn waits_report_a_socket_until_it_is_empty(bench: &Bench) {
 fn take_one_by_one(bench: &Bench, datapath: &mut dyn Datapath, count: usize) {
     for _ in 0..count {
         bench.wait_readable(datapath);
-        assert_eq!(wait_unwoken(datapath, Instant::ZERO), Wake::Readable, "with a past deadline too");
+        assert_eq!(
+            wait_unwoken(datapath, Instant::ZERO),
+            Wake::Readable,
+            "with a past deadline too"
+        );
         assert!(datapath.readable(FIRST), "`readable` hides a datagram");
         assert_eq!(take(datapath, FIRST, 1, &mut ReceiveBatch::new()), 1);
     }
-    assert_eq!(wait_unwoken(datapath, Instant::ZERO), Wake::Deadline, "the socket is empty");
+    assert_eq!(
+        wait_unwoken(datapath, Instant::ZERO),
+        Wake::Deadline,
+        "the socket is empty"
+    );
 }
 
 fn a_datagram_ends_a_wait_that_has_begun(bench: &Bench) {
     const ROUNDS: usize = 200;
     let [mut left, mut right] = bench.pair(SocketOptions::default());
-    let (to_left, to_right) = ([left.local_address(FIRST)], [right.local_address(FIRST)]);
+    let to_left = [left.local_address(FIRST)];
+    let to_right = [right.local_address(FIRST)];
     std::thread::scope(|scope| {
         scope.spawn(move || {
             for _ in 0..ROUNDS {
@@ -307,9 +486,13 @@ fn a_deferred_socket_keeps_its_datagrams(bench: &Bench) {
     let to = [right.local_address(FIRST)];
     right.defer(FIRST, true);
     send(&mut *left, &to, [vec![1]]);
-    let (mut batch, deadline) = (ReceiveBatch::new(), bench.deadline());
+    let mut batch = ReceiveBatch::new();
+    let deadline = bench.deadline();
     while batch.is_empty() {
-        assert!(bench.now() < deadline, "a deferred socket never counts as readable");
+        assert!(
+            bench.now() < deadline,
+            "a deferred socket never counts as readable"
+        );
         wait_unwoken(&mut *right, bench.now() + Duration::from_millis(1));
         if right.readable(FIRST) {
             take(&mut *right, FIRST, 1, &mut batch);
@@ -326,8 +509,16 @@ fn a_wake_up_before_a_wait_ends_that_wait(bench: &Bench) {
         for deadline in [None, Some(Instant::ZERO)] {
             waker.wake();
             waker.clone().wake();
-            assert_eq!(datapath.wait(deadline).expect("the datapath can wait"), Wake::Woken, "deadline {deadline:?}");
-            assert_eq!(wait_unwoken(&mut *datapath, Instant::ZERO), Wake::Deadline, "the wake-up is used up");
+            assert_eq!(
+                datapath.wait(deadline).expect("the datapath can wait"),
+                Wake::Woken,
+                "deadline {deadline:?}"
+            );
+            assert_eq!(
+                wait_unwoken(&mut *datapath, Instant::ZERO),
+                Wake::Deadline,
+                "the wake-up is used up"
+            );
         }
         drop(datapath);
         waker.wake();
@@ -338,7 +529,9 @@ fn no_wake_up_from_another_thread_is_lost(bench: &Bench) {
     const COUNT: u32 = 2000;
     // A thread that only spins would keep the other one from a single core.
     for mut datapath in bench.each_spin().take(2) {
-        let (waker, (give, given), (reply, answered)) = (datapath.waker(), mpsc::channel(), mpsc::channel());
+        let waker = datapath.waker();
+        let (give, given) = mpsc::channel();
+        let (reply, answered) = mpsc::channel();
         std::thread::spawn(move || {
             for number in 0..COUNT {
                 _ = give.send(number);
@@ -351,7 +544,9 @@ fn no_wake_up_from_another_thread_is_lost(bench: &Bench) {
         });
         let mut taken = 0;
         while taken < COUNT {
-            let wake = datapath.wait(Some(bench.deadline())).expect("the datapath can wait");
+            let wake = datapath
+                .wait(Some(bench.deadline()))
+                .expect("the datapath can wait");
             assert_eq!(wake, Wake::Woken, "wake-up {taken} is lost");
             for number in given.try_iter() {
                 taken += 1;
@@ -365,16 +560,31 @@ fn no_wake_up_from_another_thread_is_lost(bench: &Bench) {
 
 fn another_thread_sends_from_the_same_address(bench: &Bench) {
     let [left, mut right] = bench.pair(SocketOptions::default());
-    let (from, to, sender) = (left.local_address(FIRST), right.local_address(FIRST), left.sender());
+    let from = left.local_address(FIRST);
+    let to = right.local_address(FIRST);
+    let sender = left.sender();
     let send = move || {
         let mut batch = TransmitBatch::new();
         batch.push(FIRST, to, Bytes::from_static(b"reply"));
-        sender.transmit(&mut batch).map(|()| assert!(batch.is_empty(), "`transmit` leaves its batch empty"))
+        sender
+            .transmit(&mut batch)
+            .map(|()| assert!(batch.is_empty(), "`transmit` leaves its batch empty"))
     };
-    std::thread::scope(|scope| scope.spawn(&send).join()).expect("no panic").expect("the socket is usable");
+    std::thread::scope(|scope| scope.spawn(&send).join())
+        .expect("no panic")
+        .expect("the socket is usable");
     let batch = bench.receive(&mut *right, FIRST, 1);
-    assert!(batch.iter().all(|received| (received.from, received.bytes) == (from, b"reply")), "sender and content");
-    assert_eq!(left.counters(FIRST).transmitted_datagrams, 1, "the counters include those of senders");
+    assert!(
+        batch
+            .iter()
+            .all(|received| (received.from, received.bytes) == (from, b"reply")),
+        "sender and content"
+    );
+    assert_eq!(
+        left.counters(FIRST).transmitted_datagrams,
+        1,
+        "the counters include those of senders"
+    );
     // A sender may outlive its datapath. It need not succeed then, but must not crash.
     drop(left);
     _ = send();
@@ -382,15 +592,31 @@ fn another_thread_sends_from_the_same_address(bench: &Bench) {
 
 fn a_descriptor_announces_each_datagram_after_an_empty_socket(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
-    let Some(descriptor) = right.descriptor(FIRST).map(|descriptor| descriptor.as_raw_fd()) else { return };
-    let (mut poll, mut events) = (Poll::new().expect("a poller can be created"), Events::with_capacity(1));
-    poll.registry().register(&mut SourceFd(&descriptor), Token(0), Interest::READABLE).expect("it can be polled");
+    let Some(descriptor) = right
+        .descriptor(FIRST)
+        .map(|descriptor| descriptor.as_raw_fd())
+    else {
+        return;
+    };
+    let mut poll = Poll::new().expect("a poller can be created");
+    let mut events = Events::with_capacity(1);
+    poll.registry()
+        .register(&mut SourceFd(&descriptor), Token(0), Interest::READABLE)
+        .expect("it can be polled");
     for _ in 0..3 {
         send(&mut *left, &[right.local_address(FIRST)], [vec![1]]);
-        let (mut batch, deadline) = (ReceiveBatch::new(), bench.deadline());
+        let mut batch = ReceiveBatch::new();
+        let deadline = bench.deadline();
         while batch.is_empty() {
-            assert!(bench.now() < deadline, "the descriptor has not become readable");
-            if poll.poll(&mut events, Some(deadline.since(bench.now()))).is_ok() && !events.is_empty() {
+            assert!(
+                bench.now() < deadline,
+                "the descriptor has not become readable"
+            );
+            if poll
+                .poll(&mut events, Some(deadline.since(bench.now())))
+                .is_ok()
+                && !events.is_empty()
+            {
                 take(&mut *right, FIRST, 2, &mut batch);
             }
         }

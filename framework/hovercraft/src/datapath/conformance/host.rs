@@ -21,12 +21,20 @@ pub(super) struct Host {
 
 impl Host {
     pub(super) fn new(provider: Provider, ip: Ipv4Addr, enter: Option<Enter>) -> Self {
-        Self { provider, ip, enter }
+        Self {
+            provider,
+            ip,
+            enter,
+        }
     }
 
     pub(super) fn bind(&self) -> UdpSocket {
-        let socket = self.run(|| UdpSocket::bind((self.ip, 0))).expect("the address belongs to its host");
-        SockRef::from(&socket).set_multicast_if_v4(&self.ip).expect("the address has an interface");
+        let socket = self
+            .run(|| UdpSocket::bind((self.ip, 0)))
+            .expect("the address belongs to its host");
+        SockRef::from(&socket)
+            .set_multicast_if_v4(&self.ip)
+            .expect("the address has an interface");
         socket
     }
 
@@ -38,26 +46,35 @@ impl Host {
             socket.bind(&SocketAddr::from((group, port)).into())?;
             socket.join_multicast_v4(&group, &self.ip).map(|()| socket)
         };
-        self.run(join).expect("the host can join a multicast group").into()
+        self.run(join)
+            .expect("the host can join a multicast group")
+            .into()
     }
 
     pub(super) fn open(&self, setup: Setup) -> Box<dyn Datapath> {
-        self.run(|| self.provider.open(setup)).expect("the datapath opens")
+        self.run(|| self.provider.open(setup))
+            .expect("the datapath opens")
     }
 
     /// Calls `work` on this host. It gets a new thread, because `enter` cannot be undone.
     fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let Some(enter) = &self.enter else { return work() };
+        let Some(enter) = &self.enter else {
+            return work();
+        };
         let visit = || {
             enter();
             work()
         };
-        thread::scope(|scope| scope.spawn(visit).join()).unwrap_or_else(|panic| panic::resume_unwind(panic))
+        thread::scope(|scope| scope.spawn(visit).join())
+            .unwrap_or_else(|panic| panic::resume_unwind(panic))
     }
 }
 
 impl fmt::Debug for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Host").field("provider", &self.provider).field("ip", &self.ip).finish_non_exhaustive()
+        f.debug_struct("Host")
+            .field("provider", &self.provider)
+            .field("ip", &self.ip)
+            .finish_non_exhaustive()
     }
 }

@@ -82,7 +82,12 @@ impl Suite {
     ///     .unwrap();
     /// ```
     #[must_use]
-    pub fn second_host(mut self, provider: Provider, ip: Ipv4Addr, enter: impl Fn() + Send + Sync + 'static) -> Self {
+    pub fn second_host(
+        mut self,
+        provider: Provider,
+        ip: Ipv4Addr,
+        enter: impl Fn() + Send + Sync + 'static,
+    ) -> Self {
         self.second_host = Some(Host::new(provider, ip, Some(Arc::new(enter))));
         self
     }
@@ -108,15 +113,26 @@ impl Suite {
     /// # Errors
     /// The checks that have failed, each with its reason.
     pub fn run(&self) -> Result<Vec<&'static str>, Failures> {
-        let (mut passed, mut failed) = (Vec::new(), Vec::new());
-        for &(name, check) in checks::ALL.iter().filter(|(name, _)| !self.skipped.contains(name)) {
+        let mut passed = Vec::new();
+        let mut failed = Vec::new();
+        for &(name, check) in checks::ALL
+            .iter()
+            .filter(|(name, _)| !self.skipped.contains(name))
+        {
             let here = Host::new(self.provider.clone(), self.ip, None);
             match Bench::new(here, self.second_host.clone(), self.timeout).run(name, check) {
                 Ok(()) => passed.push(name),
                 Err(why) => failed.push((name, why)),
             }
         }
-        if failed.is_empty() { Ok(passed) } else { Err(Failures { datapath: self.provider.name(), failed }) }
+        if failed.is_empty() {
+            Ok(passed)
+        } else {
+            Err(Failures {
+                datapath: self.provider.name(),
+                failed,
+            })
+        }
     }
 }
 
@@ -130,7 +146,9 @@ pub struct Failures {
 impl fmt::Display for Failures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the datapath `{}` fails these checks:", self.datapath)?;
-        self.failed.iter().try_for_each(|(name, why)| write!(f, "\n- {name}: {why}"))
+        self.failed
+            .iter()
+            .try_for_each(|(name, why)| write!(f, "\n- {name}: {why}"))
     }
 }
 

@@ -16,9 +16,13 @@ const COUNTS_OF_DROPS: &str = "a_full_queue_counts_what_it_drops";
 /// Returns the suite without what this machine lacks.
 fn suite(provider: Provider) -> Suite {
     let trial = || {
-        let (bench, group) = (bench(Provider::default()), Ipv4Addr::new(239, 77, 40, 3));
+        let bench = bench(Provider::default());
+        let group = Ipv4Addr::new(239, 77, 40, 3);
         let member = bench.here().join(group, 0);
-        bench.here().bind().send_to(b"trial", member.local_addr()?)?;
+        bench
+            .here()
+            .bind()
+            .send_to(b"trial", member.local_addr()?)?;
         member.set_read_timeout(Some(Duration::from_secs(1)))?;
         member.recv(&mut [0; 8])
     };
@@ -29,36 +33,60 @@ fn suite(provider: Provider) -> Suite {
 }
 
 fn bench(provider: Provider) -> Bench {
-    Bench::new(Host::new(provider, Ipv4Addr::LOCALHOST, None), None, Duration::from_secs(60))
+    Bench::new(
+        Host::new(provider, Ipv4Addr::LOCALHOST, None),
+        None,
+        Duration::from_secs(60),
+    )
 }
 
 fn built_in() -> impl Iterator<Item = Provider> {
-    [Provider::LINUX, Provider::PORTABLE].into_iter().filter_map(|name| Provider::named(name).ok())
+    [Provider::LINUX, Provider::PORTABLE]
+        .into_iter()
+        .filter_map(|name| Provider::named(name).ok())
 }
 
 #[test]
 fn the_datapath_linux_conforms() {
     let suite = suite(require!("linux", Provider::named(Provider::LINUX)));
-    let Err(Failures { failed, .. }) = suite.timeout(Duration::from_secs(60)).run() else { return };
+    let Err(Failures { failed, .. }) = suite.timeout(Duration::from_secs(60)).run() else {
+        return;
+    };
     // Some sandboxes lack the option that counts drops.
-    assert!(matches!(&failed[..], [(COUNTS_OF_DROPS, why)] if why.contains(" 0 as dropped")), "{failed:#?}");
-    require!("so-meminfo", holds(false, "this kernel does not report drops"));
+    assert!(
+        matches!(&failed[..], [(COUNTS_OF_DROPS, why)] if why.contains(" 0 as dropped")),
+        "{failed:#?}"
+    );
+    require!(
+        "so-meminfo",
+        holds(false, "this kernel does not report drops")
+    );
 }
 
 #[test]
 fn the_datapath_portable_conforms() {
-    let suite = suite(Provider::named(Provider::PORTABLE).unwrap()).timeout(Duration::from_secs(60));
+    let suite =
+        suite(Provider::named(Provider::PORTABLE).unwrap()).timeout(Duration::from_secs(60));
     suite.run().unwrap();
 }
 
 #[test]
 fn the_built_in_datapaths_exchange_runs_and_the_longest_datagrams() {
-    let options = SocketOptions { datagram_max: DATAGRAM_MAX, ..SocketOptions::default() };
+    let options = SocketOptions {
+        datagram_max: DATAGRAM_MAX,
+        ..SocketOptions::default()
+    };
     let packets = [vec![vec![1; 1000]; 20], vec![vec![2; DATAGRAM_MAX]]].concat();
-    for (from, to) in built_in().flat_map(|from| built_in().map(move |to| (bench(from.clone()), bench(to)))) {
-        let (mut left, mut right) = (from.open(options), to.open(options));
+    for (from, to) in
+        built_in().flat_map(|from| built_in().map(move |to| (bench(from.clone()), bench(to))))
+    {
+        let mut left = from.open(options);
+        let mut right = to.open(options);
         send(&mut *left, &[right.local_address(FIRST)], packets.clone());
-        assert!(contents(&to.receive(&mut *right, FIRST, 21)) == packets, "{left:?} to {right:?}");
+        assert!(
+            contents(&to.receive(&mut *right, FIRST, 21)) == packets,
+            "{left:?} to {right:?}"
+        );
     }
 }
 
@@ -67,12 +95,27 @@ fn a_socket_for_both_families_exchanges_datagrams_with_ipv4() {
     for bench in built_in().map(bench) {
         let both = require!("ipv6", UdpSocket::bind("[::]:0"));
         let at = Address::v4(Ipv4Addr::LOCALHOST, both.local_addr().unwrap().port());
-        let mut both = bench.open_with(bench.here(), vec![both], SocketOptions::default(), Duration::ZERO);
+        let mut both = bench.open_with(
+            bench.here(),
+            vec![both],
+            SocketOptions::default(),
+            Duration::ZERO,
+        );
         let mut other = bench.open(SocketOptions::default());
         send(&mut *both, &[other.local_address(FIRST)], [vec![1]]);
-        assert!(bench.receive(&mut *other, FIRST, 1).iter().all(|received| received.from == at));
+        assert!(
+            bench
+                .receive(&mut *other, FIRST, 1)
+                .iter()
+                .all(|received| received.from == at)
+        );
         send(&mut *other, &[at], [vec![2]]);
-        assert!(bench.receive(&mut *both, FIRST, 1).iter().all(|it| it.from == other.local_address(FIRST)));
+        assert!(
+            bench
+                .receive(&mut *both, FIRST, 1)
+                .iter()
+                .all(|it| it.from == other.local_address(FIRST))
+        );
     }
 }
 
@@ -80,16 +123,29 @@ fn a_socket_for_both_families_exchanges_datagrams_with_ipv4() {
 fn a_socket_at_all_addresses_sends_from_the_chosen_one() {
     let source = Ipv4Addr::new(127, 0, 0, 9);
     require!("linux", UdpSocket::bind((source, 0)));
-    for (bench, wildcard) in
-        built_in().flat_map(|provider| ["0.0.0.0:0", "[::]:0"].map(|at| (bench(provider.clone()), at)))
+    for (bench, wildcard) in built_in()
+        .flat_map(|provider| ["0.0.0.0:0", "[::]:0"].map(|at| (bench(provider.clone()), at)))
     {
-        let Some(all) = prerequisites::check("ipv6", UdpSocket::bind(wildcard)) else { continue };
-        let mut left = bench.open_with(bench.here(), vec![all], SocketOptions::default(), Duration::ZERO);
+        let Some(all) = prerequisites::check("ipv6", UdpSocket::bind(wildcard)) else {
+            continue;
+        };
+        let mut left = bench.open_with(
+            bench.here(),
+            vec![all],
+            SocketOptions::default(),
+            Duration::ZERO,
+        );
         let mut right = bench.open(SocketOptions::default());
         for (chosen, seen) in [(Some(source.into()), source), (None, Ipv4Addr::LOCALHOST)] {
             left.sender().set_source(FIRST, chosen);
             send(&mut *left, &[right.local_address(FIRST)], [vec![1]]);
-            assert!(bench.receive(&mut *right, FIRST, 1).iter().all(|it| it.from.ip() == seen), "{left:?}");
+            assert!(
+                bench
+                    .receive(&mut *right, FIRST, 1)
+                    .iter()
+                    .all(|it| it.from.ip() == seen),
+                "{left:?}"
+            );
         }
     }
 }
@@ -117,8 +173,21 @@ struct Broken {
 }
 
 impl Datapath for Broken {
-    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
-        self.inner.receive(socket, if self.mistake == Mistake::IgnoresBudget { 64 } else { budget }, batch)
+    fn receive(
+        &mut self,
+        socket: SocketId,
+        budget: usize,
+        batch: &mut ReceiveBatch,
+    ) -> io::Result<usize> {
+        self.inner.receive(
+            socket,
+            if self.mistake == Mistake::IgnoresBudget {
+                64
+            } else {
+                budget
+            },
+            batch,
+        )
     }
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
@@ -126,11 +195,19 @@ impl Datapath for Broken {
         match self.mistake {
             Mistake::Reorders => datagrams.reverse(),
             Mistake::SkipsEmpty => datagrams.retain(|datagram| !datagram.packet.is_empty()),
-            Mistake::StopsAtError => datagrams.truncate(datagrams.iter().take_while(|it| it.to.port() != 0).count()),
-            Mistake::LosesMulticast => datagrams.retain(|datagram| !datagram.to.ip().is_multicast()),
+            Mistake::StopsAtError => {
+                datagrams.truncate(datagrams.iter().take_while(|it| it.to.port() != 0).count())
+            }
+            Mistake::LosesMulticast => {
+                datagrams.retain(|datagram| !datagram.to.ip().is_multicast())
+            }
             _ => {}
         }
-        datagrams.into_iter().for_each(|Outgoing { socket, to, packet, .. }| batch.push(socket, to, packet));
+        datagrams.into_iter().for_each(
+            |Outgoing {
+                 socket, to, packet, ..
+             }| batch.push(socket, to, packet),
+        );
         self.inner.transmit(batch)
     }
 
@@ -138,13 +215,23 @@ impl Datapath for Broken {
         match self.mistake {
             Mistake::EndsEarly => self.inner.wait(Some(Instant::ZERO)),
             Mistake::TriggersOnEdges if self.was_readable => Ok(Wake::Deadline),
-            Mistake::ForgetsWakeUps => self.inner.wait(Some(Instant::ZERO)).and_then(|_| self.inner.wait(deadline)),
-            _ => self.inner.wait(deadline).inspect(|wake| self.was_readable = *wake == Wake::Readable),
+            Mistake::ForgetsWakeUps => self
+                .inner
+                .wait(Some(Instant::ZERO))
+                .and_then(|_| self.inner.wait(deadline)),
+            _ => self
+                .inner
+                .wait(deadline)
+                .inspect(|wake| self.was_readable = *wake == Wake::Readable),
         }
     }
 
     fn waker(&self) -> Waker {
-        if self.mistake == Mistake::NeverWakes { Waker::new(|| ()) } else { self.inner.waker() }
+        if self.mistake == Mistake::NeverWakes {
+            Waker::new(|| ())
+        } else {
+            self.inner.waker()
+        }
     }
 
     fn sender(&self) -> Arc<dyn Sender> {
@@ -156,7 +243,11 @@ impl Datapath for Broken {
     }
 
     fn counters(&self, socket: SocketId) -> SocketCounters {
-        if self.mistake == Mistake::CountsNothing { SocketCounters::default() } else { self.inner.counters(socket) }
+        if self.mistake == Mistake::CountsNothing {
+            SocketCounters::default()
+        } else {
+            self.inner.counters(socket)
+        }
     }
 }
 
@@ -166,12 +257,27 @@ fn each_deliberate_mistake_fails_its_check() {
         (Mistake::Reorders, "a_batch_arrives_complete_and_in_order"),
         (Mistake::SkipsEmpty, "a_batch_arrives_complete_and_in_order"),
         (Mistake::IgnoresBudget, "receive_respects_its_budget"),
-        (Mistake::StopsAtError, "a_datagram_that_cannot_be_sent_affects_no_other"),
+        (
+            Mistake::StopsAtError,
+            "a_datagram_that_cannot_be_sent_affects_no_other",
+        ),
         (Mistake::LosesMulticast, checks::MULTICAST),
-        (Mistake::EndsEarly, "a_wait_ends_at_its_deadline_and_not_before"),
-        (Mistake::TriggersOnEdges, "waits_report_a_socket_until_it_is_empty"),
-        (Mistake::ForgetsWakeUps, "a_wake_up_before_a_wait_ends_that_wait"),
-        (Mistake::NeverWakes, "no_wake_up_from_another_thread_is_lost"),
+        (
+            Mistake::EndsEarly,
+            "a_wait_ends_at_its_deadline_and_not_before",
+        ),
+        (
+            Mistake::TriggersOnEdges,
+            "waits_report_a_socket_until_it_is_empty",
+        ),
+        (
+            Mistake::ForgetsWakeUps,
+            "a_wake_up_before_a_wait_ends_that_wait",
+        ),
+        (
+            Mistake::NeverWakes,
+            "no_wake_up_from_another_thread_is_lost",
+        ),
         (Mistake::CountsNothing, "counters_count_datagrams_and_bytes"),
         (Mistake::CountsNothing, COUNTS_OF_DROPS),
     ] {
@@ -182,9 +288,20 @@ fn each_deliberate_mistake_fails_its_check() {
                 was_readable: false,
             })
         };
-        let mut suite = Suite::new(Provider::new("broken", open)).timeout(Duration::from_millis(200));
-        suite.skipped.extend(checks::ALL.iter().map(|check| check.0).filter(|other| *other != name));
-        let failures = suite.run().expect_err(&format!("{mistake:?} passes {name}"));
-        assert!(failures.to_string().contains(&format!("\n- {name}: ")), "{failures}");
+        let mut suite =
+            Suite::new(Provider::new("broken", open)).timeout(Duration::from_millis(200));
+        suite.skipped.extend(
+            checks::ALL
+                .iter()
+                .map(|check| check.0)
+                .filter(|other| *other != name),
+        );
+        let failures = suite
+            .run()
+            .expect_err(&format!("{mistake:?} passes {name}"));
+        assert!(
+            failures.to_string().contains(&format!("\n- {name}: ")),
+            "{failures}"
+        );
     }
 }

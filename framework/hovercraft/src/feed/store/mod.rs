@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use hovercraft_core::service::{Message, NESTING_MAX, QueryContext, decode, decode_message, encode};
+use hovercraft_core::service::{
+    Message, NESTING_MAX, QueryContext, decode, decode_message, encode,
+};
 use hovercraft_core::table::Table;
 use serde::{Deserialize, Serialize};
 
@@ -106,7 +108,11 @@ impl<T: Message> Feed<T> {
             return Err(PushError::TooLarge { bytes: bytes.len() });
         }
         if decode_message::<InReply<T>>(&nested).is_err() {
-            return Err(if decode::<T>(bytes).is_ok() { PushError::TooDeep } else { PushError::Undecodable });
+            return Err(if decode::<T>(bytes).is_ok() {
+                PushError::TooDeep
+            } else {
+                PushError::Undecodable
+            });
         }
 
         let mut ends = self.ends();
@@ -114,7 +120,13 @@ impl<T: Message> Feed<T> {
             cursor: ends.head.cursor.next(context.token(), bytes),
             offset: ends.head.offset + (bytes.len() + Cursor::ENCODED_BYTES_MAX) as u64,
         };
-        self.rows.put(&ends.head.cursor.number(), &Row { mark: ends.head, event });
+        self.rows.put(
+            &ends.head.cursor.number(),
+            &Row {
+                mark: ends.head,
+                event,
+            },
+        );
         self.ends.put(&ENDS, &ends);
 
         self.delete_trimmed(ends, DELETES_PER_PUSH);
@@ -141,9 +153,15 @@ impl<T: Message> Feed<T> {
         let entries = self
             .rows_after(ends, after)
             .take_while(|row| row.mark.offset <= end_offset)
-            .map(|row| Entry { cursor: row.mark.cursor, event: row.event })
+            .map(|row| Entry {
+                cursor: row.mark.cursor,
+                event: row.event,
+            })
             .collect();
-        Page::Events { entries, head: ends.head.cursor }
+        Page::Events {
+            entries,
+            head: ends.head.cursor,
+        }
     }
 
     /// Removes all events up to and including the one at `to`, and returns the new
@@ -176,7 +194,11 @@ impl<T: Message> Feed<T> {
             if oldest.offset >= first_offset {
                 break;
             }
-            oldest = self.rows.get(&(oldest.cursor.number() + 1)).expect("events have no gaps").mark;
+            oldest = self
+                .rows
+                .get(&(oldest.cursor.number() + 1))
+                .expect("events have no gaps")
+                .mark;
         }
         self.trim_to(ends, oldest)
     }
@@ -229,7 +251,10 @@ impl<T: Message> Feed<T> {
 
     /// Returns a copy for a long read of a parallel service; see [`Table::read_view`].
     pub fn read_view(&self) -> Option<Self> {
-        Some(Self { rows: self.rows.read_view()?, ends: self.ends.read_view()? })
+        Some(Self {
+            rows: self.rows.read_view()?,
+            ends: self.ends.read_view()?,
+        })
     }
 
     fn ends(&self) -> Ends {
@@ -251,8 +276,14 @@ impl<T: Message> Feed<T> {
     /// Iterates over at most a page of rows after a known cursor. Every key in the range has a row,
     /// so the scan never passes a tombstone.
     fn rows_after(&self, ends: Ends, after: Cursor) -> impl Iterator<Item = Row<T>> {
-        let last = ends.head.cursor.number().min(after.number() + PAGE_EVENTS_MAX as u64);
-        self.rows.range(after.number() + 1..=last).map(|(_, row)| row)
+        let last = ends
+            .head
+            .cursor
+            .number()
+            .min(after.number() + PAGE_EVENTS_MAX as u64);
+        self.rows
+            .range(after.number() + 1..=last)
+            .map(|(_, row)| row)
     }
 
     fn trim_to(&mut self, mut ends: Ends, oldest: Mark) -> Cursor {
@@ -277,14 +308,20 @@ impl<T: Message> Feed<T> {
 
 impl<T> Default for Feed<T> {
     fn default() -> Self {
-        Self { rows: Table::default(), ends: Table::default() }
+        Self {
+            rows: Table::default(),
+            ends: Table::default(),
+        }
     }
 }
 
 /// Cloning takes constant time, as for a [`Table`].
 impl<T> Clone for Feed<T> {
     fn clone(&self) -> Self {
-        Self { rows: self.rows.clone(), ends: self.ends.clone() }
+        Self {
+            rows: self.rows.clone(),
+            ends: self.ends.clone(),
+        }
     }
 }
 
@@ -299,7 +336,10 @@ impl<T: Message> Eq for Feed<T> {}
 
 impl<T: Message> fmt::Debug for Feed<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Feed").field("oldest", &self.oldest()).field("head", &self.head()).finish_non_exhaustive()
+        f.debug_struct("Feed")
+            .field("oldest", &self.oldest())
+            .field("head", &self.head())
+            .finish_non_exhaustive()
     }
 }
 
@@ -314,7 +354,8 @@ type InFourLevels<T> = Option<Option<Option<Option<T>>>>;
 pub enum PushError {
     /// The encoded event exceeds [`EVENT_BYTES_MAX`].
     #[error(
-        "the event has {bytes} bytes, but the limit is {EVENT_BYTES_MAX}; store the data in a table, and push its key"
+        "the event has {bytes} bytes, but the limit is {EVENT_BYTES_MAX}; store the data in a \
+         table, and push its key"
     )]
     TooLarge {
         /// The size of the encoded event.
@@ -324,7 +365,10 @@ pub enum PushError {
     #[error("the event is nested deeper than {EVENT_NESTING_MAX} levels; flatten it")]
     TooDeep,
     /// The event's type refuses to deserialize what it has serialized.
-    #[error("the event cannot be decoded from its own encoding; check the `Deserialize` implementation of its type")]
+    #[error(
+        "the event cannot be decoded from its own encoding; check the `Deserialize` \
+         implementation of its type"
+    )]
     Undecodable,
 }
 

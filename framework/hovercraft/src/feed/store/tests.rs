@@ -22,7 +22,9 @@ fn feed_of(events: impl IntoIterator<Item = u32>) -> Feed<u32> {
 
 #[track_caller]
 fn entries<T: Message>(feed: &Feed<T>, after: Cursor) -> Vec<Entry<T>> {
-    let Page::Events { entries, head } = feed.read(after) else { panic!("{after} is unknown") };
+    let Page::Events { entries, head } = feed.read(after) else {
+        panic!("{after} is unknown")
+    };
     assert_eq!(head, feed.head());
     entries
 }
@@ -41,7 +43,9 @@ fn roll_back<T: Message>(feed: &mut Feed<T>, write: impl FnOnce(&mut Feed<T>)) {
 #[test]
 fn a_reader_notices_that_a_restore_has_lost_its_events() {
     let seen = feed_of([1, 2, 3]).head();
-    let diverged = Page::Diverged { oldest: Cursor::default() };
+    let diverged = Page::Diverged {
+        oldest: Cursor::default(),
+    };
 
     // Before, at and after the moment at which the number is used again.
     let mut restored = feed_of([1]);
@@ -58,14 +62,24 @@ fn an_equal_event_of_another_write_gets_another_cursor() {
     let mut restored = feed_of([1]);
     restored.push(2, &QueryContext::at(9)).unwrap();
 
-    assert_eq!(restored.read(seen), Page::Diverged { oldest: Cursor::default() });
+    assert_eq!(
+        restored.read(seen),
+        Page::Diverged {
+            oldest: Cursor::default()
+        }
+    );
     assert_eq!(restored.trim(seen), Cursor::default());
 }
 
 #[test]
 fn a_cursor_covers_all_earlier_events() {
     let seen = feed_of([1, 2, 3]).head();
-    assert_eq!(feed_of([1, 7, 3, 4]).read(seen), Page::Diverged { oldest: Cursor::default() });
+    assert_eq!(
+        feed_of([1, 7, 3, 4]).read(seen),
+        Page::Diverged {
+            oldest: Cursor::default()
+        }
+    );
     assert_eq!(entries(&feed_of([1, 2, 3, 4]), seen)[0].event, 4);
 }
 
@@ -100,9 +114,19 @@ fn an_outbox_that_is_trimmed_to_its_head_continues() {
 fn an_acknowledgement_from_before_a_restore_trims_nothing() {
     let mut feed = feed_of([1, 7, 8]);
     let huge = format!("{0}-{0}", u64::MAX).parse().unwrap();
-    for cursor in [feed_of([1, 2]).head(), feed_of([1, 2, 3]).head(), feed_of(1..9).head(), huge] {
+    for cursor in [
+        feed_of([1, 2]).head(),
+        feed_of([1, 2, 3]).head(),
+        feed_of(1..9).head(),
+        huge,
+    ] {
         assert_eq!(feed.trim(cursor), Cursor::default());
-        assert_eq!(feed.read(cursor), Page::Diverged { oldest: Cursor::default() });
+        assert_eq!(
+            feed.read(cursor),
+            Page::Diverged {
+                oldest: Cursor::default()
+            }
+        );
     }
     assert_eq!(feed.len(), 3);
 }
@@ -140,7 +164,10 @@ fn a_large_trim_takes_effect_immediately_and_frees_its_rows_in_steps() {
     let mut feed = feed_of(0..600);
     let head = feed.head();
     assert_eq!(feed.trim(head), head);
-    assert_eq!((feed.len(), feed.size(), feed.rows.len()), (0, 0, 600 - 256));
+    assert_eq!(
+        (feed.len(), feed.size(), feed.rows.len()),
+        (0, 0, 600 - 256)
+    );
 
     // The row of this cursor still exists.
     assert_eq!(feed.read(early), Page::Trimmed { oldest: head });
@@ -160,7 +187,12 @@ fn the_largest_event_fits_a_page_and_a_larger_one_is_refused() {
     let mut feed = Feed::new();
     let first = feed.push(event(EVENT_BYTES_MAX), &WRITE).unwrap();
     let second = feed.push(event(EVENT_BYTES_MAX), &WRITE).unwrap();
-    assert_eq!(feed.push(event(EVENT_BYTES_MAX + 1), &WRITE), Err(PushError::TooLarge { bytes: EVENT_BYTES_MAX + 1 }));
+    assert_eq!(
+        feed.push(event(EVENT_BYTES_MAX + 1), &WRITE),
+        Err(PushError::TooLarge {
+            bytes: EVENT_BYTES_MAX + 1
+        })
+    );
 
     assert_eq!(feed.head(), second);
     assert_eq!(entries(&feed, Cursor::default()).len(), 1);
@@ -172,11 +204,15 @@ fn the_largest_event_fits_a_page_and_a_larger_one_is_refused() {
 fn the_deepest_event_fits_a_reply_and_a_deeper_one_is_refused() {
     #[derive(Serialize, Deserialize)]
     struct Chain(Option<Box<Self>>);
-    let chain = |levels: usize| (1..levels).fold(Chain(None), |inner, _| Chain(Some(Box::new(inner))));
+    let chain =
+        |levels: usize| (1..levels).fold(Chain(None), |inner, _| Chain(Some(Box::new(inner))));
 
     let mut feed = Feed::new();
     feed.push(chain(EVENT_NESTING_MAX), &WRITE).unwrap();
-    assert_eq!(feed.push(chain(EVENT_NESTING_MAX + 1), &WRITE), Err(PushError::TooDeep));
+    assert_eq!(
+        feed.push(chain(EVENT_NESTING_MAX + 1), &WRITE),
+        Err(PushError::TooDeep)
+    );
 
     let reply = encode(&([1_u8; 6], feed.read(Cursor::default())));
     assert!(decode_message::<Option<Option<InFourLevels<Page<Chain>>>>>(&reply).is_ok());
@@ -229,7 +265,10 @@ struct Model {
 
 impl Model {
     fn size(&self) -> u64 {
-        self.history[self.trimmed..].iter().map(|event| encoded_len(event) as u64 + 18).sum()
+        self.history[self.trimmed..]
+            .iter()
+            .map(|event| encoded_len(event) as u64 + 18)
+            .sum()
     }
 }
 

@@ -24,13 +24,20 @@ pub(super) struct Fences {
 
 impl Fences {
     pub(super) fn new() -> Self {
-        Self { entries: VecDeque::new(), buckets: Box::new([(0, 0); BUCKETS]) }
+        Self {
+            entries: VecDeque::new(),
+            buckets: Box::new([(0, 0); BUCKETS]),
+        }
     }
 
     /// Records the client id and sequence numbers (`session`) of the newest operation in the
     /// scheduler. `number` is the scheduler's serial number for that operation.
     pub(super) fn push(&mut self, number: u64, session: Session) {
-        let highest = self.highest(session.client).unwrap_or(0).max(session.seq).max(session.first_unacked);
+        let highest = self
+            .highest(session.client)
+            .unwrap_or(0)
+            .max(session.seq)
+            .max(session.first_unacked);
         self.buckets[session.client as usize % BUCKETS] = (number, highest);
         self.entries.push_back((number, session));
     }
@@ -38,7 +45,11 @@ impl Fences {
     /// Stops tracking the session ids and sequence numbers of the scheduled operations up to and
     /// including the operation `number`.
     pub(super) fn retire(&mut self, number: u64) {
-        while self.entries.front().is_some_and(|(oldest, _)| *oldest <= number) {
+        while self
+            .entries
+            .front()
+            .is_some_and(|(oldest, _)| *oldest <= number)
+        {
             self.entries.pop_front();
         }
     }
@@ -47,8 +58,12 @@ impl Fences {
     /// yet applied. Such an entry comes from the same client. It has the sequence number of
     /// `request`, acknowledges that number, or ends the session.
     pub(super) fn exclude(&self, request: Session) -> bool {
-        self.highest(request.client).is_some_and(|highest| request.seq <= highest)
-            && self.entries.iter().any(|(_, earlier)| excludes(earlier, &request))
+        self.highest(request.client)
+            .is_some_and(|highest| request.seq <= highest)
+            && self
+                .entries
+                .iter()
+                .any(|(_, earlier)| excludes(earlier, &request))
     }
 
     fn highest(&self, client: u64) -> Option<u64> {

@@ -14,7 +14,9 @@ use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 use crate::panics::catch;
 use crate::service::table::{Meter, scope};
-use crate::service::{Access, Class, Context, Effects, Loan, PartitionSet, Partitions, QueryContext, Reply, time_use};
+use crate::service::{
+    Access, Class, Context, Effects, Loan, PartitionSet, Partitions, QueryContext, Reply, time_use,
+};
 
 /// Maximum capacity in bytes of a reply buffer that is kept for reuse by another job.
 const SPARE_REPLY_MAX: usize = 4096;
@@ -85,12 +87,17 @@ impl Job {
 
     /// Executes the request, and catches a panic of the service. Must be called exactly once.
     pub fn run(&mut self) {
-        let class = if self.is_write() { Class::Write } else { Class::Read };
+        let class = if self.is_write() {
+            Class::Write
+        } else {
+            Class::Read
+        };
         let mut context = Context::new(self.task.context, &mut self.effects);
         let loan = self.task.loan.as_mut().expect("a job runs once");
         let _metered = self.meter.as_ref().map(Meter::enter);
         let growth = scope::growth();
-        let execute = || catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err();
+        let execute =
+            || catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err();
         (self.panic, self.expiry) = time_use::observe(execute);
         self.table_growth = scope::growth() - growth;
         if class == Class::Read {
@@ -131,8 +138,14 @@ impl Job {
     /// random seed, time of day and timeline (the basis of fencing tokens) from the replicated
     /// state. The scheduler has set only the operation's serial number, the entry's timestamp and
     /// the caller.
-    pub(in crate::applier) fn complete_context(&mut self, replicated: &mut Replicated, meter: &Meter) {
-        let QueryContext { index, now, caller, .. } = self.task.context;
+    pub(in crate::applier) fn complete_context(
+        &mut self,
+        replicated: &mut Replicated,
+        meter: &Meter,
+    ) {
+        let QueryContext {
+            index, now, caller, ..
+        } = self.task.context;
         self.task.context = replicated.context(index, now, caller);
         self.meter = None;
         if self.is_write() {
@@ -144,7 +157,9 @@ impl Job {
     /// Returns the request if it is a direct read that has seen a stale time, and so must get no
     /// reply.
     pub(in crate::applier) fn take_postponed(&mut self) -> Option<DirectRead> {
-        self.task.direct_read.take_if(|read| read.has_stale_reply(self.expiry))
+        self.task
+            .direct_read
+            .take_if(|read| read.has_stale_reply(self.expiry))
     }
 
     /// Whether this is a direct read, and has not been [postponed](Self::take_postponed).
@@ -172,26 +187,39 @@ impl Job {
         }
         reply_writer::finish_reply(&mut self.reply, counters);
         if let (Some((request, origin)), None) = (&self.task.answer_to, &self.panic) {
-            reply_writer.send_as(*origin, request, &Response::of_reply(index, &self.reply), counters, send);
+            reply_writer.send_as(
+                *origin,
+                request,
+                &Response::of_reply(index, &self.reply),
+                counters,
+                send,
+            );
         }
     }
 
     /// Returns the result of this job, if it is a local read. Call it after
     /// [`answer`](Self::answer).
     pub(in crate::applier) fn local_reply(&self) -> Option<LocalReply> {
-        self.task.local_read.map(|id| LocalReply::of_request(id, &self.reply))
+        self.task
+            .local_read
+            .map(|id| LocalReply::of_request(id, &self.reply))
     }
 
     /// Hands back the partitions of the service's state that this job borrowed to execute a write,
     /// and records each partition's next timer. Returns false if the job is a read, because a read
     /// has already released its partitions.
     pub(super) fn return_partitions(&mut self, service: &mut dyn Partitions) -> bool {
-        let Some(loan) = self.task.loan.take() else { return false };
+        let Some(loan) = self.task.loan.take() else {
+            return false;
+        };
         service.take_back(loan);
         // A write that has panicked will be skipped, so the timers that it has cancelled still
         // count.
         if !self.has_panicked() {
-            self.task.partitions.iter().for_each(|number| service.follow_timers(number, &mut self.effects.timers));
+            self.task
+                .partitions
+                .iter()
+                .for_each(|number| service.follow_timers(number, &mut self.effects.timers));
         }
         true
     }
@@ -199,10 +227,19 @@ impl Job {
     /// Applies the results of a write that a worker thread has executed, as if the service had
     /// executed the write just now. Moves the write's timer changes and outgoing messages into
     /// `replicated`, and the write's reply into `reply`.
-    pub(in crate::applier) fn retire(&mut self, replicated: &mut Replicated, reply: &mut Reply) -> Result<(), Panic> {
+    pub(in crate::applier) fn retire(
+        &mut self,
+        replicated: &mut Replicated,
+        reply: &mut Reply,
+    ) -> Result<(), Panic> {
         replicated.take_effects(self.task.partitions.iter(), &mut self.effects);
         std::mem::swap(reply, &mut self.reply);
-        self.panic.take().map_or(Ok(()), |message| Err(Panic { cause: Cause::Write, message }))
+        self.panic.take().map_or(Ok(()), |message| {
+            Err(Panic {
+                cause: Cause::Write,
+                message,
+            })
+        })
     }
 
     /// Drops the request and the reply of this finished job. Returns whether its reply buffer is

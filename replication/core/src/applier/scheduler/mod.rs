@@ -78,7 +78,11 @@ const CHAIN_COST_MAX: Duration = Duration::from_millis(5);
 /// Waking a thread can cost as much as a request of medium length. Without polling, the workers
 /// would fall asleep as fast as the applier's thread wakes them.
 pub const fn poll_time(workers: usize) -> Duration {
-    if workers >= SEVERAL_WORKERS { LONG } else { Duration::ZERO }
+    if workers >= SEVERAL_WORKERS {
+        LONG
+    } else {
+        Duration::ZERO
+    }
 }
 
 /// Number of queued work items that the scheduler looks ahead, to find a request that can run in
@@ -228,7 +232,11 @@ impl Scheduler {
         Self {
             me,
             workers,
-            cost_min: if workers >= SEVERAL_WORKERS { MEDIUM } else { LONG },
+            cost_min: if workers >= SEVERAL_WORKERS {
+                MEDIUM
+            } else {
+                LONG
+            },
             window: VecDeque::new(),
             first: 0,
             last: (0, Instant::ZERO),
@@ -257,14 +265,32 @@ impl Scheduler {
     /// precede the last applied index `applied`. No running request may access a part of the state
     /// that another running request writes.
     pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
-        let fits = self.window.len() <= WINDOW_MAX && self.views.len() <= VIEWS_MAX && self.spare.len() <= WINDOW_MAX;
-        invariant!(fits, "the scheduler's window, views and spare jobs are within their limits");
-        let is_ordered = [applied].into_iter().chain(self.window.iter().map(|slot| slot.at.0)).is_sorted();
-        invariant!(is_ordered, "scheduled work is in log order, and follows the applied entry");
+        let fits = self.window.len() <= WINDOW_MAX
+            && self.views.len() <= VIEWS_MAX
+            && self.spare.len() <= WINDOW_MAX;
+        invariant!(
+            fits,
+            "the scheduler's window, views and spare jobs are within their limits"
+        );
+        let is_ordered = [applied]
+            .into_iter()
+            .chain(self.window.iter().map(|slot| slot.at.0))
+            .is_sorted();
+        invariant!(
+            is_ordered,
+            "scheduled work is in log order, and follows the applied entry"
+        );
         let mut borrowed = Claim::default();
-        for slot in self.window.iter().filter(|slot| matches!(slot.state, State::Running)) {
+        for slot in self
+            .window
+            .iter()
+            .filter(|slot| matches!(slot.state, State::Running))
+        {
             let is_free = !slot.claim.conflicts_with(borrowed);
-            invariant!(is_free, "no running request needs a partition that another one writes");
+            invariant!(
+                is_free,
+                "no running request needs a partition that another one writes"
+            );
             borrowed.add(slot.claim);
         }
         Ok(())
@@ -290,13 +316,19 @@ impl Scheduler {
     pub(super) fn is_bypassed(&self, service: &dyn Partitions, work: &Work) -> bool {
         self.is_idle()
             && match work {
-                Work::Apply(bundle @ Committed { entry, body, part, .. }) if is_bundle(work) => {
+                Work::Apply(
+                    bundle @ Committed {
+                        entry, body, part, ..
+                    },
+                ) if is_bundle(work) => {
                     let mut items = Items::new(body, entry.request.operations());
                     items.by_ref().take(part.position.into()).for_each(drop);
                     bundle.count_for(self.me) == 0
-                        || catch(|| service.are_shorter(body, items, self.cost_min)).unwrap_or(false)
+                        || catch(|| service.are_shorter(body, items, self.cost_min))
+                            .unwrap_or(false)
                 }
-                _ => Request::of(work, self.me).is_none_or(|request| cost(service, request.body) < self.cost_min),
+                _ => Request::of(work, self.me)
+                    .is_none_or(|request| cost(service, request.body) < self.cost_min),
             }
     }
 
@@ -315,16 +347,22 @@ impl Scheduler {
             return Route::Split;
         }
         if self.outlives_view(work) {
-            lender.counters.waits_for_old_views += u64::from(!std::mem::replace(&mut self.is_held_up, true));
+            lender.counters.waits_for_old_views +=
+                u64::from(!std::mem::replace(&mut self.is_held_up, true));
             return Route::Wait;
         }
         if self.window.len() >= WINDOW_MAX {
-            lender.counters.waits_for_full_window += u64::from(!std::mem::replace(&mut self.is_held_up, true));
+            lender.counters.waits_for_full_window +=
+                u64::from(!std::mem::replace(&mut self.is_held_up, true));
             return Route::Wait;
         }
         self.is_held_up = false;
         if !self.window.is_empty() {
-            let plan = if self.is_draining { None } else { self.plan(lender, work) };
+            let plan = if self.is_draining {
+                None
+            } else {
+                self.plan(lender, work)
+            };
             return plan.map_or(Route::Wait, Route::Schedule);
         }
         (self.last, self.number) = ((lender.applied.0, lender.sessions.time()), lender.applied.1);
@@ -344,32 +382,60 @@ impl Scheduler {
         (work, Plan { claim, cost }): (Work, Plan),
         translated: Option<Address>,
     ) -> Ticket {
-        let may_overtake = Request::of(&work, self.me)
-            .is_some_and(|request| request.head.session.is_none_or(|session| self.leaves_alone(session)));
-        if let Work::Apply(Committed { index, entry, body, .. }) = &work {
+        let may_overtake = Request::of(&work, self.me).is_some_and(|request| {
+            request
+                .head
+                .session
+                .is_none_or(|session| self.leaves_alone(session))
+        });
+        if let Work::Apply(Committed {
+            index, entry, body, ..
+        }) = &work
+        {
             (self.last, self.number) = ((*index, self.last.1.max(entry.time)), self.number + 1);
             match (entry.kind, entry.request.session) {
                 (EntryKind::Request, Some(session)) => self.fences.push(self.number, session),
                 (EntryKind::SessionOpen, nonce) => {
                     let own = Some(SessionTerms::of(nonce).expiry).filter(|own| !own.is_zero());
-                    let expiry = sessions.limits().session_expiry.min(own.unwrap_or(Duration::MAX));
+                    let expiry = sessions
+                        .limits()
+                        .session_expiry
+                        .min(own.unwrap_or(Duration::MAX));
                     self.expiry_of_new = self.expiry_of_new.min(self.last.1 + expiry);
                 }
                 (EntryKind::Tick, _) => {
-                    let updates = TickEntry::parse(body).into_iter().flat_map(|tick_entry| tick_entry.updates);
+                    let updates = TickEntry::parse(body)
+                        .into_iter()
+                        .flat_map(|tick_entry| tick_entry.updates);
                     // The end of a session excludes every seq.
                     for update in updates.filter(|update| update.end.is_some()) {
                         self.fences.push(
                             self.number,
-                            Session { client: update.client, seq: u64::MAX, first_unacked: u64::MAX },
+                            Session {
+                                client: update.client,
+                                seq: u64::MAX,
+                                first_unacked: u64::MAX,
+                            },
                         );
                     }
                 }
                 _ => {}
             }
         }
-        let state = if may_overtake { State::Waiting } else { State::InOrder };
-        self.window.push_back(Slot { work, state, translated, at: self.last, number: self.number, claim, cost });
+        let state = if may_overtake {
+            State::Waiting
+        } else {
+            State::InOrder
+        };
+        self.window.push_back(Slot {
+            work,
+            state,
+            translated,
+            at: self.last,
+            number: self.number,
+            claim,
+            cost,
+        });
         self.first + self.window.len() as u64 - 1
     }
 
@@ -383,7 +449,9 @@ impl Scheduler {
     /// a read that is still running. The oldest read that runs on a view (a frozen copy of the
     /// state) sets the limit.
     fn outlives_view(&self, work: &Work) -> bool {
-        let (Some((_, (index, time))), Work::Apply(next)) = (self.views.iter().min(), work) else { return false };
+        let (Some((_, (index, time))), Work::Apply(next)) = (self.views.iter().min(), work) else {
+            return false;
+        };
         next.index > index + VIEW_ENTRIES_MAX || next.entry.time > *time + VIEW_AGE_MAX
     }
 
@@ -394,18 +462,30 @@ impl Scheduler {
         if !lender.health.is_sound() {
             return None;
         }
-        let expiry = lender.sessions.next_expiry().unwrap_or(Instant::FAR_FUTURE).min(self.expiry_of_new);
+        let expiry = lender
+            .sessions
+            .next_expiry()
+            .unwrap_or(Instant::FAR_FUTURE)
+            .min(self.expiry_of_new);
         let committed = match work {
             Work::Apply(committed) => committed,
             Work::Query(read) if read.misses_deadline(expiry) => return None,
-            Work::Query(_) | Work::LocalRead { query: LocalQuery::Request(_), .. } => {
+            Work::Query(_)
+            | Work::LocalRead {
+                query: LocalQuery::Request(_),
+                ..
+            } => {
                 return self.plan_request(lender.service, work);
             }
-            Work::RetransmitReply { .. } | Work::Probe { .. } | Work::Retransmit { .. } => return Some(Plan::default()),
+            Work::RetransmitReply { .. } | Work::Probe { .. } | Work::Retransmit { .. } => {
+                return Some(Plan::default());
+            }
             _ => return None,
         };
-        let may_expire = guard!("job-overtakes-expiry", self.last.1.max(committed.entry.time) >= expiry)
-            && !mutated!(ExpiryOvertaken);
+        let may_expire = guard!(
+            "job-overtakes-expiry",
+            self.last.1.max(committed.entry.time) >= expiry
+        ) && !mutated!(ExpiryOvertaken);
         if may_expire || lender.health.skips(committed.index) {
             return None;
         }
@@ -421,15 +501,21 @@ impl Scheduler {
             EntryKind::Membership | EntryKind::Settings => return None,
             // The new session might evict any other.
             EntryKind::SessionOpen
-                if lender.sessions.len() + self.window.len() >= lender.sessions.limits().sessions_max =>
+                if lender.sessions.len() + self.window.len()
+                    >= lender.sessions.limits().sessions_max =>
             {
                 guard!("job-overtakes-eviction");
                 return None;
             }
             EntryKind::SessionOpen => call_back(committed.index, None)?,
             EntryKind::Tick => {
-                let tick_entry = TickEntry::parse(&committed.body).filter(|tick_entry| tick_entry.clock.is_none())?;
-                for update in tick_entry.updates.iter().filter(|update| update.end.is_some()) {
+                let tick_entry = TickEntry::parse(&committed.body)
+                    .filter(|tick_entry| tick_entry.clock.is_none())?;
+                for update in tick_entry
+                    .updates
+                    .iter()
+                    .filter(|update| update.end.is_some())
+                {
                     call_back(update.client, update.end)?;
                 }
             }
@@ -438,16 +524,26 @@ impl Scheduler {
     }
 
     fn plan_request(&self, service: &dyn Partitions, work: &Work) -> Option<Plan> {
-        let Some(request) = Request::of(work, self.me) else { return Some(Plan::default()) };
+        let Some(request) = Request::of(work, self.me) else {
+            return Some(Plan::default());
+        };
         // A panic occurs again when the request is executed, as on a replica without workers.
         let set = catch(|| service.of_request(request.body)).ok()??;
-        Some(Plan { claim: Claim::new(request.class, set), cost: cost(service, request.body) })
+        Some(Plan {
+            claim: Claim::new(request.class, set),
+            cost: cost(service, request.body),
+        })
     }
 
     /// Whether it pays to schedule a request for the worker threads while no other request is
     /// scheduled. It does if the request takes long, or if it is of medium cost and an upcoming
     /// request can run in parallel with it.
-    fn pays(&mut self, service: &dyn Partitions, plan: Plan, upcoming: &mut dyn Iterator<Item = &Work>) -> bool {
+    fn pays(
+        &mut self,
+        service: &dyn Partitions,
+        plan: Plan,
+        upcoming: &mut dyn Iterator<Item = &Work>,
+    ) -> bool {
         if plan.cost >= LONG || plan.cost < self.cost_min {
             return plan.cost >= self.cost_min;
         }
@@ -456,8 +552,10 @@ impl Scheduler {
             return false;
         }
         let mut dependent = 0;
-        let plans =
-            upcoming.take(SIGHT).take_while(|work| !is_bundle(work)).map_while(|work| self.plan_request(service, work));
+        let plans = upcoming
+            .take(SIGHT)
+            .take_while(|work| !is_bundle(work))
+            .map_while(|work| self.plan_request(service, work));
         for other in plans.filter(|other| other.cost >= self.cost_min) {
             if !other.claim.conflicts_with(plan.claim) {
                 return true;
@@ -502,7 +600,8 @@ impl Scheduler {
         let (mut position, mut earlier) = self.searched;
         let mut found = false;
         for slot in self.window.range(position..) {
-            let waits = matches!(slot.state, State::Waiting) || position == 0 && matches!(slot.state, State::InOrder);
+            let waits = matches!(slot.state, State::Waiting)
+                || position == 0 && matches!(slot.state, State::InOrder);
             found = waits
                 && !guard!("job-overtakes-conflict", slot.claim.conflicts_with(earlier))
                 && self.may_start(lender, slot);
@@ -515,14 +614,20 @@ impl Scheduler {
         self.searched = (position, earlier);
         // If all earlier slots are done, let them retire first. The request may begin a chain,
         // which `next` checks only for the first slot.
-        let is_next = self.window.range(..position).all(|slot| matches!(slot.state, State::Read | State::Written(_)));
+        let is_next = self
+            .window
+            .range(..position)
+            .all(|slot| matches!(slot.state, State::Read | State::Written(_)));
         (found && (position == 0 || !is_next)).then(|| self.start(lender, position))
     }
 
     /// Removes the oldest work from the scheduler's queue, and returns it for the applier to
     /// finish.
     pub(super) fn pop(&mut self) -> Retired {
-        let slot = self.window.pop_front().expect("only a slot in the window retires");
+        let slot = self
+            .window
+            .pop_front()
+            .expect("only a slot in the window retires");
         self.fences.retire(slot.number);
         (self.searched.0, self.has_retired) = (self.searched.0.saturating_sub(1), true);
         self.first += 1;
@@ -531,7 +636,13 @@ impl Scheduler {
             State::Written(job) => Some(Started::Write(job)),
             State::InOrder | State::Waiting | State::Running => None,
         };
-        Retired { ticket: self.first - 1, cost: slot.cost, work: slot.work, translated: slot.translated, started }
+        Retired {
+            ticket: self.first - 1,
+            cost: slot.cost,
+            work: slot.work,
+            translated: slot.translated,
+            started,
+        }
     }
 
     /// Takes back a request that a worker thread has executed, and returns the state partitions
@@ -549,7 +660,11 @@ impl Scheduler {
         if !job.has_panicked() {
             slot.claim = Claim::default();
         }
-        slot.state = if job.return_partitions(service) { State::Written(job) } else { State::Read };
+        slot.state = if job.return_partitions(service) {
+            State::Written(job)
+        } else {
+            State::Read
+        };
     }
 
     /// Keeps the job of a finished write, so that a later job can reuse its memory.
@@ -571,22 +686,40 @@ impl Scheduler {
         let is_admitted = match &slot.work {
             Work::Apply(committed) => {
                 let request = &committed.entry.request;
-                request.session.is_none_or(|session| lender.sessions.would_admit(session, request.key))
+                request
+                    .session
+                    .is_none_or(|session| lender.sessions.would_admit(session, request.key))
             }
             Work::Query(read) => {
                 // In its turn, a read that misses a deadline is postponed.
-                let timers = slot.claim.partitions().iter().filter_map(|number| lender.service.next_timer(number));
+                let timers = slot
+                    .claim
+                    .partitions()
+                    .iter()
+                    .filter_map(|number| lender.service.next_timer(number));
                 let due = timers.chain(lender.service.next_timer_across()).min();
-                lender.sessions.may_read_directly(&read.request) && !due.is_some_and(|due| read.misses_deadline(due))
+                lender.sessions.may_read_directly(&read.request)
+                    && !due.is_some_and(|due| read.misses_deadline(due))
             }
-            Work::LocalRead { query: LocalQuery::Request(_), .. } => true,
+            Work::LocalRead {
+                query: LocalQuery::Request(_),
+                ..
+            } => true,
             _ => false,
         };
         let is_due = |timer: Option<Instant>| timer.is_some_and(|at| at <= slot.at.1);
-        let has_own_timer = || slot.claim.partitions().iter().any(|number| is_due(lender.service.next_timer(number)));
+        let has_own_timer = || {
+            slot.claim
+                .partitions()
+                .iter()
+                .any(|number| is_due(lender.service.next_timer(number)))
+        };
         is_admitted
             && (!guard!("job-overtakes-timer", has_own_timer()) || mutated!(TimersOvertaken))
-            && !guard!("job-overtakes-shared-timer", is_due(lender.service.next_timer_across()))
+            && !guard!(
+                "job-overtakes-shared-timer",
+                is_due(lender.service.next_timer_across())
+            )
     }
 
     /// Whether the oldest scheduled request should run on the calling thread instead of a worker
@@ -598,7 +731,11 @@ impl Scheduler {
     fn leads_chain(&mut self) -> bool {
         let Slot { claim, cost, .. } = self.window[0];
         let mut length = 0;
-        for slot in self.window.range(1..).filter(|slot| slot.claim != Claim::default()) {
+        for slot in self
+            .window
+            .range(1..)
+            .filter(|slot| slot.claim != Claim::default())
+        {
             if !slot.claim.conflicts_with(claim) {
                 return false;
             }
@@ -613,13 +750,17 @@ impl Scheduler {
     /// or this thread runs the job.
     fn start(&mut self, lender: &mut Lender<'_>, position: usize) -> Next {
         let is_for_worker = self.suits_worker(&self.window[position]);
-        let (ticket, slot) = (self.first + position as u64, &mut self.window[position]);
+        let ticket = self.first + position as u64;
+        let slot = &mut self.window[position];
         let request = Request::of(&slot.work, self.me).expect("only requests start");
-        let (partitions, (index, time)) = (slot.claim.partitions(), slot.at);
+        let partitions = slot.claim.partitions();
+        let (index, time) = slot.at;
         let mut view = None;
         if request.class == Class::Read && slot.cost >= LONG {
             if self.views.len() < VIEWS_MAX {
-                view = catch(|| lender.service.lend(partitions, Access::View)).ok().flatten();
+                view = catch(|| lender.service.lend(partitions, Access::View))
+                    .ok()
+                    .flatten();
             }
             lender.counters.long_reads_without_view += u64::from(view.is_none());
         }
@@ -629,8 +770,16 @@ impl Scheduler {
             Class::Write => Access::Exclusive,
         };
         let mut head = *request.head;
-        let local_read = if let Work::LocalRead { id, .. } = slot.work { Some(id) } else { None };
-        let caller = if local_read.is_some() { Caller::NONE } else { lender.sessions.caller(&head) };
+        let local_read = if let Work::LocalRead { id, .. } = slot.work {
+            Some(id)
+        } else {
+            None
+        };
+        let caller = if local_read.is_some() {
+            Caller::NONE
+        } else {
+            lender.sessions.caller(&head)
+        };
         if let Some(address) = slot.translated {
             head.client = address;
         }
@@ -641,10 +790,19 @@ impl Scheduler {
             loan: view.or_else(|| lender.service.lend(partitions, access)),
             partitions,
             body: request.body.clone(),
-            context: QueryContext { caller, ..QueryContext::at(slot.number).with_time(time) },
+            context: QueryContext {
+                caller,
+                ..QueryContext::at(slot.number).with_time(time)
+            },
             index,
-            answer_to: request.is_answered.then_some((head, lender.origin.with_timing(slot.work.timing()))),
-            direct_read: if let Work::Query(read) = &slot.work { Some(read.clone()) } else { None },
+            answer_to: request
+                .is_answered
+                .then_some((head, lender.origin.with_timing(slot.work.timing()))),
+            direct_read: if let Work::Query(read) = &slot.work {
+                Some(read.clone())
+            } else {
+                None
+            },
             local_read,
         };
         let job = Job::new(task, lender.reply_max, self.spare.pop());
@@ -655,7 +813,11 @@ impl Scheduler {
         }
         self.long_jobs += usize::from(slot.cost >= LONG);
         lender.counters.requests_on_workers += u64::from(is_for_worker);
-        if is_for_worker { Next::Dispatch(job) } else { Next::Run(job) }
+        if is_for_worker {
+            Next::Dispatch(job)
+        } else {
+            Next::Run(job)
+        }
     }
 }
 

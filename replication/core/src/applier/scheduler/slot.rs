@@ -63,8 +63,14 @@ pub(super) struct Claim {
 impl Claim {
     pub(super) fn new(class: Class, set: PartitionSet) -> Self {
         match class {
-            Class::Read => Self { reads: set.0, writes: 0 },
-            Class::Write => Self { reads: 0, writes: set.0 },
+            Class::Read => Self {
+                reads: set.0,
+                writes: 0,
+            },
+            Class::Write => Self {
+                reads: 0,
+                writes: set.0,
+            },
         }
     }
 
@@ -99,18 +105,39 @@ impl<'a> Request<'a> {
     #[inline]
     pub(super) fn of(work: &'a Work, me: NodeId) -> Option<Self> {
         match work {
-            Work::Query(DirectRead { request, body, .. }) => {
-                Some(Self { head: request, body, class: Class::Read, is_answered: true })
-            }
-            Work::LocalRead { query: LocalQuery::Request(body), .. } => {
-                Some(Self { head: &RequestHead::NONE, body, class: Class::Read, is_answered: false })
-            }
-            Work::Apply(Committed { entry, body, replayed, .. })
-                if entry.kind == EntryKind::Request && !entry.is_refused() =>
-            {
+            Work::Query(DirectRead { request, body, .. }) => Some(Self {
+                head: request,
+                body,
+                class: Class::Read,
+                is_answered: true,
+            }),
+            Work::LocalRead {
+                query: LocalQuery::Request(body),
+                ..
+            } => Some(Self {
+                head: &RequestHead::NONE,
+                body,
+                class: Class::Read,
+                is_answered: false,
+            }),
+            Work::Apply(Committed {
+                entry,
+                body,
+                replayed,
+                ..
+            }) if entry.kind == EntryKind::Request && !entry.is_refused() => {
                 let is_answered = entry.replier == me && !replayed;
-                let class = if entry.read_only { Class::Read } else { Class::Write };
-                (is_answered || !entry.read_only).then_some(Self { head: &entry.request, body, class, is_answered })
+                let class = if entry.read_only {
+                    Class::Read
+                } else {
+                    Class::Write
+                };
+                (is_answered || !entry.read_only).then_some(Self {
+                    head: &entry.request,
+                    body,
+                    class,
+                    is_answered,
+                })
             }
             _ => None,
         }

@@ -22,18 +22,46 @@ impl Group {
         let (mut entry, _) = self.request(1, Some((1, operations[0].0, first_unacked)), "");
         let body = Bytes::copy_from_slice(writer.as_bytes());
         let is_read = |body: &str| u32::from(Text::classify(body.as_bytes()) == Class::Read);
-        let reads = operations.iter().zip(0..).map(|((_, body), at)| is_read(body) << at).sum();
-        (entry.request.bundling, entry.request.body_len) =
-            (Bundling::Bundle { count: writer.count(), reads, refused: 0 }, body.len() as u32);
+        let reads = operations
+            .iter()
+            .zip(0..)
+            .map(|((_, body), at)| is_read(body) << at)
+            .sum();
+        (entry.request.bundling, entry.request.body_len) = (
+            Bundling::Bundle {
+                count: writer.count(),
+                reads,
+                refused: 0,
+            },
+            body.len() as u32,
+        );
         assert_eq!(Entry::parse(&entry.to_bytes()), Some(entry));
-        Committed { index: self.index, entry, body, received: Instant::ZERO, replayed: false, part: Part::WHOLE }
+        Committed {
+            index: self.index,
+            entry,
+            body,
+            received: Instant::ZERO,
+            replayed: false,
+            part: Part::WHOLE,
+        }
     }
 
     /// Applies a bundle on all nodes, and returns the replies by packet.
-    fn apply_bundle(&mut self, first_unacked: u64, operations: &[(u64, &str)]) -> Vec<Vec<Answered>> {
+    fn apply_bundle(
+        &mut self,
+        first_unacked: u64,
+        operations: &[(u64, &str)],
+    ) -> Vec<Vec<Answered>> {
         let bundle = self.bundle(first_unacked, operations);
-        let replies = self.nodes.iter_mut().flat_map(|node| execute(node, &bundle)).collect();
-        assert_eq!(self.nodes[0].state_hash().unwrap(), self.nodes[1].state_hash().unwrap());
+        let replies = self
+            .nodes
+            .iter_mut()
+            .flat_map(|node| execute(node, &bundle))
+            .collect();
+        assert_eq!(
+            self.nodes[0].state_hash().unwrap(),
+            self.nodes[1].state_hash().unwrap()
+        );
         replies
     }
 }
@@ -44,11 +72,27 @@ fn execute(node: &mut Applier, bundle: &Committed) -> Vec<Vec<Answered>> {
     _ = node.handle(Work::Apply(bundle.clone()), &mut send);
     assert_eq!(node.check(), Ok(()));
     node.flush(&mut send);
-    let replies = |Received { rid, extensions, body, .. }: Received| {
-        let (first, text) = (extensions.session.unwrap().seq, |bytes: &[u8]| String::from_utf8_lossy(bytes).into());
-        let Some(count) = extensions.bundle else { return vec![(first, extensions.status, text(&body))] };
+    let replies = |Received {
+                       rid,
+                       extensions,
+                       body,
+                       ..
+                   }: Received| {
+        let first = extensions.session.unwrap().seq;
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into();
+        let Some(count) = extensions.bundle else {
+            return vec![(first, extensions.status, text(&body))];
+        };
         let items = Items::parse(&body, rid, count).unwrap();
-        items.map(|item| (first + u64::from(item.offset), item.status, text(&body[item.body]))).collect()
+        items
+            .map(|item| {
+                (
+                    first + u64::from(item.offset),
+                    item.status,
+                    text(&body[item.body]),
+                )
+            })
+            .collect()
     };
     packets.into_iter().map(replies).collect()
 }
@@ -74,17 +118,38 @@ fn each_operation_is_executed_once_and_fenced_alone() {
     let mut group = opened();
     group.execute(1, Some((1, 2, 2)), "append b");
     let replies = group.apply_bundle(1, &[(1, "append a"), (2, "append b"), (3, "append c")]);
-    assert_eq!(replies, [[ok(2, "b")], [ok(3, "bc")]], "the copy names its first entry");
+    assert_eq!(
+        replies,
+        [[ok(2, "b")], [ok(3, "bc")]],
+        "the copy names its first entry"
+    );
     let (effects, packets) = group.execute(1, Some((1, 3, 2)), "append c");
-    assert_eq!((effects[0], &only(packets).body[..]), (Effect::Duplicate, &b"bc"[..]));
+    assert_eq!(
+        (effects[0], &only(packets).body[..]),
+        (Effect::Duplicate, &b"bc"[..])
+    );
 }
 
 #[test]
 fn a_long_reply_leaves_alone_and_each_has_its_own_limit() {
-    let replies = opened().apply_bundle(1, &[(1, "append a"), (2, "long 240"), (3, "long 241"), (4, "append b")]);
+    let replies = opened().apply_bundle(
+        1,
+        &[
+            (1, "append a"),
+            (2, "long 240"),
+            (3, "long 241"),
+            (4, "append b"),
+        ],
+    );
     assert_eq!(replies[0], [ok(2, &"L".repeat(240))]);
-    let statuses: Vec<_> = replies[1].iter().map(|(seq, status, _)| (*seq, *status)).collect();
-    assert_eq!(statuses, [(1, None), (3, Some(ReplyStatus::ServiceError)), (4, None)]);
+    let statuses: Vec<_> = replies[1]
+        .iter()
+        .map(|(seq, status, _)| (*seq, *status))
+        .collect();
+    assert_eq!(
+        statuses,
+        [(1, None), (3, Some(ReplyStatus::ServiceError)), (4, None)]
+    );
 }
 
 #[test]
@@ -97,36 +162,74 @@ fn each_write_has_its_own_index_token_and_seed_also_after_a_snapshot() {
     group.apply_bundle(1, &[(4, "context"), (5, "context")]);
     let [all, restored] = [0, 1].map(|at| group.service(at).contexts.clone());
     // The callback for the new session has taken one token.
-    assert_eq!(all.iter().map(|at| (at.index(), at.token())).collect::<Vec<_>>(), [2, 3, 4, 5, 6].map(|n| (n, n + 1)));
-    assert_eq!(all.iter().map(QueryContext::seed).collect::<std::collections::BTreeSet<_>>().len(), 5);
+    assert_eq!(
+        all.iter()
+            .map(|at| (at.index(), at.token()))
+            .collect::<Vec<_>>(),
+        [2, 3, 4, 5, 6].map(|n| (n, n + 1))
+    );
+    assert_eq!(
+        all.iter()
+            .map(QueryContext::seed)
+            .collect::<std::collections::BTreeSet<_>>()
+            .len(),
+        5
+    );
     assert_eq!((&restored[..], group.nodes[0].applied()), (&all[3..], 3));
 }
 
 #[test]
 fn the_state_within_a_bundle_belongs_to_no_index() {
     let mut group = opened();
-    let (mut rest, node) = (group.bundle(1, &[(1, "append a"), (2, "append b")]), &mut group.nodes[0]);
-    assert_eq!(node.apply(&mut rest, &mut |_, _| (), &mut |_, _, _| false), Ok(false));
-    assert_eq!((node.applied(), node.state_hash(), rest.count()), (1, None, 1));
+    let mut rest = group.bundle(1, &[(1, "append a"), (2, "append b")]);
+    let node = &mut group.nodes[0];
+    assert_eq!(
+        node.apply(&mut rest, &mut |_, _| (), &mut |_, _, _| false),
+        Ok(false)
+    );
+    assert_eq!(
+        (node.applied(), node.state_hash(), rest.count()),
+        (1, None, 1)
+    );
     assert_eq!(execute(node, &rest), [[ok(1, "a"), ok(2, "ab")]]);
 }
 
 #[test]
 fn a_decision_skips_only_the_operation_that_has_panicked() {
     let mut group = opened();
-    let (snapshot, mut skip) = (group.nodes[0].snapshot(), Skip::default());
-    let bundle = group.bundle(1, &[(1, "append a"), (2, "boom"), (3, "append b"), (4, "boom"), (5, "append c")]);
+    let snapshot = group.nodes[0].snapshot();
+    let mut skip = Skip::default();
+    let bundle = group.bundle(
+        1,
+        &[
+            (1, "append a"),
+            (2, "boom"),
+            (3, "append b"),
+            (4, "boom"),
+            (5, "append c"),
+        ],
+    );
     let node = &mut group.nodes[0];
     for (position, answered) in [(1, 1), (3, 3)] {
         assert_eq!(execute(node, &bundle)[0].len(), answered);
-        assert_eq!(node.halt(), Some(Halt { index: 2, position, is_in_timer: false }));
+        assert_eq!(
+            node.halt(),
+            Some(Halt {
+                index: 2,
+                position,
+                is_in_timer: false
+            })
+        );
         skip = skip.and(node.halt().unwrap().skip(false));
         node.handle(Work::Reset, &mut |_, _| ()).unwrap();
         node.restore(&mut &snapshot[..]).unwrap();
         node.handle(Work::Skip(2, skip), &mut |_, _| ()).unwrap();
     }
-    let succeeded: Vec<_> =
-        execute(node, &bundle).concat().into_iter().filter(|(_, status, _)| status.is_none()).collect();
+    let succeeded: Vec<_> = execute(node, &bundle)
+        .concat()
+        .into_iter()
+        .filter(|(_, status, _)| status.is_none())
+        .collect();
     assert_eq!(succeeded, [ok(1, "a"), ok(3, "ab"), ok(5, "abc")]);
 }
 
@@ -136,20 +239,40 @@ fn a_key_without_the_right_to_write_gets_only_its_reads_executed() {
     let mut bundle = group.bundle(1, &[(1, "append a"), (2, "read")]);
     bundle.entry.request.only_reads = true;
     let replies = execute(&mut group.nodes[0], &bundle).concat();
-    assert_eq!((replies[0].1, &replies[1]), (Some(ReplyStatus::Refused), &ok(2, "")));
+    assert_eq!(
+        (replies[0].1, &replies[1]),
+        (Some(ReplyStatus::Refused), &ok(2, ""))
+    );
 }
 
 /// Returns a log of two sessions with copies, dissolved bundles, long replies and panics.
 fn random_log(group: &mut Group, rng: &mut SmallRng) -> Vec<Committed> {
-    let (mut log, mut first_unacked) = (Vec::new(), [1_u64, 1]);
+    let mut log = Vec::new();
+    let mut first_unacked = [1_u64, 1];
     while log.len() < 60 {
         let session = rng.random_range(0..2);
         first_unacked[session] += rng.random_range(0..8);
         let mut seq = first_unacked[session].saturating_sub(3) + rng.random_range(0..12);
-        let kinds = ["append a", "append bc", "append d", "context", "read", "long 39", "long 200", "long 241"];
+        let kinds = [
+            "append a",
+            "append bc",
+            "append d",
+            "context",
+            "read",
+            "long 39",
+            "long 200",
+            "long 241",
+        ];
         let mut operation = || {
             seq += rng.random_range(1..3);
-            (seq, if seq % 61 == 0 { "boom" } else { kinds[(seq * seq / 3) as usize % kinds.len()] })
+            (
+                seq,
+                if seq % 61 == 0 {
+                    "boom"
+                } else {
+                    kinds[(seq * seq / 3) as usize % kinds.len()]
+                },
+            )
         };
         let operations: Vec<_> = (0..2 + log.len() % 9).map(|_| operation()).collect();
         let mut entry = group.bundle(1, &operations);
@@ -157,9 +280,15 @@ fn random_log(group: &mut Group, rng: &mut SmallRng) -> Vec<Committed> {
         (named.client, named.first_unacked) = (1 + session as u64, first_unacked[session]);
         entry.entry.request.only_reads = rng.random_ratio(1, 20);
         if rng.random_ratio(1, 4) {
-            let request = RequestHead { bundling: Bundling::Alone, ..entry.entry.request };
+            let request = RequestHead {
+                bundling: Bundling::Alone,
+                ..entry.entry.request
+            };
             entry.body = Bytes::copy_from_slice(operations[0].1.as_bytes());
-            entry.entry.request = RequestHead { body_len: entry.body.len() as u32, ..request };
+            entry.entry.request = RequestHead {
+                body_len: entry.body.len() as u32,
+                ..request
+            };
             entry.entry.read_only = operations[0].1 == "read";
         }
         log.push(entry);
@@ -176,10 +305,12 @@ fn transcript(seed: u64, mut apply: impl FnMut(&mut Applier, Committed, &mut Tra
         config.settings.sessions.seq_window = 24;
     });
     (0..2).for_each(|_| _ = group.open());
-    let (log, mut seen) = (random_log(&mut group, &mut SmallRng::seed_from_u64(seed)), Vec::new());
+    let log = random_log(&mut group, &mut SmallRng::seed_from_u64(seed));
+    let mut seen = Vec::new();
     let node = &mut group.nodes[0];
     for entry in log {
-        let (before, mut skip) = (node.snapshot(), Skip::default());
+        let before = node.snapshot();
+        let mut skip = Skip::default();
         loop {
             let send = &mut |_, packet: Bytes| seen.extend_from_slice(&packet);
             apply(node, entry.clone(), send);
@@ -191,7 +322,13 @@ fn transcript(seed: u64, mut apply: impl FnMut(&mut Applier, Committed, &mut Tra
             node.handle(Work::Skip(entry.index, skip), send).unwrap();
         }
         assert_eq!(node.check(), Ok(()));
-        seen.extend(node.state_hash().unwrap().to_be_bytes().into_iter().chain(node.sessions().snapshot()));
+        seen.extend(
+            node.state_hash()
+                .unwrap()
+                .to_be_bytes()
+                .into_iter()
+                .chain(node.sessions().snapshot()),
+        );
     }
     mix_bytes(&seen)
 }
@@ -200,16 +337,17 @@ fn transcript(seed: u64, mut apply: impl FnMut(&mut Applier, Committed, &mut Tra
 fn a_bundle_has_the_same_results_whole_with_pauses_and_one_by_one() {
     for seed in sample(0..60, 6) {
         let one_by_one = transcript(seed, |node, entry, send| {
-            entry.split().for_each(|operation| _ = node.handle(Work::Apply(operation), send));
+            entry
+                .split()
+                .for_each(|operation| _ = node.handle(Work::Apply(operation), send));
         });
-        let whole = transcript(seed, |node, entry, send| _ = node.handle(Work::Apply(entry), send));
+        let whole = transcript(seed, |node, entry, send| {
+            _ = node.handle(Work::Apply(entry), send)
+        });
         let mut rng = SmallRng::seed_from_u64(seed);
-        let paused = transcript(
-            seed,
-            |node, mut rest, send| {
-                while node.apply(&mut rest, send, &mut |_, _, _| rng.random()) == Ok(false) {}
-            },
-        );
+        let paused = transcript(seed, |node, mut rest, send| {
+            while node.apply(&mut rest, send, &mut |_, _, _| rng.random()) == Ok(false) {}
+        });
         assert_eq!([whole, paused], [one_by_one; 2], "seed {seed}");
     }
 }

@@ -21,7 +21,12 @@ impl StateMachine for Diary {
         let id = words[1].parse().unwrap();
         match words[0] {
             "timer" => {
-                context.set_timer(id, Instant::from_nanos(words[2].parse::<u64>().unwrap() * 1_000_000)).unwrap();
+                context
+                    .set_timer(
+                        id,
+                        Instant::from_nanos(words[2].parse::<u64>().unwrap() * 1_000_000),
+                    )
+                    .unwrap();
             }
             "tell" => context.send_bytes(ClientId(id), words[2].to_owned()),
             other => panic!("{other}"),
@@ -71,30 +76,75 @@ impl Node {
     fn new() -> Self {
         let mut config = config(1);
         config.settings.sessions.sessions_max = 2;
-        Self { applier: Applier::new(Diary::default(), config), sent: Vec::new() }
+        Self {
+            applier: Applier::new(Diary::default(), config),
+            sent: Vec::new(),
+        }
     }
 
     /// Executes an entry at this time. The node answers it if it is node 1.
-    fn apply(&mut self, millis: u64, replier: u16, entry: Entry, body: Bytes) -> Result<Effect, ApplyPanic> {
+    fn apply(
+        &mut self,
+        millis: u64,
+        replier: u16,
+        entry: Entry,
+        body: Bytes,
+    ) -> Result<Effect, ApplyPanic> {
         let time = Instant::from_nanos(millis * 1_000_000);
-        let request = RequestHead { body_len: body.len() as u32, ..entry.request };
-        let entry = Entry { time, replier: NodeId(replier), request, ..entry };
-        let (index, sent) = (self.applier.applied() + 1, &mut self.sent);
-        let work =
-            Work::Apply(Committed { index, entry, body, received: Instant::ZERO, replayed: false, part: Part::WHOLE });
-        self.applier.handle(work, &mut |to, packet| sent.push(receive(1, to, &packet)))
+        let request = RequestHead {
+            body_len: body.len() as u32,
+            ..entry.request
+        };
+        let entry = Entry {
+            time,
+            replier: NodeId(replier),
+            request,
+            ..entry
+        };
+        let index = self.applier.applied() + 1;
+        let sent = &mut self.sent;
+        let work = Work::Apply(Committed {
+            index,
+            entry,
+            body,
+            received: Instant::ZERO,
+            replayed: false,
+            part: Part::WHOLE,
+        });
+        self.applier
+            .handle(work, &mut |to, packet| sent.push(receive(1, to, &packet)))
     }
 
     fn write(&mut self, millis: u64, request: &'static str) -> Result<Effect, ApplyPanic> {
-        let entry = Entry { kind: EntryKind::Request, ..Entry::term_start() };
+        let entry = Entry {
+            kind: EntryKind::Request,
+            ..Entry::term_start()
+        };
         self.apply(millis, 2, entry, Bytes::from_static(request.as_bytes()))
     }
 
     fn open(&mut self, millis: u64, own_expiry: u64) -> u64 {
-        let session = Some(Session { client: 0, seq: 7, first_unacked: own_expiry * 1_000_000 });
-        let request = RequestHead { client: client(), session, ..RequestHead::NONE };
-        self.apply(millis, 2, Entry { kind: EntryKind::SessionOpen, request, ..Entry::term_start() }, Bytes::new())
-            .unwrap();
+        let session = Some(Session {
+            client: 0,
+            seq: 7,
+            first_unacked: own_expiry * 1_000_000,
+        });
+        let request = RequestHead {
+            client: client(),
+            session,
+            ..RequestHead::NONE
+        };
+        self.apply(
+            millis,
+            2,
+            Entry {
+                kind: EntryKind::SessionOpen,
+                request,
+                ..Entry::term_start()
+            },
+            Bytes::new(),
+        )
+        .unwrap();
         self.applier.applied()
     }
 
@@ -108,8 +158,21 @@ impl Node {
             rid: 3,
             number: 0,
         };
-        let body = TickEntry { updates: updates.iter().map(update).collect(), ..TickEntry::default() }.emit();
-        self.apply(millis, replier, Entry { kind: EntryKind::Tick, ..Entry::term_start() }, body).unwrap();
+        let body = TickEntry {
+            updates: updates.iter().map(update).collect(),
+            ..TickEntry::default()
+        }
+        .emit();
+        self.apply(
+            millis,
+            replier,
+            Entry {
+                kind: EntryKind::Tick,
+                ..Entry::term_start()
+            },
+            body,
+        )
+        .unwrap();
     }
 
     /// Takes the calls of the service that it has written down.
@@ -124,19 +187,28 @@ fn timers_that_are_due_fire_before_the_next_entry() {
     for request in ["timer 5 20", "timer 6 10", "timer 7 21", "timer 8 30"] {
         node.write(1, request).unwrap();
     }
-    assert_eq!(node.applier.apply_report().due, Instant::from_nanos(10_000_000));
+    assert_eq!(
+        node.applier.apply_report().due,
+        Instant::from_nanos(10_000_000)
+    );
     node.write(20, "timer 7 50").unwrap();
     assert_eq!(node.diary(), "6@5 5@5 ");
     node.tick_entry(40, 1, &[]);
     assert_eq!(node.diary(), "8@6 ");
-    assert_eq!(node.applier.apply_report().due, Instant::from_nanos(50_000_000));
+    assert_eq!(
+        node.applier.apply_report().due,
+        Instant::from_nanos(50_000_000)
+    );
 }
 
 #[test]
 fn a_timer_in_the_past_fires_once_with_a_later_entry() {
     let mut node = Node::new();
     node.write(10, "timer 5 1").unwrap();
-    assert_eq!((node.diary(), node.applier.apply_report().due), (String::new(), Instant::from_nanos(10_000_001)));
+    assert_eq!(
+        (node.diary(), node.applier.apply_report().due),
+        (String::new(), Instant::from_nanos(10_000_001))
+    );
     // This entry was ordered in the same batch.
     node.tick_entry(10, 1, &[]);
     assert_eq!(node.diary(), "");
@@ -157,16 +229,26 @@ fn a_timer_that_fires_with_the_first_entry_of_a_timeline_gets_its_first_token() 
 
     let timeline = Timeline::default().next(2, Instant::ZERO, UnixTime::from_nanos(700_000));
     let cluster = ClusterId::UNKNOWN.drawn(1);
-    let body = Settings { cluster, timeline, ..config(1).settings.with_service_version(1) }.emit();
-    node.apply(5, 2, Entry::settings(body.len(), Instant::ZERO), body).unwrap();
+    let body = Settings {
+        cluster,
+        timeline,
+        ..config(1).settings.with_service_version(1)
+    }
+    .emit();
+    node.apply(5, 2, Entry::settings(body.len(), Instant::ZERO), body)
+        .unwrap();
     assert_eq!(node.diary(), "3@2 token 700 ");
 }
 
 #[test]
 fn the_service_learns_why_sessions_end() {
     let mut node = Node::new();
-    let (short, long) = (node.open(0, 500), node.open(0, 0));
-    assert_eq!(node.applier.apply_report().due, Instant::from_nanos(500_000_000));
+    let short = node.open(0, 500);
+    let long = node.open(0, 0);
+    assert_eq!(
+        node.applier.apply_report().due,
+        Instant::from_nanos(500_000_000)
+    );
     node.tick_entry(300, 1, &[(short, 0, false)]);
     node.tick_entry(799, 1, &[]);
     assert_eq!(node.diary(), "+1@1 +2@2 ");
@@ -174,12 +256,27 @@ fn the_service_learns_why_sessions_end() {
     assert_eq!(node.diary(), "Expired1@5 ");
     let third = node.open(900, 0);
     node.open(901, 0);
-    assert_eq!((node.diary(), long), ("5@6 +6@6 Evicted2@7 +7@7 ".into(), 2));
+    assert_eq!(
+        (node.diary(), long),
+        ("5@6 +6@6 Evicted2@7 +7@7 ".into(), 2)
+    );
     node.tick_entry(902, 1, &[(long, 0, false), (third, 0, true)]);
     assert_eq!(node.diary(), "Closed6@8 ");
-    let status = |received: &Received| (received.extensions.session.unwrap().client, received.extensions.status);
+    let status = |received: &Received| {
+        (
+            received.extensions.session.unwrap().client,
+            received.extensions.status,
+        )
+    };
     let replies: Vec<_> = node.sent.iter().map(status).collect();
-    assert_eq!(replies, [(short, None), (long, Some(ReplyStatus::Expired)), (third, None)]);
+    assert_eq!(
+        replies,
+        [
+            (short, None),
+            (long, Some(ReplyStatus::Expired)),
+            (third, None)
+        ]
+    );
 }
 
 #[test]
@@ -188,11 +285,18 @@ fn the_replier_sends_the_messages_of_its_entry() {
     let session = node.open(0, 0);
     node.write(1, "tell 1 elsewhere").unwrap();
     assert_eq!(node.sent, [], "node 2 sends it");
-    let entry = Entry { kind: EntryKind::Request, ..Entry::term_start() };
-    node.apply(2, 1, entry, Bytes::from_static(b"tell 1 here")).unwrap();
-    node.apply(2, 1, entry, Bytes::from_static(b"tell 4 nobody")).unwrap();
+    let entry = Entry {
+        kind: EntryKind::Request,
+        ..Entry::term_start()
+    };
+    node.apply(2, 1, entry, Bytes::from_static(b"tell 1 here"))
+        .unwrap();
+    node.apply(2, 1, entry, Bytes::from_static(b"tell 4 nobody"))
+        .unwrap();
     let messages = |sent: &mut Vec<Received>| -> Vec<(u64, u64, Vec<u8>)> {
-        let events = sent.drain(..).filter(|received| received.kind == MessageType::Event);
+        let events = sent
+            .drain(..)
+            .filter(|received| received.kind == MessageType::Event);
         events
             .map(|event| (event.extensions.session.unwrap(), event.body))
             .map(|(s, body)| (s.seq, s.first_unacked, body))
@@ -200,17 +304,36 @@ fn the_replier_sends_the_messages_of_its_entry() {
     };
     assert_eq!(messages(&mut node.sent), [(2, 1, b"here".to_vec())]);
     let counters = *node.applier.counters();
-    assert_eq!((counters.messages_sent, counters.messages_without_session), (1, 1));
+    assert_eq!(
+        (counters.messages_sent, counters.messages_without_session),
+        (1, 1)
+    );
     // The leader retransmits no message that is acknowledged, and none for another key.
     let repeat = |node: &mut Node, key| {
-        let (sent, gap) = (&mut node.sent, 1..3);
-        let sack = r2p2::wire::Sack { newest: 2, room: 1000, gaps: vec![gap], ..Default::default() };
-        let work = Work::Retransmit { now: Instant::ZERO, client: (session, key), number: 1, sack };
-        node.applier.handle(work, &mut |to, packet| sent.push(receive(1, to, &packet))).unwrap();
+        let sent = &mut node.sent;
+        let gap = 1..3;
+        let sack = r2p2::wire::Sack {
+            newest: 2,
+            room: 1000,
+            gaps: vec![gap],
+            ..Default::default()
+        };
+        let work = Work::Retransmit {
+            now: Instant::ZERO,
+            client: (session, key),
+            number: 1,
+            sack,
+        };
+        node.applier
+            .handle(work, &mut |to, packet| sent.push(receive(1, to, &packet)))
+            .unwrap();
         messages(&mut node.sent)
     };
     node.tick_entry(3, 2, &[(session, 1, false)]);
-    assert_eq!([5, 0].map(|key| repeat(&mut node, key)), [vec![], vec![(2, 2, b"here".to_vec())]]);
+    assert_eq!(
+        [5, 0].map(|key| repeat(&mut node, key)),
+        [vec![], vec![(2, 2, b"here".to_vec())]]
+    );
     node.tick_entry(4, 2, &[(session, 2, false)]);
     assert!(!node.applier.apply_report().has_messages);
 }
@@ -221,13 +344,23 @@ fn a_timer_that_panics_can_be_skipped_with_its_entry() {
     node.write(1, "timer 13 5").unwrap();
     let snapshot = node.applier.snapshot();
     let panic = node.write(6, "timer 5 100").unwrap_err();
-    assert!(panic.to_string().contains("13 brings bad luck (when it handled a timer)"), "{panic}");
+    assert!(
+        panic
+            .to_string()
+            .contains("13 brings bad luck (when it handled a timer)"),
+        "{panic}"
+    );
     assert_eq!(node.applier.halted(), Some(2));
     node.applier.restore(&mut &snapshot[..]).unwrap();
-    node.applier.handle(Work::Skip(2, Skip::FIRST), &mut |_, _| ()).unwrap();
+    node.applier
+        .handle(Work::Skip(2, Skip::FIRST), &mut |_, _| ())
+        .unwrap();
     assert_eq!(node.write(6, "timer 5 100"), Ok(Effect::Skipped));
     node.tick_entry(200, 1, &[]);
-    assert_eq!((node.diary(), node.applier.timers().len()), (String::new(), 0));
+    assert_eq!(
+        (node.diary(), node.applier.timers().len()),
+        (String::new(), 0)
+    );
 }
 
 /// Takes two ids in each call. Each write sets two timers, which fire before the next entry.
@@ -269,7 +402,10 @@ fn ids_in_cluster(cluster: u64, start_s: u64) -> Vec<u128> {
     config.settings.cluster = ClusterId::UNKNOWN.drawn(cluster);
     config.settings.timeline = Timeline::default().next(1, Instant::ZERO, date);
 
-    let mut node = Node { applier: Applier::new(IdTaker::default(), config), sent: Vec::new() };
+    let mut node = Node {
+        applier: Applier::new(IdTaker::default(), config),
+        sent: Vec::new(),
+    };
     node.write(1, "first").unwrap();
     node.write(2, "second").unwrap();
     node.applier.service().downcast::<IdTaker>().0.clone()
@@ -280,7 +416,10 @@ fn new_ids_differ_between_uses_timers_and_clusters_and_are_keys_of_a_table() {
     let start_s = 1_800_000_000;
     let rising = [ids_in_cluster(1, start_s), ids_in_cluster(2, start_s + 60)].concat();
     assert_eq!(rising.len(), 16);
-    assert!(rising.is_sorted_by(|earlier, later| earlier < later), "{rising:x?}");
+    assert!(
+        rising.is_sorted_by(|earlier, later| earlier < later),
+        "{rising:x?}"
+    );
 
     let mut table: Table<u128, u64> = rising.iter().copied().zip(0..).collect();
     assert_eq!(table.iter().map(|(id, _)| id).collect::<Vec<_>>(), rising);

@@ -61,7 +61,14 @@ macro_rules! version {
 version!(first, 1, [Tell, Sessions], None);
 version!(extended, 2, [Tell, Sessions, Shout], None);
 version!(further, 3, [Tell, Sessions, Shout, Whisper], None);
-version!(swapped, 2, [Sessions, Tell], Some(Migration::new(first::Greeter::default, |old| Greeter(old.0))));
+version!(
+    swapped,
+    2,
+    [Sessions, Tell],
+    Some(Migration::new(first::Greeter::default, |old| Greeter(
+        old.0
+    )))
+);
 
 const NAME: &str = "greeter";
 
@@ -76,16 +83,25 @@ fn named(name: &str) -> Bytes {
 impl Group {
     /// Two nodes with the program `S`, while the version `first` is in force.
     fn running<S: Service + Default>() -> Self {
-        let nodes = [1, 2].map(|node| Applier::new(Typed::<S>::default(), config(node))).into();
-        let mut group = Self { nodes, ..Self::new() };
+        let nodes = [1, 2]
+            .map(|node| Applier::new(Typed::<S>::default(), config(node)))
+            .into();
+        let mut group = Self {
+            nodes,
+            ..Self::new()
+        };
         group.change_to::<first::Greeter>();
         group
     }
 
     fn change_to<S: Service>(&mut self) {
         let service = Arc::clone(<Typed<S> as StateMachine>::versions(NAME).unwrap().own());
-        let settings =
-            Settings { cluster: ClusterId::UNKNOWN.drawn(1), service, ..self.config.settings.clone() }.emit();
+        let settings = Settings {
+            cluster: ClusterId::UNKNOWN.drawn(1),
+            service,
+            ..self.config.settings.clone()
+        }
+        .emit();
         self.apply((Entry::settings(settings.len(), self.time), settings));
     }
 
@@ -98,62 +114,122 @@ impl Group {
     }
 
     /// An operation with a body of one byte, as the leader has classified it.
-    fn operation(&self, (session, seq): (u64, u64), class: Class, request: &impl Serialize) -> (Entry, Bytes) {
+    fn operation(
+        &self,
+        (session, seq): (u64, u64),
+        class: Class,
+        request: &impl Serialize,
+    ) -> (Entry, Bytes) {
         let (entry, _) = self.request(1, Some((session, seq, 1)), "?");
-        (Entry { read_only: class == Class::Read, ..entry }, encode(request))
+        (
+            Entry {
+                read_only: class == Class::Read,
+                ..entry
+            },
+            encode(request),
+        )
     }
 
     /// Returns the status with which a write of this session is answered.
     fn status_of(&mut self, session: u64) -> Option<ReplyStatus> {
         let (_, packets) = self.apply(self.operation((session, self.index), Class::Write, &0_u8));
-        packets.into_iter().find(|packet| packet.kind == MessageType::Response).unwrap().extensions.status
+        packets
+            .into_iter()
+            .find(|packet| packet.kind == MessageType::Response)
+            .unwrap()
+            .extensions
+            .status
     }
 
     /// The openings and ends of sessions that the service has seen.
     fn seen(&mut self, request: &impl Serialize) -> Vec<(u64, bool)> {
         let (entry, _) = self.request(1, None, "?");
-        decode(&only(self.apply((Entry { read_only: true, ..entry }, encode(request))).1).body).unwrap()
+        decode(
+            &only(
+                self.apply((
+                    Entry {
+                        read_only: true,
+                        ..entry
+                    },
+                    encode(request),
+                ))
+                .1,
+            )
+            .body,
+        )
+        .unwrap()
     }
 }
 
 #[test]
 fn a_client_that_does_not_fit_is_refused_and_told_the_difference() {
     let mut group = Group::running::<first::Greeter>();
-    for (client_hello, difference) in
-        [(named("kv"), "`kv`"), (of::<swapped::Greeter>(), "Sessions"), (Bytes::from_static(b"junk"), "malformed")]
-    {
+    for (client_hello, difference) in [
+        (named("kv"), "`kv`"),
+        (of::<swapped::Greeter>(), "Sessions"),
+        (Bytes::from_static(b"junk"), "malformed"),
+    ] {
         let (session, rejection) = group.introduce(client_hello);
         let (effects, packets) = group.apply(group.operation((session, 1), Class::Write, &0_u8));
         let reply = only(packets);
-        assert_eq!((effects, reply.extensions.status), (vec![Effect::Refused; 2], Some(ReplyStatus::Refused)));
+        assert_eq!(
+            (effects, reply.extensions.status),
+            (vec![Effect::Refused; 2], Some(ReplyStatus::Refused))
+        );
         let reason = String::from_utf8(reply.body).unwrap();
-        assert!(reason.contains("version 1 of the service `greeter`"), "{reason}");
-        assert!(rejection.starts_with(&reason) && rejection.contains(difference), "{rejection}");
+        assert!(
+            reason.contains("version 1 of the service `greeter`"),
+            "{reason}"
+        );
+        assert!(
+            rejection.starts_with(&reason) && rejection.contains(difference),
+            "{rejection}"
+        );
     }
-    for client_hello in [Bytes::new(), named(NAME), of::<first::Greeter>(), of::<extended::Greeter>()] {
+    for client_hello in [
+        Bytes::new(),
+        named(NAME),
+        of::<first::Greeter>(),
+        of::<extended::Greeter>(),
+    ] {
         let (session, rejection) = group.introduce(client_hello);
         assert_eq!((rejection.as_str(), group.status_of(session)), ("", None));
     }
     let counters = group.nodes[1].counters();
-    assert_eq!((counters.sessions_of_other_services, counters.requests_refused), (3, 3));
+    assert_eq!(
+        (
+            counters.sessions_of_other_services,
+            counters.requests_refused
+        ),
+        (3, 3)
+    );
 }
 
 #[test]
 fn the_reply_to_a_client_hello_is_not_much_longer_than_it() {
     let mut group = Group::running::<first::Greeter>();
     let in_force = &group.nodes[0].settings().service;
-    assert_eq!(refusal::of_client_hello(4, &"d".repeat(999), in_force).len(), 260);
-    assert!([4, 5].iter().all(|len| refusal::of_client_hello(*len, &"ä".repeat(999), in_force).ends_with('ä')));
+    assert_eq!(
+        refusal::of_client_hello(4, &"d".repeat(999), in_force).len(),
+        260
+    );
+    assert!(
+        [4, 5]
+            .iter()
+            .all(|len| refusal::of_client_hello(*len, &"ä".repeat(999), in_force).ends_with('ä'))
+    );
     assert!(group.introduce(named("kv")).1.ends_with("`kv`"));
 }
 
 #[test]
 fn the_service_sees_a_session_only_once_its_client_fits() {
     let mut group = Group::running::<swapped::Greeter>();
-    let [new, stranger] = [of::<swapped::Greeter>(), named("kv")].map(|client| group.introduce(client).0);
+    let [new, stranger] =
+        [of::<swapped::Greeter>(), named("kv")].map(|client| group.introduce(client).0);
     assert_eq!(group.seen(&first::Request::Sessions), []);
     // The version in force takes these bytes for a read.
-    let write = |group: &Group, seq, class| group.operation((new, seq), class, &swapped::Request::Tell);
+    let write =
+        |group: &Group, seq, class| group.operation((new, seq), class, &swapped::Request::Tell);
     let refusal = only(group.apply(write(&group, 1, Class::Read)).1);
 
     // A node that restores a snapshot knows the verdicts too.
@@ -164,50 +240,94 @@ fn the_service_sees_a_session_only_once_its_client_fits() {
     group.change_to::<swapped::Greeter>();
     assert_eq!(group.seen(&swapped::Request::Sessions), [(new, true)]);
     let (effects, packets) = group.apply(write(&group, 1, Class::Write));
-    assert_eq!((effects, only(packets).body), (vec![Effect::Duplicate; 2], refusal.body));
-    assert_eq!(group.apply(write(&group, 2, Class::Write)).0, [Effect::Wrote; 2]);
+    assert_eq!(
+        (effects, only(packets).body),
+        (vec![Effect::Duplicate; 2], refusal.body)
+    );
+    assert_eq!(
+        group.apply(write(&group, 2, Class::Write)).0,
+        [Effect::Wrote; 2]
+    );
     assert_eq!(group.status_of(stranger), Some(ReplyStatus::Refused));
-    assert_eq!(group.nodes[0].replicated.digest(), group.nodes[1].replicated.digest());
+    assert_eq!(
+        group.nodes[0].replicated.digest(),
+        group.nodes[1].replicated.digest()
+    );
 }
 
 #[test]
 fn appended_variants_end_only_the_sessions_that_cannot_be_judged() {
     let mut group = Group::running::<extended::Greeter>();
-    let clients = [named(NAME), of::<first::Greeter>(), of::<extended::Greeter>(), of::<further::Greeter>()];
+    let clients = [
+        named(NAME),
+        of::<first::Greeter>(),
+        of::<extended::Greeter>(),
+        of::<further::Greeter>(),
+    ];
     let sessions = clients.map(|client| group.introduce(client).0);
     group.change_to::<extended::Greeter>();
-    assert_eq!(sessions.map(|session| group.status_of(session)), [None, None, None, Some(ReplyStatus::Expired)]);
-    assert_eq!(group.seen(&extended::Request::Sessions)[4..], [(sessions[3], false)]);
+    assert_eq!(
+        sessions.map(|session| group.status_of(session)),
+        [None, None, None, Some(ReplyStatus::Expired)]
+    );
+    assert_eq!(
+        group.seen(&extended::Request::Sessions)[4..],
+        [(sessions[3], false)]
+    );
 }
 
 #[test]
 fn an_outdated_client_misses_messages_and_ends_as_usual() {
     let mut group = Group::running::<swapped::Greeter>();
-    let [old, new] = [of::<first::Greeter>(), of::<swapped::Greeter>()].map(|client| group.introduce(client).0);
+    let [old, new] =
+        [of::<first::Greeter>(), of::<swapped::Greeter>()].map(|client| group.introduce(client).0);
     group.change_to::<swapped::Greeter>();
     assert_eq!(group.status_of(old), Some(ReplyStatus::Refused));
-    let (_, packets) = group.apply(group.operation((new, 1), Class::Write, &swapped::Request::Tell));
-    let messages = packets.iter().filter(|packet| packet.kind == MessageType::Event);
-    let messages: Vec<_> = messages.map(|it| (it.extensions.session.unwrap().client, it.extensions.status)).collect();
+    let (_, packets) =
+        group.apply(group.operation((new, 1), Class::Write, &swapped::Request::Tell));
+    let messages = packets
+        .iter()
+        .filter(|packet| packet.kind == MessageType::Event);
+    let messages: Vec<_> = messages
+        .map(|it| (it.extensions.session.unwrap().client, it.extensions.status))
+        .collect();
     assert_eq!(messages, [(old, Some(ReplyStatus::ReplyGone)), (new, None)]);
     group.time += group.config.settings.sessions.session_expiry;
-    assert_eq!(group.seen(&swapped::Request::Sessions), [(old, true), (new, true), (old, false), (new, false)]);
+    assert_eq!(
+        group.seen(&swapped::Request::Sessions),
+        [(old, true), (new, true), (old, false), (new, false)]
+    );
 }
 
 #[test]
 fn a_refusal_for_lack_of_the_right_is_kept_as_the_reply() {
     let mut group = Group::running::<extended::Greeter>();
     // The write of the first reader is one in every version. The second one may have a newer read.
-    for (client, is_certain) in [(of::<first::Greeter>(), true), (of::<extended::Greeter>(), false)] {
+    for (client, is_certain) in [
+        (of::<first::Greeter>(), true),
+        (of::<extended::Greeter>(), false),
+    ] {
         let session = group.introduce(client).0;
         let (write, body) = group.operation((session, 1), Class::Write, &first::Request::Tell);
-        let forbidden = Entry { request: RequestHead { only_reads: true, ..write.request }, ..write };
+        let forbidden = Entry {
+            request: RequestHead {
+                only_reads: true,
+                ..write.request
+            },
+            ..write
+        };
         let (effects, packets) = group.apply((forbidden, body.clone()));
         let reason = only(packets).body;
-        assert_eq!((effects, reason.starts_with(ONLY_READS.as_bytes())), (vec![Effect::Refused; 2], is_certain));
+        assert_eq!(
+            (effects, reason.starts_with(ONLY_READS.as_bytes())),
+            (vec![Effect::Refused; 2], is_certain)
+        );
         // The client has meanwhile got a key of the same name that may write.
         let reply = only(group.apply((write, body)).1);
-        assert_eq!((reply.extensions.status, reply.body), (Some(ReplyStatus::Refused), reason));
+        assert_eq!(
+            (reply.extensions.status, reply.body),
+            (Some(ReplyStatus::Refused), reason)
+        );
     }
     assert_eq!(group.nodes[1].counters().writes_forbidden, 2);
 }

@@ -33,7 +33,11 @@ struct Text {
 
 impl StateMachine for Text {
     fn classify(request: &[u8]) -> Class {
-        if request.starts_with(b"read") { Class::Read } else { Class::Write }
+        if request.starts_with(b"read") {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
@@ -105,7 +109,15 @@ struct Received {
 impl Received {
     /// Everything but the timing, which a reply from the cache does not have.
     fn contents(&self) -> (MessageType, u16, Extensions, &[u8]) {
-        (self.kind, self.rid, Extensions { timing: None, ..self.extensions }, &self.body)
+        (
+            self.kind,
+            self.rid,
+            Extensions {
+                timing: None,
+                ..self.extensions
+            },
+            &self.body,
+        )
     }
 }
 
@@ -118,8 +130,15 @@ fn client() -> Address {
 }
 
 fn config(node: u16) -> ApplierConfig {
-    let settings = Settings { seed: 7, ..Settings::default() };
-    ApplierConfig { packet_max: PACKET_MAX, settings, ..ApplierConfig::new(NodeId(node)) }
+    let settings = Settings {
+        seed: 7,
+        ..Settings::default()
+    };
+    ApplierConfig {
+        packet_max: PACKET_MAX,
+        settings,
+        ..ApplierConfig::new(NodeId(node))
+    }
 }
 
 impl Group {
@@ -131,20 +150,36 @@ impl Group {
     fn with(adjust: impl FnOnce(&mut ApplierConfig)) -> Self {
         let mut config = config(0);
         adjust(&mut config);
-        let mut group = Self { nodes: Vec::new(), index: 0, time: Instant::ZERO, config, skipped: Vec::new() };
+        let mut group = Self {
+            nodes: Vec::new(),
+            index: 0,
+            time: Instant::ZERO,
+            config,
+            skipped: Vec::new(),
+        };
         group.nodes = vec![group.applier(1), group.applier(2)];
         group
     }
 
     fn applier(&self, node: u16) -> Applier {
-        Applier::new(Text::default(), ApplierConfig { me: NodeId(node), ..self.config.clone() })
+        Applier::new(
+            Text::default(),
+            ApplierConfig {
+                me: NodeId(node),
+                ..self.config.clone()
+            },
+        )
     }
 
     /// Passes the next entry to all nodes. Returns the effect on each node, and all packets.
     fn apply(&mut self, (entry, body): (Entry, Bytes)) -> (Vec<Effect>, Vec<Received>) {
         self.index += 1;
         self.time += TICK;
-        let time = if entry.kind == EntryKind::TermStart { entry.time } else { self.time };
+        let time = if entry.kind == EntryKind::TermStart {
+            entry.time
+        } else {
+            self.time
+        };
         let committed = Committed {
             index: self.index,
             entry: Entry { time, ..entry },
@@ -159,16 +194,25 @@ impl Group {
             let from = node.me.0;
             let mut send = |to, packet: Bytes| packets.push(receive(from, to, &packet));
             if self.skipped.contains(&self.index) {
-                node.handle(Work::Skip(self.index, Skip::FIRST), &mut send).unwrap();
+                node.handle(Work::Skip(self.index, Skip::FIRST), &mut send)
+                    .unwrap();
             }
-            effects.push(node.handle(Work::Apply(committed.clone()), &mut send).unwrap());
+            effects.push(
+                node.handle(Work::Apply(committed.clone()), &mut send)
+                    .unwrap(),
+            );
             assert_eq!(node.check(), Ok(()));
         }
         (effects, packets)
     }
 
     /// Applies the entry of a [`request`](Self::request).
-    fn execute(&mut self, replier: u16, session: Option<(u64, u64, u64)>, body: &str) -> (Vec<Effect>, Vec<Received>) {
+    fn execute(
+        &mut self,
+        replier: u16,
+        session: Option<(u64, u64, u64)>,
+        body: &str,
+    ) -> (Vec<Effect>, Vec<Received>) {
         self.apply(self.request(replier, session, body))
     }
 
@@ -181,7 +225,9 @@ impl Group {
         let mut packets = Vec::new();
         let mut send = |to, packet: Bytes| packets.push(receive(node, to, &packet));
         let applier = &mut self.nodes[usize::from(node) - 1];
-        let effect = applier.handle(Work::RetransmitReply { request: *request }, &mut send).unwrap();
+        let effect = applier
+            .handle(Work::RetransmitReply { request: *request }, &mut send)
+            .unwrap();
         (effect, packets)
     }
 
@@ -192,7 +238,11 @@ impl Group {
     /// Applies the first settings of a cluster.
     fn found(&mut self) {
         let cluster = ClusterId::UNKNOWN.drawn(1);
-        let settings = Settings { cluster, ..self.config.settings.with_service_version(1) }.emit();
+        let settings = Settings {
+            cluster,
+            ..self.config.settings.with_service_version(1)
+        }
+        .emit();
         self.apply((Entry::settings(settings.len(), self.time), settings));
     }
 
@@ -204,14 +254,36 @@ impl Group {
 
     fn open_entry(&self, replier: u16, nonce: u64) -> (Entry, Bytes) {
         let (entry, _) = self.request(replier, Some((0, nonce, 0)), "");
-        (Entry { kind: EntryKind::SessionOpen, ..entry }, Bytes::new())
+        (
+            Entry {
+                kind: EntryKind::SessionOpen,
+                ..entry
+            },
+            Bytes::new(),
+        )
     }
 
     /// `session` consists of the session's id, the seq and the first unacknowledged seq.
-    fn request(&self, replier: u16, session: Option<(u64, u64, u64)>, body: &str) -> (Entry, Bytes) {
-        let session = session.map(|(client, seq, first_unacked)| Session { client, seq, first_unacked });
+    fn request(
+        &self,
+        replier: u16,
+        session: Option<(u64, u64, u64)>,
+        body: &str,
+    ) -> (Entry, Bytes) {
+        let session = session.map(|(client, seq, first_unacked)| Session {
+            client,
+            seq,
+            first_unacked,
+        });
         let body = Bytes::copy_from_slice(body.as_bytes());
-        let identity = identity(&DigestKey::default(), client(), 5, session.as_ref(), 0, &body);
+        let identity = identity(
+            &DigestKey::default(),
+            client(),
+            5,
+            session.as_ref(),
+            0,
+            &body,
+        );
         let request = RequestHead {
             client: client(),
             rid: 5,
@@ -234,15 +306,36 @@ impl Group {
 
     /// The same request in another entry with another replier.
     fn for_replier(&self, (entry, body): (Entry, Bytes), replier: u16) -> (Entry, Bytes) {
-        (Entry { replier: NodeId(replier), ..entry }, body)
+        (
+            Entry {
+                replier: NodeId(replier),
+                ..entry
+            },
+            body,
+        )
     }
 }
 
 fn receive(from: u16, to: Address, packet: &[u8]) -> Received {
     let header = Header::parse(&Packet::new_checked(packet).unwrap()).unwrap();
-    let Header { kind, policy, rid, extensions, .. } = header;
+    let Header {
+        kind,
+        policy,
+        rid,
+        extensions,
+        ..
+    } = header;
     let body = packet[header.header_len()..].to_vec();
-    Received { from, to, kind, policy, rid, extensions, body, raw: packet.to_vec() }
+    Received {
+        from,
+        to,
+        kind,
+        policy,
+        rid,
+        extensions,
+        body,
+        raw: packet.to_vec(),
+    }
 }
 
 fn only(packets: Vec<Received>) -> Received {

@@ -24,8 +24,17 @@ fn requests_in_flight_change_neither_state_nor_answers() {
             for (at, work) in log.iter().enumerate() {
                 applier.look_ahead(log[at..].iter().take(rng.random_range(0..sight)));
                 assert_eq!(applier.check(), Ok(()));
-                deepest = deepest.max(applier.service().downcast::<Remote>().in_flight.borrow().len());
-                applier.handle(work.clone(), &mut |_, packet| packets.push(packet)).unwrap();
+                deepest = deepest.max(
+                    applier
+                        .service()
+                        .downcast::<Remote>()
+                        .in_flight
+                        .borrow()
+                        .len(),
+                );
+                applier
+                    .handle(work.clone(), &mut |_, packet| packets.push(packet))
+                    .unwrap();
             }
             (applier.snapshot(), packets)
         });
@@ -39,17 +48,29 @@ fn requests_in_flight_change_neither_state_nor_answers() {
 
 /// Returns a log with copies, fenced requests, seqs above the window, skipped entries and timers.
 fn random_log(rng: &mut SmallRng) -> Vec<Work> {
-    let (mut group, mut log) = (Group::new(), Vec::new());
+    let mut group = Group::new();
+    let mut log = Vec::new();
     for index in 1..100_u64 {
         group.time += TICK;
         let client = if rng.random_ratio(1, 20) { 2 } else { 1 };
-        let session = (client, index + rng.random_range(0..10), (index + 2).saturating_sub(rng.random_range(0..20)));
-        let body = if rng.random_ratio(1, 20) { "timer" } else { ["read", "write", "write"][rng.random_range(0..3)] };
+        let session = (
+            client,
+            index + rng.random_range(0..10),
+            (index + 2).saturating_sub(rng.random_range(0..20)),
+        );
+        let body = if rng.random_ratio(1, 20) {
+            "timer"
+        } else {
+            ["read", "write", "write"][rng.random_range(0..3)]
+        };
         let (entry, body) = match index {
             1 | 2 => group.open_entry(1, index),
             _ => group.request(rng.random_range(1..=2), Some(session), body),
         };
-        log.extend(rng.random_ratio(1, 30).then_some(Work::Skip(index, Skip::FIRST)));
+        log.extend(
+            rng.random_ratio(1, 30)
+                .then_some(Work::Skip(index, Skip::FIRST)),
+        );
         log.push(Work::Apply(Committed {
             part: Part::WHOLE,
             index,
@@ -96,7 +117,9 @@ impl StateMachine for Remote {
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         if request == "timer" {
-            return context.set_timer(context.index(), context.now() + 4 * TICK).unwrap();
+            return context
+                .set_timer(context.index(), context.now() + 4 * TICK)
+                .unwrap();
         }
         if self.in_flight.get_mut().is_empty() {
             self.begin(request, context, Class::Write);
@@ -105,7 +128,14 @@ impl StateMachine for Remote {
     }
 
     fn query(&self, _: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        reply.write(&self.in_flight.borrow_mut().pop_front().unwrap_or_else(|| self.after(context)).to_be_bytes());
+        reply.write(
+            &self
+                .in_flight
+                .borrow_mut()
+                .pop_front()
+                .unwrap_or_else(|| self.after(context))
+                .to_be_bytes(),
+        );
     }
 
     fn timer(&mut self, _: u64, context: &mut Context<'_>) {

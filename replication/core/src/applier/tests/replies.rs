@@ -7,10 +7,20 @@ fn a_session_id_is_the_index_of_its_entry() {
     let (effects, packets) = group.apply(group.open_entry(1, 77));
     assert_eq!(effects, [Effect::SessionOpened; 2]);
     let reply = only(packets);
-    assert_eq!((reply.to, reply.rid, reply.kind), (client(), 5, MessageType::Response));
+    assert_eq!(
+        (reply.to, reply.rid, reply.kind),
+        (client(), 5, MessageType::Response)
+    );
     let session = reply.extensions.session.unwrap();
-    assert_eq!((session.client, session.seq), (2, 77), "the session's id, and the nonce that names the request");
-    assert_eq!((reply.extensions.entry_index, reply.extensions.status), (Some(2), None));
+    assert_eq!(
+        (session.client, session.seq),
+        (2, 77),
+        "the session's id, and the nonce that names the request"
+    );
+    assert_eq!(
+        (reply.extensions.entry_index, reply.extensions.status),
+        (Some(2), None)
+    );
     assert_eq!(reply.body, b"");
 }
 
@@ -18,7 +28,10 @@ fn a_session_id_is_the_index_of_its_entry() {
 fn the_first_entry_of_a_term_does_nothing() {
     let mut group = Group::new();
     let before = group.nodes[0].sessions().hash();
-    assert_eq!(group.apply((Entry::term_start(), Bytes::new())), (vec![Effect::TermStart; 2], vec![]));
+    assert_eq!(
+        group.apply((Entry::term_start(), Bytes::new())),
+        (vec![Effect::TermStart; 2], vec![])
+    );
     assert_eq!(group.nodes[0].sessions().hash(), before);
     assert_eq!(group.nodes[0].applied(), 1);
 }
@@ -32,10 +45,20 @@ fn a_write_runs_everywhere_and_is_answered_once() {
         let (effects, packets) = group.apply(entry);
         assert_eq!(effects, [Effect::Wrote; 2]);
         let reply = only(packets);
-        assert_eq!((reply.from, reply.body.as_slice()), (replier, &b"xx"[..usize::from(replier)]));
+        assert_eq!(
+            (reply.from, reply.body.as_slice()),
+            (replier, &b"xx"[..usize::from(replier)])
+        );
         let expected = Extensions {
-            session: Some(Session { client: session, seq: u64::from(replier), first_unacked: 1 }),
-            timing: Some(r2p2::wire::Timing::of_response(Instant::ZERO, r2p2::wire::Mark::NONE)),
+            session: Some(Session {
+                client: session,
+                seq: u64::from(replier),
+                first_unacked: 1,
+            }),
+            timing: Some(r2p2::wire::Timing::of_response(
+                Instant::ZERO,
+                r2p2::wire::Mark::NONE,
+            )),
             entry_index: Some(group.index),
             epoch: Some(1),
             ..Extensions::default()
@@ -86,11 +109,22 @@ fn a_long_reply_is_several_packets() {
     let mut group = Group::new();
     let session = group.open();
     let (_, packets) = group.execute(1, Some((session, 1, 1)), "long 1000");
-    let body: Vec<u8> = packets.iter().flat_map(|packet| packet.body.clone()).collect();
+    let body: Vec<u8> = packets
+        .iter()
+        .flat_map(|packet| packet.body.clone())
+        .collect();
     assert_eq!(body, vec![b'L'; 1000]);
     assert!(packets.len() > 1 && packets.iter().all(|packet| packet.raw.len() <= PACKET_MAX));
-    assert!(packets.iter().all(|packet| packet.extensions.entry_index == Some(group.index)));
-    assert_eq!(group.nodes[0].counters().replies_sent, 2, "one for the session and one for this request");
+    assert!(
+        packets
+            .iter()
+            .all(|packet| packet.extensions.entry_index == Some(group.index))
+    );
+    assert_eq!(
+        group.nodes[0].counters().replies_sent,
+        2,
+        "one for the session and one for this request"
+    );
 }
 
 #[test]
@@ -100,16 +134,35 @@ fn answers_name_the_epoch_of_the_membership() {
     let write = group.request(1, Some((session, 1, 1)), "append x");
     assert_eq!(only(group.apply(write.clone()).1).extensions.epoch, Some(1));
     let before = group.nodes[0].state_hash();
-    group.nodes[0].handle(Work::Epoch(3), &mut |_, _| ()).unwrap();
-    group.nodes[0].handle(Work::Epoch(2), &mut |_, _| ()).unwrap();
-    assert_eq!(group.nodes[0].state_hash(), before, "the epoch is not part of the state");
+    group.nodes[0]
+        .handle(Work::Epoch(3), &mut |_, _| ())
+        .unwrap();
+    group.nodes[0]
+        .handle(Work::Epoch(2), &mut |_, _| ())
+        .unwrap();
+    assert_eq!(
+        group.nodes[0].state_hash(),
+        before,
+        "the epoch is not part of the state"
+    );
     let again = only(group.answer_again(1, &write.0.request).1);
-    assert_eq!(again.extensions.epoch, Some(3), "the present epoch, not that of the execution");
+    assert_eq!(
+        again.extensions.epoch,
+        Some(3),
+        "the present epoch, not that of the execution"
+    );
     let expired = only(group.execute(1, Some((session + 90, 1, 1)), "append x").1);
-    assert_eq!((expired.extensions.status, expired.extensions.epoch), (Some(ReplyStatus::Expired), Some(3)));
+    assert_eq!(
+        (expired.extensions.status, expired.extensions.epoch),
+        (Some(ReplyStatus::Expired), Some(3))
+    );
     let long = group.execute(1, Some((session, 2, 1)), "long 1000").1;
     let epochs: Vec<_> = long.iter().map(|packet| packet.extensions.epoch).collect();
-    assert_eq!(epochs, [Some(3), None, None], "only the first packet contains the epoch");
+    assert_eq!(
+        epochs,
+        [Some(3), None, None],
+        "only the first packet contains the epoch"
+    );
 }
 
 #[test]
@@ -123,12 +176,24 @@ fn reply_length_at_the_limit_and_one_past_it() {
     assert_eq!(effects, [Effect::Wrote; 2], "the write was executed");
     let reply = only(packets);
     assert_eq!(reply.extensions.status, Some(ReplyStatus::ServiceError));
-    assert_eq!(reply.body, b"executed, but the reply is longer than the limit of 100 bytes");
-    assert_eq!(only(group.answer_again(2, &write.0.request).1).contents(), reply.contents());
+    assert_eq!(
+        reply.body,
+        b"executed, but the reply is longer than the limit of 100 bytes"
+    );
+    assert_eq!(
+        only(group.answer_again(2, &write.0.request).1).contents(),
+        reply.contents()
+    );
     let (_, packets) = group.execute(1, Some((session, 3, 1)), "read long 101");
-    assert_eq!(only(packets).extensions.status, Some(ReplyStatus::ServiceError));
+    assert_eq!(
+        only(packets).extensions.status,
+        Some(ReplyStatus::ServiceError)
+    );
     let (_, packets) = group.execute(1, None, "long 101");
-    assert!(packets.is_empty(), "a DROP would mean that the write was not executed");
+    assert!(
+        packets.is_empty(),
+        "a DROP would mean that the write was not executed"
+    );
     assert_eq!(group.nodes[0].counters().replies_too_long, 3);
     assert_eq!(group.nodes[0].counters().replies_withheld, 1);
 }
@@ -145,28 +210,59 @@ fn an_error_message_is_cut_to_the_reply_limit() {
 #[should_panic(expected = "reply_max exceeds")]
 fn a_reply_must_fit_a_message() {
     let packet_max = Extensions::HEADER_LEN_MAX + r2p2::wire::SEAL_LEN + 1;
-    let _ = Applier::new(Text::default(), ApplierConfig { packet_max, settings: with_reply_max(65_536), ..config(1) });
+    let _ = Applier::new(
+        Text::default(),
+        ApplierConfig {
+            packet_max,
+            settings: with_reply_max(65_536),
+            ..config(1)
+        },
+    );
 }
 
 #[test]
 fn the_longest_reply_fits_a_message() {
     let packet_max = Extensions::HEADER_LEN_MAX + r2p2::wire::SEAL_LEN + 1;
-    let config = ApplierConfig { packet_max, settings: with_reply_max(65_535), ..config(1) };
-    let mut group = Group { nodes: vec![Applier::new(Text::default(), config)], ..Group::new() };
+    let config = ApplierConfig {
+        packet_max,
+        settings: with_reply_max(65_535),
+        ..config(1)
+    };
+    let mut group = Group {
+        nodes: vec![Applier::new(Text::default(), config)],
+        ..Group::new()
+    };
     let session = group.open();
     let (entry, body) = group.request(1, Some((session, 1, 1)), "long 65535");
     let (_, mut packets) = group.apply((entry, body));
     assert_eq!(packets.len(), 32);
     for first in (32..1000).step_by(64) {
         let pull = r2p2::wire::Pull::of(first..u16::MAX).unwrap();
-        let work = Work::Pull { request: entry.request, index: group.index, pull };
-        group.nodes[0].handle(work, &mut |to, packet| packets.push(receive(1, to, &packet))).unwrap();
+        let work = Work::Pull {
+            request: entry.request,
+            index: group.index,
+            pull,
+        };
+        group.nodes[0]
+            .handle(work, &mut |to, packet| {
+                packets.push(receive(1, to, &packet))
+            })
+            .unwrap();
     }
-    assert_eq!(packets.iter().map(|packet| packet.body.len()).sum::<usize>(), 65_535);
+    assert_eq!(
+        packets
+            .iter()
+            .map(|packet| packet.body.len())
+            .sum::<usize>(),
+        65_535
+    );
 }
 
 fn with_reply_max(reply_max: usize) -> Settings {
-    Settings { reply_max, ..Settings::default() }
+    Settings {
+        reply_max,
+        ..Settings::default()
+    }
 }
 
 #[test]
@@ -177,18 +273,23 @@ fn a_direct_read_cannot_borrow_the_session_of_another_key() {
     group.apply((opening, body));
     for (key, status, seen) in [(2, None, &[1][..]), (3, Some(ReplyStatus::Expired), &[])] {
         let (entry, body) = group.request(1, Some((1, 1, 1)), "read client");
-        let (work, mut packets) = (
-            Work::Query(DirectRead {
-                request: RequestHead { key, ..entry.request },
-                body,
-                received: Instant::ZERO,
-                mark: Default::default(),
-                number: 1,
-                leader_time: None,
-            }),
-            Vec::new(),
-        );
-        group.nodes[0].handle(work, &mut |to, packet| packets.push(receive(1, to, &packet))).unwrap();
+        let work = Work::Query(DirectRead {
+            request: RequestHead {
+                key,
+                ..entry.request
+            },
+            body,
+            received: Instant::ZERO,
+            mark: Default::default(),
+            number: 1,
+            leader_time: None,
+        });
+        let mut packets = Vec::new();
+        group.nodes[0]
+            .handle(work, &mut |to, packet| {
+                packets.push(receive(1, to, &packet))
+            })
+            .unwrap();
         let reply = only(packets);
         assert_eq!((reply.extensions.status, &reply.body[..]), (status, seen));
     }

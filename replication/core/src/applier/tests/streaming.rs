@@ -35,8 +35,14 @@ fn a_frozen_state_does_not_change_and_any_reader_can_restore_it() {
     let apply = |applier: &mut Applier, body: Vec<u8>| {
         let (entry, body) = request(body);
         let index = applier.applied() + 1;
-        let work =
-            Work::Apply(Committed { index, entry, body, received: Instant::ZERO, replayed: false, part: Part::WHOLE });
+        let work = Work::Apply(Committed {
+            index,
+            entry,
+            body,
+            received: Instant::ZERO,
+            replayed: false,
+            part: Part::WHOLE,
+        });
         applier.handle(work, &mut |_, _| ()).unwrap();
     };
     let state: Vec<u8> = (0..len).map(|at| (at / 7) as u8).collect();
@@ -48,7 +54,13 @@ fn a_frozen_state_does_not_change_and_any_reader_can_restore_it() {
     Box::new(frozen).write(&mut bytes).unwrap();
 
     let restore = |bytes, fails, reads| {
-        let mut restored = Applier::new(Piecewise { reads, ..Piecewise::default() }, ApplierConfig::new(NodeId(1)));
+        let mut restored = Applier::new(
+            Piecewise {
+                reads,
+                ..Piecewise::default()
+            },
+            ApplierConfig::new(NodeId(1)),
+        );
         let result = restored.restore(&mut Slow { bytes, fails });
         (result, restored)
     };
@@ -56,13 +68,25 @@ fn a_frozen_state_does_not_change_and_any_reader_can_restore_it() {
     assert_eq!((result, restored.applied()), (Ok(()), 1));
     assert_eq!(restored.service().downcast::<Piecewise>().state, state);
     // The error of the reader is reported, whatever the service returns.
-    assert_eq!(restore(&bytes[..bytes.len() - 5], false, 1000).0, Err(SnapshotError::Truncated.into()));
+    assert_eq!(
+        restore(&bytes[..bytes.len() - 5], false, 1000).0,
+        Err(SnapshotError::Truncated.into())
+    );
     let read_error = RestoreError::Read("the disk has failed".into());
-    assert_eq!(restore(&bytes[..100_000], true, 1000).0, Err(read_error.clone()));
+    assert_eq!(
+        restore(&bytes[..100_000], true, 1000).0,
+        Err(read_error.clone())
+    );
     assert_eq!(restore(&bytes[..9], true, 1000).0, Err(read_error));
-    assert_eq!(restore(&bytes, false, 10).0, Err(RestoreError::Service("it did not read all bytes".into())));
+    assert_eq!(
+        restore(&bytes, false, 10).0,
+        Err(RestoreError::Service("it did not read all bytes".into()))
+    );
     let longer = [&bytes[..], &[0]].concat();
-    assert!(matches!(restore(&longer, false, 1000).0, Err(RestoreError::Snapshot(SnapshotError::Damaged(_)))));
+    assert!(matches!(
+        restore(&longer, false, 1000).0,
+        Err(RestoreError::Snapshot(SnapshotError::Damaged(_)))
+    ));
 }
 
 /// Writes and reads its state in pieces. `reads` limits how many pieces it reads.

@@ -92,6 +92,16 @@ struct Sent {
 }
 
 fn sent() -> impl Strategy<Value = Sent> {
-    (any::<prop::sample::Index>(), prop::bool::weighted(0.2), 0u64..10, prop::bool::weighted(0.05))
-        .prop_map(|(session, read, behind, open)| Sent { session, read, behind, open })
+    (
+        any::<prop::sample::Index>(),
+        prop::bool::weighted(0.2),
+        0u64..10,
+        prop::bool::weighted(0.05),
+    )
+        .prop_map(|(session, read, behind, open)| Sent {
+            session,
+            read,
+            behind,
+            open,
+        })
 }

@@ -8,7 +8,11 @@ impl ParallelMachine for Text {
     const PARTITIONS: usize = 2;
 
     fn cost(request: &[u8]) -> Duration {
-        if request == b"read" || request.starts_with(b"set") { TICK } else { Duration::ZERO }
+        if request == b"read" || request.starts_with(b"set") {
+            TICK
+        } else {
+            Duration::ZERO
+        }
     }
 
     fn needs(request: &[u8]) -> Needs {
@@ -16,16 +20,26 @@ impl ParallelMachine for Text {
     }
 
     fn read_view(&self) -> Option<Self> {
-        Some(Self { text: self.text.clone(), contexts: Vec::new() })
+        Some(Self {
+            text: self.text.clone(),
+            contexts: Vec::new(),
+        })
     }
 }
 
 #[test]
 fn only_independent_requests_overtake_a_long_write() {
     let mut node = Driven::new();
-    assert!(["set ab", "append c", "append xy"].iter().all(|body| node.offer(body)));
+    assert!(
+        ["set ab", "append c", "append xy"]
+            .iter()
+            .all(|body| node.offer(body))
+    );
     assert_eq!(node.answers, ["xy"]);
-    assert_eq!((node.applier.applied(), node.applier.state_hash()), (0, None));
+    assert_eq!(
+        (node.applier.applied(), node.applier.state_hash()),
+        (0, None)
+    );
     assert_eq!(node.applier.route([&Work::Digest].into_iter()), Route::Wait);
     node.finish(0);
     assert_eq!(node.answers, ["xy", "ab", "abc"]);
@@ -49,8 +63,16 @@ fn writes_continue_beside_a_view_until_it_is_too_old() {
 fn views_at_the_limit_and_one_past_it() {
     let mut node = Driven::new();
     assert!((0..VIEWS_MAX).all(|_| node.offer("read")));
-    assert!(["append a", "read", "append b"].iter().all(|body| node.offer(body)));
-    assert_eq!(node.answers, ["a"], "the second write waits for the read without a view");
+    assert!(
+        ["append a", "read", "append b"]
+            .iter()
+            .all(|body| node.offer(body))
+    );
+    assert_eq!(
+        node.answers,
+        ["a"],
+        "the second write waits for the read without a view"
+    );
     node.finish(VIEWS_MAX);
     assert_eq!(node.answers, ["a", "a", "ab"]);
     assert_eq!(node.applier.counters().long_reads_without_view, 1);
@@ -75,8 +97,19 @@ struct Driven {
 
 impl Driven {
     fn new() -> Self {
-        let applier = Applier::new(Parallel::<Text, Bytewise>::default(), ApplierConfig { workers: 2, ..config(1) });
-        Self { applier, group: Group::new(), jobs: Default::default(), answers: Vec::new() }
+        let applier = Applier::new(
+            Parallel::<Text, Bytewise>::default(),
+            ApplierConfig {
+                workers: 2,
+                ..config(1)
+            },
+        );
+        Self {
+            applier,
+            group: Group::new(),
+            jobs: Default::default(),
+            answers: Vec::new(),
+        }
     }
 
     /// Returns false if the request has to wait outside.
@@ -94,7 +127,12 @@ impl Driven {
             Route::Wait => return false,
             Route::Split => unreachable!("these tests have no bundles"),
             Route::Schedule(plan) => _ = self.applier.schedule(work, plan),
-            Route::Now => _ = self.applier.handle(work, &mut collect(&mut self.answers)).unwrap(),
+            Route::Now => {
+                _ = self
+                    .applier
+                    .handle(work, &mut collect(&mut self.answers))
+                    .unwrap()
+            }
         }
         self.group.index += 1;
         self.settle();

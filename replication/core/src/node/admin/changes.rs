@@ -24,8 +24,8 @@ use bytes::Bytes;
 use r2p2::Instant;
 
 use crate::admin::{
-    AdminCommand, AdminReply, Applicant, InvalidCommand, LeaderHint, Operation, Precondition, Refusal, RefusalReason,
-    cluster_of, node_id,
+    AdminCommand, AdminReply, Applicant, InvalidCommand, LeaderHint, Operation, Precondition,
+    Refusal, RefusalReason, cluster_of, node_id,
 };
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
@@ -101,7 +101,11 @@ impl Changes<'_> {
     ///
     /// A command whose result exists already is accepted whatever its sender has seen, because it
     /// may be a retransmission of the command that caused this result.
-    pub(crate) fn command(&self, command: &AdminCommand, seen: Precondition) -> Result<Change, CommandError> {
+    pub(crate) fn command(
+        &self,
+        command: &AdminCommand,
+        seen: Precondition,
+    ) -> Result<Change, CommandError> {
         let change = self.required_change(command, seen)?;
         let has_effect = !matches!(change, Change::None | Change::Admitted(_));
         if has_effect && command.has_precondition() && !mutated!(PreconditionIgnored) {
@@ -111,34 +115,52 @@ impl Changes<'_> {
     }
 
     fn check_precondition(&self, seen: Precondition) -> Result<(), CommandError> {
-        if guard!("command-for-other-cluster", seen.cluster() != self.peers.cluster()) {
+        if guard!(
+            "command-for-other-cluster",
+            seen.cluster() != self.peers.cluster()
+        ) {
             return Err(CommandError::Outdated("the cluster id"));
         }
         if guard!("command-of-other-term", seen.term() != self.raft().term()) {
             return Err(CommandError::Outdated("the term"));
         }
-        if guard!("command-before-config-change", seen.config_index() != self.raft().log().config_index()) {
+        if guard!(
+            "command-before-config-change",
+            seen.config_index() != self.raft().log().config_index()
+        ) {
             return Err(CommandError::Outdated("the membership or a setting"));
         }
         Ok(())
     }
 
-    fn required_change(&self, command: &AdminCommand, seen: Precondition) -> Result<Change, CommandError> {
+    fn required_change(
+        &self,
+        command: &AdminCommand,
+        seen: Precondition,
+    ) -> Result<Change, CommandError> {
         let raft = self.raft();
         let leader = raft.leader().map(|leader| u32::from(leader.node()));
         match *command {
             AdminCommand::Add(ref application) => self.admit(&application.applicant()?),
-            AdminCommand::Init(ref founders) if cluster_of(&founders.boot_ids()?).agrees_with(self.peers.cluster()) => {
+            AdminCommand::Init(ref founders)
+                if cluster_of(&founders.boot_ids()?).agrees_with(self.peers.cluster()) =>
+            {
                 Ok(Change::None)
             }
-            AdminCommand::Init(_) => {
-                Err(CommandError::refused(RefusalReason::Conflict, "this node belongs to another cluster already"))
-            }
+            AdminCommand::Init(_) => Err(CommandError::refused(
+                RefusalReason::Conflict,
+                "this node belongs to another cluster already",
+            )),
             AdminCommand::Remove(node) => {
                 let node = node_id(node)?;
                 let committed = raft.committed_membership();
-                let is_removed = committed.removed.contains_key(&node) && !committed.awaited.contains(&node);
-                if is_removed { Ok(Change::None) } else { self.remove(node) }
+                let is_removed =
+                    committed.removed.contains_key(&node) && !committed.awaited.contains(&node);
+                if is_removed {
+                    Ok(Change::None)
+                } else {
+                    self.remove(node)
+                }
             }
             AdminCommand::Transfer(0) => self.transfer(None),
             AdminCommand::Transfer(to) if Some(to) == leader => Ok(Change::None),
@@ -148,19 +170,22 @@ impl Changes<'_> {
             AdminCommand::DefaultQuota(()) => self.set_quota(None),
             AdminCommand::Hold(()) => self.hold_upgrade(),
             AdminCommand::Release(ref release) => {
-                let without: Result<Vec<_>, _> = release.without.iter().copied().map(node_id).collect();
+                let without: Result<Vec<_>, _> =
+                    release.without.iter().copied().map(node_id).collect();
                 self.release_upgrade(&without?)
             }
             AdminCommand::Revoke(key) => self.revoke(key, false),
             AdminCommand::Reinstate(key) => self.revoke(key, true),
             AdminCommand::AcceptTime(()) => Ok(Change::AcceptTime),
             AdminCommand::AcceptState(node) if Some(node) == leader => Ok(Change::AcceptState),
-            AdminCommand::AcceptState(_) => {
-                Err(CommandError::refused(RefusalReason::Busy, "the chosen node does not lead at present; try again"))
-            }
-            AdminCommand::Skip(Operation { index, position }) => {
-                self.skip(index, u8::try_from(position).map_err(|_| InvalidCommand::Invalid { what: "position" })?)
-            }
+            AdminCommand::AcceptState(_) => Err(CommandError::refused(
+                RefusalReason::Busy,
+                "the chosen node does not lead at present; try again",
+            )),
+            AdminCommand::Skip(Operation { index, position }) => self.skip(
+                index,
+                u8::try_from(position).map_err(|_| InvalidCommand::Invalid { what: "position" })?,
+            ),
             AdminCommand::Recover(node) if node_id(node)? != self.config.me.node() => {
                 Err(ChangeError::Unknown(node_id(node)?).into())
             }
@@ -169,7 +194,11 @@ impl Changes<'_> {
                 // stored.
                 let has_new_cluster = raft.is_leader() || seen.cluster() != self.peers.cluster();
                 let is_alone = raft.membership().members.len() == 1;
-                if is_alone && has_new_cluster { Ok(Change::None) } else { self.recover() }
+                if is_alone && has_new_cluster {
+                    Ok(Change::None)
+                } else {
+                    self.recover()
+                }
             }
             AdminCommand::Snapshot(0) => self.snapshot(LogIndex::MAX),
             AdminCommand::Snapshot(enough) => self.snapshot(enough),
@@ -182,23 +211,29 @@ impl Changes<'_> {
         let divergence = self.execution.divergence();
         let missing = self.snapshots.missing_to_serve();
         if self.config.mode == Mode::Unreplicated {
-            Err(CommandError::refused(RefusalReason::Unsupported, "an unreplicated node takes no snapshots"))
+            Err(CommandError::refused(
+                RefusalReason::Unsupported,
+                "an unreplicated node takes no snapshots",
+            ))
         } else if divergence.is_repair_held() {
-            let why = "this replica differs from the majority, and takes no snapshot; to save its state, stop it and \
-                       copy its data directory";
+            let why = "this replica differs from the majority, and takes no snapshot; to save its \
+                       state, stop it and copy its data directory";
             Err(CommandError::refused(RefusalReason::Unsupported, why))
         } else if divergence.diverged_at().is_some() {
-            Err(CommandError::refused(RefusalReason::Busy, "the state of this replica has diverged; try again"))
+            Err(CommandError::refused(
+                RefusalReason::Busy,
+                "the state of this replica has diverged; try again",
+            ))
         } else if missing > 0 {
             let why = format!(
-                "the disk of {} lacks at least {missing} bytes of room for a snapshot; make room there, or choose \
-                 another node",
+                "the disk of {} lacks at least {missing} bytes of room for a snapshot; make room \
+                 there, or choose another node",
                 self.config.me.node()
             );
             Err(CommandError::refused(RefusalReason::NoRoom, why))
         } else if self.execution.halted().is_some() {
-            let why = "the service has panicked on this node, which takes no snapshot since then; its log names the \
-                       entry, and `hovercraft cluster skip` gets past it";
+            let why = "the service has panicked on this node, which takes no snapshot since then; \
+                       its log names the entry, and `hovercraft cluster skip` gets past it";
             Err(CommandError::refused(RefusalReason::Conflict, why))
         } else {
             Ok(Change::Snapshot(enough))
@@ -209,7 +244,10 @@ impl Changes<'_> {
     /// member id in `done`, if any. A refusal carries the reason and a hint at the leader.
     pub(crate) fn reply(&self, done: Result<Option<MemberId>, CommandError>) -> AdminReply {
         match done {
-            Ok(member) => AdminReply::Accepted { epoch: self.raft().membership().epoch, member },
+            Ok(member) => AdminReply::Accepted {
+                epoch: self.raft().membership().epoch,
+                member,
+            },
             Err(error) => AdminReply::Refused(Refusal {
                 reason: reason(&error),
                 text: error.to_string(),
@@ -220,8 +258,15 @@ impl Changes<'_> {
 
     fn leader_hint(&self) -> Option<LeaderHint> {
         let leader = self.raft().leader()?;
-        let member = self.raft().membership().get(leader).or_else(|| self.raft().committed_membership().get(leader))?;
-        Some(LeaderHint { node: leader.node(), requests: member.addresses.requests })
+        let member = self
+            .raft()
+            .membership()
+            .get(leader)
+            .or_else(|| self.raft().committed_membership().get(leader))?;
+        Some(LeaderHint {
+            node: leader.node(),
+            requests: member.addresses.requests,
+        })
     }
 
     fn raft(&self) -> &Consensus {
@@ -233,7 +278,9 @@ impl Changes<'_> {
         if self.config.mode == Mode::Unreplicated {
             return Err(CommandError::Unreplicated);
         }
-        self.leader.ok_or_else(|| CommandError::NotLeader { leader: self.raft().leader().map(MemberId::node) })
+        self.leader.ok_or_else(|| CommandError::NotLeader {
+            leader: self.raft().leader().map(MemberId::node),
+        })
     }
 }
 
@@ -244,13 +291,26 @@ impl Changes<'_> {
     /// its storage, that old member is removed first.
     pub(crate) fn admit(&self, applicant: &Applicant) -> Result<Change, CommandError> {
         self.may_change()?;
-        let Applicant { node, addresses, boot_id, after, learner, join, .. } = *applicant;
+        let Applicant {
+            node,
+            addresses,
+            boot_id,
+            after,
+            learner,
+            join,
+            ..
+        } = *applicant;
         let latest = self.raft().membership();
         let Some((id, member)) = latest.of_node(node) else {
             if !join && !latest.awaited.contains(&node) {
                 return Err(ChangeError::NotListed(node).into());
             }
-            if boot_id != UNCLAIMED && guard!("join-after-removal", latest.removed.get(&node) > Some(&after)) {
+            if boot_id != UNCLAIMED
+                && guard!(
+                    "join-after-removal",
+                    latest.removed.get(&node) > Some(&after)
+                )
+            {
                 return Err(ChangeError::Outdated(node).into());
             }
             let (id, next) = latest.with_learner(node, addresses, !learner, after)?;
@@ -260,12 +320,20 @@ impl Changes<'_> {
         if boot_id == UNCLAIMED && member.addresses != addresses {
             Err(ChangeError::AlreadyMember(id).into())
         } else if boot_id == UNCLAIMED || owner == Some(boot_id) {
-            Ok(self.raft().committed_membership().get(id).map_or(Change::None, |_| Change::Admitted(id)))
+            Ok(self
+                .raft()
+                .committed_membership()
+                .get(id)
+                .map_or(Change::None, |_| Change::Admitted(id)))
         } else if guard!("join-over-later-incarnation", id.incarnation() > after) {
             Err(ChangeError::Outdated(node).into())
         } else if owner == Some(UNCLAIMED) {
             // No process has had this identity, so it has no promises that this one could break.
-            self.membership(&latest.with_addresses(&[(id, addresses)])?.claimed_by(id, boot_id))
+            self.membership(
+                &latest
+                    .with_addresses(&[(id, addresses)])?
+                    .claimed_by(id, boot_id),
+            )
         } else {
             self.may_replace(id, applicant)?;
             self.membership(&latest.without(node)?.awaiting([node]))
@@ -276,8 +344,13 @@ impl Changes<'_> {
     /// existing member `id`.
     fn may_replace(&self, id: MemberId, applicant: &Applicant) -> Result<(), CommandError> {
         let located = self.peers.located(self.raft().membership());
-        let at = located.get(id).ok_or(ChangeError::Unknown(id.node()))?.addresses.peers;
-        let has_name = applicant.name.is_some() && located.names.get(&id) == applicant.name.as_ref();
+        let at = located
+            .get(id)
+            .ok_or(ChangeError::Unknown(id.node()))?
+            .addresses
+            .peers;
+        let has_name =
+            applicant.name.is_some() && located.names.get(&id) == applicant.name.as_ref();
         let runs = id == self.config.me || self.must_lead()?.followers().may_run(self.now, id);
         if !applicant.join && at != applicant.addresses.peers && !has_name {
             Err(ChangeError::Elsewhere(id, at).into())
@@ -292,7 +365,11 @@ impl Changes<'_> {
     pub(crate) fn remove(&self, node: NodeId) -> Result<Change, CommandError> {
         self.may_change()?;
         let next = self.raft().membership().without(node)?;
-        if node == self.config.me.node() { Ok(Change::StepDown(self.successor())) } else { self.membership(&next) }
+        if node == self.config.me.node() {
+            Ok(Change::StepDown(self.successor()))
+        } else {
+            self.membership(&next)
+        }
     }
 
     /// Returns the change with which this node continues as the only member, after the majority was
@@ -303,13 +380,27 @@ impl Changes<'_> {
         }
         if let Some(leader) = self.raft().leader() {
             guard!("recover-beside-leader");
-            return Err(CommandError::NotLost { leader: leader.node() });
+            return Err(CommandError::NotLost {
+                leader: leader.node(),
+            });
         }
         let me = self.config.me;
-        let alone = self.raft().membership().alone(me, self.peers.heard()).ok_or(ChangeError::Unknown(me.node()))?;
+        let alone = self
+            .raft()
+            .membership()
+            .alone(me, self.peers.heard())
+            .ok_or(ChangeError::Unknown(me.node()))?;
         let body = Bytes::from(alone.emit());
-        let entry = Entry::membership(body.len(), self.raft().log().time_at(self.raft().log().last()));
-        Ok(Change::Recover(LogRecord { term: self.raft().term() + RECOVERY_TERMS, entry, body, at: self.now }))
+        let entry = Entry::membership(
+            body.len(),
+            self.raft().log().time_at(self.raft().log().last()),
+        );
+        Ok(Change::Recover(LogRecord {
+            term: self.raft().term() + RECOVERY_TERMS,
+            entry,
+            body,
+            at: self.now,
+        }))
     }
 
     /// Transfers leadership to a voter: to the node `to`, or to the follower with the longest log.
@@ -319,8 +410,16 @@ impl Changes<'_> {
             None => Ok(self.successor().map_or(Change::None, Change::Transfer)),
             Some(to) if to == self.config.me.node() => Ok(Change::None),
             Some(to) => {
-                let (id, member) = self.raft().membership().of_node(to).ok_or(ChangeError::Unknown(to))?;
-                if member.role.is_incoming() { Ok(Change::Transfer(id)) } else { Err(ChangeError::NotVoter(id).into()) }
+                let (id, member) = self
+                    .raft()
+                    .membership()
+                    .of_node(to)
+                    .ok_or(ChangeError::Unknown(to))?;
+                if member.role.is_incoming() {
+                    Ok(Change::Transfer(id))
+                } else {
+                    Err(ChangeError::NotVoter(id).into())
+                }
             }
         }
     }
@@ -335,7 +434,11 @@ impl Changes<'_> {
     /// learner waits for promotion.
     pub(crate) fn is_idle(&self) -> bool {
         let membership = self.raft().membership();
-        !membership.is_joint() && !membership.members.values().any(|member| member.role == WANTS_VOTE)
+        !membership.is_joint()
+            && !membership
+                .members
+                .values()
+                .any(|member| member.role == WANTS_VOTE)
     }
 
     /// Returns the leader's next step in the membership change that is under way. Without such a
@@ -358,7 +461,10 @@ impl Changes<'_> {
         }
         let followers = self.leader?.followers();
         let last = self.raft().log().last();
-        let mut learners = membership.members.iter().filter(|(_, member)| member.role == WANTS_VOTE);
+        let mut learners = membership
+            .members
+            .iter()
+            .filter(|(_, member)| member.role == WANTS_VOTE);
         let (ready, _) = learners.find(|(id, _)| followers.has_caught_up(self.now, **id, last))?;
         self.membership(&membership.promoting(*ready).ok()?).ok()
     }
@@ -367,12 +473,24 @@ impl Changes<'_> {
     /// and has recently heard from a quorum of the voters in `next`.
     pub(crate) fn membership(&self, next: &Membership) -> Result<Change, CommandError> {
         let within = self.config.timing.election_min();
-        let (now, leader) = (self.now, self.must_lead()?);
-        let heard: BTreeSet<MemberId> = leader.followers().acknowledging(now, within).chain([self.config.me]).collect();
+        let now = self.now;
+        let leader = self.must_lead()?;
+        let heard: BTreeSet<MemberId> = leader
+            .followers()
+            .acknowledging(now, within)
+            .chain([self.config.me])
+            .collect();
         if !next.is_quorum(|id| heard.contains(&id)) {
-            let removed = self.raft().membership().members.iter().find(|(id, member)| {
-                next.get(**id).is_none_or(|then| then.role == MemberRole::Leaving && then.role != member.role)
-            });
+            let removed = self
+                .raft()
+                .membership()
+                .members
+                .iter()
+                .find(|(id, member)| {
+                    next.get(**id).is_none_or(|then| {
+                        then.role == MemberRole::Leaving && then.role != member.role
+                    })
+                });
             let voters: Vec<MemberId> = next.incoming().collect();
             let heard_voters = voters.iter().filter(|id| heard.contains(id)).count();
             let about = removed.map_or(self.config.me, |(id, _)| *id);
@@ -380,7 +498,10 @@ impl Changes<'_> {
         }
         let body = next.emit();
         let entry = Entry::membership(body.len(), leader.time(now));
-        Ok(Change::Propose(AppendEntry { entry, body: Some(body.into()) }))
+        Ok(Change::Propose(AppendEntry {
+            entry,
+            body: Some(body.into()),
+        }))
     }
 
     /// Checks that this node may propose a membership.
@@ -400,7 +521,11 @@ impl Changes<'_> {
         {
             return Err(CommandError::NotNow);
         }
-        if guard!("two-changes-at-once", is_under_way) { Err(ChangeError::UnderWay.into()) } else { Ok(()) }
+        if guard!("two-changes-at-once", is_under_way) {
+            Err(ChangeError::UnderWay.into())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -416,9 +541,15 @@ impl Changes<'_> {
             return None;
         }
 
-        let leader = self.leader.filter(|leader| self.may_propose_settings(leader))?;
+        let leader = self
+            .leader
+            .filter(|leader| self.may_propose_settings(leader))?;
         let current = self.raft().settings();
-        let mut next = if current.service_version() == 0 { self.first_settings() } else { current.clone() };
+        let mut next = if current.service_version() == 0 {
+            self.first_settings()
+        } else {
+            current.clone()
+        };
         next.cluster = match self.peers.cluster() {
             known if known.is_complete() => known,
             _ if current.cluster.is_complete() => current.cluster,
@@ -428,8 +559,14 @@ impl Changes<'_> {
         // A backup may come from a cluster with other disks.
         next.quota.derived = None;
         // The operator may have raised the lease wait after the backup was taken.
-        let wait = next.timeline.lease_wait_s().max(self.config.settings.timeline.lease_wait_s());
-        next.timeline = next.timeline.next(self.raft().log().last() + 1, time, date).with_lease_wait_s(wait);
+        let wait = next
+            .timeline
+            .lease_wait_s()
+            .max(self.config.settings.timeline.lease_wait_s());
+        next.timeline = next
+            .timeline
+            .next(self.raft().log().last() + 1, time, date)
+            .with_lease_wait_s(wait);
         Some(Change::Propose(self.settings_entry(&next, leader)))
     }
 
@@ -437,9 +574,12 @@ impl Changes<'_> {
     /// of this program. The change also lifts an operator's hold on upgrades. The caller has
     /// checked that the members support the new version and format.
     pub(crate) fn upgrade(&self) -> Result<Change, CommandError> {
-        let (current, versions) = (self.raft().settings(), &self.config.service);
+        let current = self.raft().settings();
+        let versions = &self.config.service;
         // This node is about to stop at the settings in force, if it does not fit them.
-        versions.check(&current.service).map_err(|_| CommandError::NotNow)?;
+        versions
+            .check(&current.service)
+            .map_err(|_| CommandError::NotNow)?;
         // Without a new version no replica tells its service about the entry, so the schemas must
         // stay.
         let service = match versions.version() > current.service_version() {
@@ -447,34 +587,48 @@ impl Changes<'_> {
             false => Arc::new(current.service.with_format(versions.own().format())),
         };
         let version_since = self.raft().log().last() + 1;
-        self.settings(&Settings { service, version_since, is_upgrade_held: false, ..current.clone() })
+        self.settings(&Settings {
+            service,
+            version_since,
+            is_upgrade_held: false,
+            ..current.clone()
+        })
     }
 
     /// Returns the settings change that blocks upgrades of the service's version until an operator
     /// releases them.
     pub(crate) fn hold_upgrade(&self) -> Result<Change, CommandError> {
         self.must_lead()?;
-        self.settings(&Settings { is_upgrade_held: true, ..self.raft().settings().clone() })
+        self.settings(&Settings {
+            is_upgrade_held: true,
+            ..self.raft().settings().clone()
+        })
     }
 
     /// Allows upgrades of the service again, after an operator has put them on hold. `without`
     /// lists unresponsive nodes that the upgrade should not wait for. If the list is not empty and
     /// an upgrade is pending, the version changes at once or the command fails.
     pub(crate) fn release_upgrade(&self, without: &[NodeId]) -> Result<Change, CommandError> {
-        let (leader, membership) = (self.must_lead()?, self.raft().membership());
+        let leader = self.must_lead()?;
+        let membership = self.raft().membership();
         if let Some(unknown) = without.iter().find(|node| !membership.expects(**node)) {
             return Err(ChangeError::Unknown(*unknown).into());
         }
         let upgrade = leader.upgrade(self.now, self.execution.agrees_to_upgrade(), self.raft());
         let Some(upgrade) = upgrade.filter(|_| !without.is_empty()) else {
-            return self.settings(&Settings { is_upgrade_held: false, ..self.raft().settings().clone() });
+            return self.settings(&Settings {
+                is_upgrade_held: false,
+                ..self.raft().settings().clone()
+            });
         };
         let released = upgrade.clone().released(without);
         if !released.is_ready() {
             return Err(CommandError::CannotRelease(released.to_string()));
         }
         if let Some(node) = without.iter().find(|node| !upgrade.waits_for(**node)) {
-            let why = format!("{node} answers, and has the new program; repeat the command without naming it");
+            let why = format!(
+                "{node} answers, and has the new program; repeat the command without naming it"
+            );
             return Err(CommandError::CannotRelease(why));
         }
         if !membership.is_quorum(|id| !upgrade.waits_for(id.node())) {
@@ -494,7 +648,10 @@ impl Changes<'_> {
     /// Returns the change that sets the quota to `bytes`, or back to its default.
     pub(crate) fn set_quota(&self, bytes: Option<u64>) -> Result<Change, CommandError> {
         if self.config.mode == Mode::Unreplicated {
-            return Ok(Change::LocalQuota(Quota { explicit: bytes, derived: None }));
+            return Ok(Change::LocalQuota(Quota {
+                explicit: bytes,
+                derived: None,
+            }));
         }
         self.must_lead()?;
         let mut next = self.raft().settings().clone();
@@ -506,12 +663,23 @@ impl Changes<'_> {
     /// needed.
     pub(crate) fn derive_quota(&self, own_disk_size: Option<u64>) -> Result<Change, CommandError> {
         let followers = self.must_lead()?.followers();
-        let disk_size =
-            |voter| if voter == self.config.me { own_disk_size } else { followers.get(voter)?.reported().disk_size() };
+        let disk_size = |voter| {
+            if voter == self.config.me {
+                own_disk_size
+            } else {
+                followers.get(voter)?.reported().disk_size()
+            }
+        };
 
         let current = self.raft().settings();
-        match current.quota.derive(self.raft().membership().incoming().map(disk_size)) {
-            Some(quota) => self.settings(&Settings { quota, ..current.clone() }),
+        match current
+            .quota
+            .derive(self.raft().membership().incoming().map(disk_size))
+        {
+            Some(quota) => self.settings(&Settings {
+                quota,
+                ..current.clone()
+            }),
             None => Ok(Change::None),
         }
     }
@@ -532,15 +700,28 @@ impl Changes<'_> {
     /// cluster settings that this needs, if any.
     pub(crate) fn skip(&self, index: LogIndex, position: u8) -> Result<Change, CommandError> {
         let leader = self.must_lead()?;
-        let halt = self.execution.halt().filter(|halt| (halt.index, halt.position) == (index, position));
+        let halt = self
+            .execution
+            .halt()
+            .filter(|halt| (halt.index, halt.position) == (index, position));
         let needed = halt.map(|halt| halt.skip(self.config.has_partitions));
-        if self.raft().settings().skip(index).covers(needed.unwrap_or(Skip::least(position))) {
+        if self
+            .raft()
+            .settings()
+            .skip(index)
+            .covers(needed.unwrap_or(Skip::least(position)))
+        {
             return Ok(Change::None);
         }
         let refused = |reason: String| Err(CommandError::CannotSkip { index, reason });
-        let record = self.raft().log().read(index).filter(|_| index <= self.raft().commit());
+        let record = self
+            .raft()
+            .log()
+            .read(index)
+            .filter(|_| index <= self.raft().commit());
         if index > 0 && self.raft().log().settings_at(index).version_since == index {
-            let why = "it changes the version of the service; restart the nodes one by one with a corrected program";
+            let why = "it changes the version of the service; restart the nodes one by one with a \
+                       corrected program";
             return refused(why.to_owned());
         }
         if self.execution.applied() >= index {
@@ -548,22 +729,29 @@ impl Changes<'_> {
         }
         if self.execution.was_executed_before(index) {
             return refused(format!(
-                "a majority executed it before the nodes were restarted, so its client may have got a reply. Start the \
-                 previous program, or to lose that write, first start all nodes with \
-                 `accept_changed_replies = {index}` in their entries of `nodes`"
+                "a majority executed it before the nodes were restarted, so its client may have \
+                 got a reply. Start the previous program, or to lose that write, first start all \
+                 nodes with `accept_changed_replies = {index}` in their entries of `nodes`"
             ));
         }
         if self.execution.halted().is_none_or(|at| at > index) {
             return refused("the service has not panicked on it, or before it".to_owned());
         }
-        if let Some(at) = self.execution.halted().filter(|at| *at < index && self.config.has_partitions) {
-            return refused(format!("a node may have answered it already; skip entry {at} first"));
+        if let Some(at) = self
+            .execution
+            .halted()
+            .filter(|at| *at < index && self.config.has_partitions)
+        {
+            return refused(format!(
+                "a node may have answered it already; skip entry {at} first"
+            ));
         }
         if !self.can_restore_before(index) {
             return refused("no state from before it is left, so all nodes would stop".to_owned());
         }
         let is_in_journal = self.raft().log().is_only_in_journal(index);
-        let is_halted_there = self.execution.halted() == Some(index) && (record.is_some() || is_in_journal);
+        let is_halted_there =
+            self.execution.halted() == Some(index) && (record.is_some() || is_in_journal);
         if !is_halted_there && record.is_none() && is_in_journal {
             return Err(CommandError::NotNow);
         }
@@ -572,11 +760,15 @@ impl Changes<'_> {
         }
         let is_bundle = record.is_some_and(|record| record.entry.request.operations() > 1);
         if needed.is_none() && (is_bundle || is_halted_there || position > 0) {
-            return refused(format!("the service has not panicked on its operation {position}"));
+            return refused(format!(
+                "the service has not panicked on its operation {position}"
+            ));
         }
         for peer in self.peers.members() {
             let follower = leader.followers().get(*peer);
-            match follower.and_then(|follower| follower.heard().map(|_| follower.reported().applied())) {
+            match follower
+                .and_then(|follower| follower.heard().map(|_| follower.reported().applied()))
+            {
                 None => {
                     let peer = peer.node();
                     return refused(format!(
@@ -589,7 +781,11 @@ impl Changes<'_> {
                 Some(_) => {}
             }
         }
-        match self.raft().settings().skipping(index, needed.unwrap_or(Skip::FIRST)) {
+        match self
+            .raft()
+            .settings()
+            .skipping(index, needed.unwrap_or(Skip::FIRST))
+        {
             Some(next) => self.settings(&next),
             None => refused("too many entries are skipped already".to_owned()),
         }
@@ -598,9 +794,12 @@ impl Changes<'_> {
     /// Whether this node can return to a state before the entry at `index`, and execute its log
     /// again while skipping that entry. A durable node can do so at least after a restart.
     fn can_restore_before(&self, index: LogIndex) -> bool {
-        let (first, at) = (self.raft().log().first(), self.execution.halted().unwrap_or(index));
+        let first = self.raft().log().first();
+        let at = self.execution.halted().unwrap_or(index);
         let mut trusted = self.execution.trusted(self.snapshots.kept());
-        self.config.durable || first == 1 || trusted.any(|info| info.index < at && info.index + 1 >= first)
+        self.config.durable
+            || first == 1
+            || trusted.any(|info| info.index < at && info.index + 1 >= first)
     }
 
     /// Returns the proposal of a log entry that changes the cluster's settings to `next`, or no
@@ -609,15 +808,21 @@ impl Changes<'_> {
         if next == self.raft().settings() {
             return Ok(Change::None);
         }
-        let leader = self.leader.filter(|leader| self.is_founded() && self.may_propose_settings(leader));
-        Ok(Change::Propose(self.settings_entry(next, leader.ok_or(CommandError::NotNow)?)))
+        let leader = self
+            .leader
+            .filter(|leader| self.is_founded() && self.may_propose_settings(leader));
+        Ok(Change::Propose(
+            self.settings_entry(next, leader.ok_or(CommandError::NotNow)?),
+        ))
     }
 
     /// Whether the leader may propose settings now. Only one change may be under way.
     fn may_propose_settings(&self, leader: &Leader) -> bool {
         let raft = self.raft();
-        !guard!("two-settings-at-once", raft.log().settings_since() > raft.commit())
-            && !raft.is_transferring()
+        !guard!(
+            "two-settings-at-once",
+            raft.log().settings_since() > raft.commit()
+        ) && !raft.is_transferring()
             && leader.may_propose(self.now, self.replica)
     }
 
@@ -629,7 +834,10 @@ impl Changes<'_> {
 
     fn settings_entry(&self, next: &Settings, leader: &Leader) -> AppendEntry {
         let body = next.emit();
-        AppendEntry { entry: Entry::settings(body.len(), leader.time(self.now)), body: Some(body) }
+        AppendEntry {
+            entry: Entry::settings(body.len(), leader.time(self.now)),
+            body: Some(body),
+        }
     }
 
     /// The settings with which this node begins a new cluster.
@@ -650,9 +858,9 @@ impl Changes<'_> {
 fn reason(error: &CommandError) -> RefusalReason {
     match error {
         CommandError::NotLeader { .. } => RefusalReason::NotLeader,
-        CommandError::NotNow | CommandError::Reading | CommandError::Change(ChangeError::UnderWay) => {
-            RefusalReason::Busy
-        }
+        CommandError::NotNow
+        | CommandError::Reading
+        | CommandError::Change(ChangeError::UnderWay) => RefusalReason::Busy,
         CommandError::NotLost { .. }
         | CommandError::CannotSkip { .. }
         | CommandError::CannotRelease(_)
@@ -662,7 +870,9 @@ fn reason(error: &CommandError) -> RefusalReason {
         CommandError::Refused { reason, .. } => *reason,
         CommandError::Setting(_) => RefusalReason::InvalidCommand,
         CommandError::Unreplicated => RefusalReason::Unsupported,
-        CommandError::Change(ChangeError::Unknown(_) | ChangeError::NotListed(_)) => RefusalReason::UnknownNode,
+        CommandError::Change(ChangeError::Unknown(_) | ChangeError::NotListed(_)) => {
+            RefusalReason::UnknownNode
+        }
         CommandError::Change(
             ChangeError::AlreadyMember(_)
             | ChangeError::AddressTaken(_)
@@ -684,31 +894,66 @@ mod tests {
     use crate::node::fixture::*;
 
     fn changes<'a>(parts: &'a Parts, leader: Option<&'a Leader>, now: Instant) -> Changes<'a> {
-        let Parts { config, replica, peers, execution, snapshots, .. } = parts;
-        Changes { now, config, replica, leader, peers, execution, snapshots }
+        let Parts {
+            config,
+            replica,
+            peers,
+            execution,
+            snapshots,
+            ..
+        } = parts;
+        Changes {
+            now,
+            config,
+            replica,
+            leader,
+            peers,
+            execution,
+            snapshots,
+        }
     }
 
     #[test]
     fn a_follower_refuses_a_change_and_a_recovery_and_names_its_leader() {
-        let (parts, leader) = (Parts::following(|_| {}), NodeId(2));
+        let parts = Parts::following(|_| {});
+        let leader = NodeId(2);
         assert_eq!(
             changes(&parts, None, START).remove(NodeId(3)).err(),
-            Some(CommandError::NotLeader { leader: Some(leader) })
+            Some(CommandError::NotLeader {
+                leader: Some(leader)
+            })
         );
-        assert_eq!(changes(&parts, None, START).recover().err(), Some(CommandError::NotLost { leader }));
-        assert!(matches!(changes(&Parts::new(|_| {}), None, START).recover(), Ok(Change::Recover(_))));
+        assert_eq!(
+            changes(&parts, None, START).recover().err(),
+            Some(CommandError::NotLost { leader })
+        );
+        assert!(matches!(
+            changes(&Parts::new(|_| {}), None, START).recover(),
+            Ok(Change::Recover(_))
+        ));
     }
 
     #[test]
     fn a_change_waits_for_an_entry_of_this_term_and_for_the_change_before() {
         let (mut parts, mut leader) = Parts::elected(|_| {});
-        assert_eq!(changes(&parts, Some(&leader), START).may_change(), Err(CommandError::NotNow));
+        assert_eq!(
+            changes(&parts, Some(&leader), START).may_change(),
+            Err(CommandError::NotNow)
+        );
         parts.acknowledge(START, &mut leader, 2);
-        let admitted =
-            changes(&parts, Some(&leader), START).admit(&Applicant::announced(NodeId(4), addresses(4), true));
-        let Ok(Change::Propose(entry)) = admitted else { panic!("{admitted:?}") };
+        let admitted = changes(&parts, Some(&leader), START).admit(&Applicant::announced(
+            NodeId(4),
+            addresses(4),
+            true,
+        ));
+        let Ok(Change::Propose(entry)) = admitted else {
+            panic!("{admitted:?}")
+        };
         parts.extend(vec![entry]);
-        assert_eq!(changes(&parts, Some(&leader), START).may_change(), Err(ChangeError::UnderWay.into()));
+        assert_eq!(
+            changes(&parts, Some(&leader), START).may_change(),
+            Err(ChangeError::UnderWay.into())
+        );
     }
 
     #[test]
@@ -717,7 +962,10 @@ mod tests {
         parts.acknowledge(at(101), &mut leader, 2);
         let changes = changes(&parts, Some(&leader), at(101));
         assert!(matches!(changes.remove(NodeId(3)), Ok(Change::Propose(_))));
-        assert_eq!(changes.remove(NodeId(2)).err(), Some(ChangeError::NoQuorum(member(2), 1, 2).into()));
+        assert_eq!(
+            changes.remove(NodeId(2)).err(),
+            Some(ChangeError::NoQuorum(member(2), 1, 2).into())
+        );
     }
 
     #[test]
@@ -727,14 +975,37 @@ mod tests {
         let changes = changes(&parts, Some(&leader), at(101));
         let admit = |node, at, after, join| {
             let applicant = Applicant::announced(NodeId(node), addresses(at), false);
-            changes.admit(&Applicant { boot_id: 77, after: Incarnation(after), join, ..applicant }).map(drop)
+            changes
+                .admit(&Applicant {
+                    boot_id: 77,
+                    after: Incarnation(after),
+                    join,
+                    ..applicant
+                })
+                .map(drop)
         };
-        assert_eq!([admit(3, 3, 1, false), admit(3, 9, 1, true), admit(4, 4, 0, true)], [Ok(()), Ok(()), Ok(())]);
+        assert_eq!(
+            [
+                admit(3, 3, 1, false),
+                admit(3, 9, 1, true),
+                admit(4, 4, 0, true)
+            ],
+            [Ok(()), Ok(()), Ok(())]
+        );
         for (refused, error) in [
-            (admit(3, 9, 1, false), ChangeError::Elsewhere(member(3), addresses(3).peers)),
+            (
+                admit(3, 9, 1, false),
+                ChangeError::Elsewhere(member(3), addresses(3).peers),
+            ),
             (admit(3, 3, 0, true), ChangeError::Outdated(NodeId(3))),
-            (admit(2, 9, 1, true), ChangeError::StillRuns(member(2), addresses(2).peers)),
-            (admit(1, 9, 1, true), ChangeError::StillRuns(member(1), addresses(1).peers)),
+            (
+                admit(2, 9, 1, true),
+                ChangeError::StillRuns(member(2), addresses(2).peers),
+            ),
+            (
+                admit(1, 9, 1, true),
+                ChangeError::StillRuns(member(1), addresses(1).peers),
+            ),
             (admit(4, 4, 0, false), ChangeError::NotListed(NodeId(4))),
         ] {
             assert_eq!(refused, Err(error.into()));
@@ -743,7 +1014,11 @@ mod tests {
 
     fn current_state(parts: &Parts) -> Precondition {
         let raft = parts.replica.raft();
-        Precondition::new(parts.peers.cluster(), raft.term(), raft.log().config_index())
+        Precondition::new(
+            parts.peers.cluster(),
+            raft.term(),
+            raft.log().config_index(),
+        )
     }
 
     #[test]
@@ -759,16 +1034,24 @@ mod tests {
         for command in opposites.iter().flat_map(|pair| pair.iter().chain(pair)) {
             let seen = current_state(&parts);
             let decided = changes(&parts, Some(&leader), START).command(command, seen);
-            let Ok(Change::Propose(entry)) = decided else { panic!("{command:?}: {decided:?}") };
+            let Ok(Change::Propose(entry)) = decided else {
+                panic!("{command:?}: {decided:?}")
+            };
             parts.extend(vec![entry]);
             parts.acknowledge(START, &mut leader, 2);
 
             let changes = changes(&parts, Some(&leader), START);
-            assert!(matches!(changes.command(command, seen), Ok(Change::None | Change::Admitted(_))));
+            assert!(matches!(
+                changes.command(command, seen),
+                Ok(Change::None | Change::Admitted(_))
+            ));
             // A retry that has seen the result may be late too.
             copies.extend([(command, seen), (command, current_state(&parts))]);
             for (copy, seen) in &copies {
-                assert!(!matches!(changes.command(copy, *seen), Ok(Change::Propose(_))), "{copy:?} after {command:?}");
+                assert!(
+                    !matches!(changes.command(copy, *seen), Ok(Change::Propose(_))),
+                    "{copy:?} after {command:?}"
+                );
             }
         }
     }
@@ -777,16 +1060,31 @@ mod tests {
     fn a_request_to_join_from_before_a_removal_is_refused() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         let announced = || Applicant::announced(NodeId(4), addresses(4), true);
-        for command in [AdminCommand::Add(announced().into()), AdminCommand::Remove(4)] {
-            let decided = changes(&parts, Some(&leader), START).command(&command, current_state(&parts));
-            let Ok(Change::Propose(entry)) = decided else { panic!("{command:?}: {decided:?}") };
+        for command in [
+            AdminCommand::Add(announced().into()),
+            AdminCommand::Remove(4),
+        ] {
+            let decided =
+                changes(&parts, Some(&leader), START).command(&command, current_state(&parts));
+            let Ok(Change::Propose(entry)) = decided else {
+                panic!("{command:?}: {decided:?}")
+            };
             parts.extend(vec![entry]);
             parts.acknowledge(START, &mut leader, 2);
         }
 
         let changes = changes(&parts, Some(&leader), START);
-        let admit = |after| changes.admit(&Applicant { boot_id: 77, after: Incarnation(after), ..announced() });
-        assert_eq!(admit(0).err(), Some(ChangeError::Outdated(NodeId(4)).into()));
+        let admit = |after| {
+            changes.admit(&Applicant {
+                boot_id: 77,
+                after: Incarnation(after),
+                ..announced()
+            })
+        };
+        assert_eq!(
+            admit(0).err(),
+            Some(ChangeError::Outdated(NodeId(4)).into())
+        );
         assert!(matches!(admit(1), Ok(Change::Propose(_))));
     }
 
@@ -795,29 +1093,45 @@ mod tests {
         let parts = Parts::new(|_| {});
         let changes = changes(&parts, None, START);
         let now = current_state(&parts);
-        assert!(matches!(changes.command(&AdminCommand::Recover(1), now), Ok(Change::Recover(_))));
+        assert!(matches!(
+            changes.command(&AdminCommand::Recover(1), now),
+            Ok(Change::Recover(_))
+        ));
 
         for seen in [
-            Precondition::new(ClusterId(now.cluster().0 + 1), now.term(), now.config_index()),
+            Precondition::new(
+                ClusterId(now.cluster().0 + 1),
+                now.term(),
+                now.config_index(),
+            ),
             Precondition::new(now.cluster(), now.term() + 1, now.config_index()),
             Precondition::new(now.cluster(), now.term(), now.config_index() + 1),
         ] {
-            assert!(matches!(changes.command(&AdminCommand::Recover(1), seen), Err(CommandError::Outdated(_))));
+            assert!(matches!(
+                changes.command(&AdminCommand::Recover(1), seen),
+                Err(CommandError::Outdated(_))
+            ));
         }
     }
 
     #[test]
     fn a_leader_steps_down_instead_of_removing_itself() {
         let (parts, leader) = Parts::leading(|_| {});
-        assert!(matches!(changes(&parts, Some(&leader), START).remove(NodeId(1)), Ok(Change::StepDown(Some(_)))));
+        assert!(matches!(
+            changes(&parts, Some(&leader), START).remove(NodeId(1)),
+            Ok(Change::StepDown(Some(_)))
+        ));
     }
 
     #[test]
     fn a_leaving_leader_transfers_leadership_instead_of_completing_its_removal() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         // A real leader would have inherited this entry from its predecessor.
-        let joint = changes(&parts, Some(&leader), START).membership(&group().without(NodeId(1)).unwrap());
-        let Ok(Change::Propose(entry)) = joint else { panic!("{joint:?}") };
+        let joint =
+            changes(&parts, Some(&leader), START).membership(&group().without(NodeId(1)).unwrap());
+        let Ok(Change::Propose(entry)) = joint else {
+            panic!("{joint:?}")
+        };
         parts.extend(vec![entry]);
         parts.acknowledge(START, &mut leader, 2);
         parts.acknowledge(START, &mut leader, 3);
@@ -829,10 +1143,18 @@ mod tests {
     #[test]
     fn an_entry_is_skipped_only_after_a_panic_and_if_no_member_may_have_executed_it() {
         let (mut parts, mut leader) = Parts::elected(|_| {});
-        let may_skip = |parts: &Parts, leader: &Leader| changes(parts, Some(leader), START).skip(2, 0).is_ok();
+        let may_skip =
+            |parts: &Parts, leader: &Leader| changes(parts, Some(leader), START).skip(2, 0).is_ok();
         parts.log_request(1, 2);
         parts.acknowledge(START, &mut leader, 2);
-        parts.execution.handle_halted(Some(Halt { index: 2, position: 0, is_in_timer: false }), &mut parts.out);
+        parts.execution.handle_halted(
+            Some(Halt {
+                index: 2,
+                position: 0,
+                is_in_timer: false,
+            }),
+            &mut parts.out,
+        );
         assert!(!may_skip(&parts, &leader), "member 3 was not heard");
         parts.acknowledge(START, &mut leader, 3);
         assert!(may_skip(&parts, &leader));

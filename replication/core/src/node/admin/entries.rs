@@ -28,33 +28,55 @@ impl EntrySource<'_> {
     /// Returns the report, or the refusal to send instead.
     pub(crate) fn report(&self, query: Entries) -> Result<EntriesReport, AdminReply> {
         if self.config.mode == Mode::Unreplicated {
-            return Err(AdminReply::refused(RefusalReason::Unsupported, "an unreplicated node has no log to archive"));
+            return Err(AdminReply::refused(
+                RefusalReason::Unsupported,
+                "an unreplicated node has no log to archive",
+            ));
         }
 
         // After a restore or a recovery, the state belongs to the replaced cluster until the first
         // settings of the new one are executed.
         let log = self.raft.log();
         let executed = self.execution.applied();
-        let is_of_cluster = self.cluster.is_complete() && log.settings_at(executed).cluster == self.cluster;
+        let is_of_cluster =
+            self.cluster.is_complete() && log.settings_at(executed).cluster == self.cluster;
         // The applier reports the clock with executed entries, so a node that has only loaded a
         // snapshot may not know it. A new cluster has no clock until its first request.
         let knows_clock = self.clock.is_set() || log.term_at(executed) == Some(self.raft.term());
         if !is_of_cluster || !knows_clock || log.term_at(executed).is_none() {
-            return Err(AdminReply::refused(RefusalReason::Busy, "this node is still catching up"));
+            return Err(AdminReply::refused(
+                RefusalReason::Busy,
+                "this node is still catching up",
+            ));
         }
 
         // Only execution shows whether an entry has to be skipped.
-        let end = if mutated!(ArchiveOfUnexecuted) { log.last() } else { executed };
+        let end = if mutated!(ArchiveOfUnexecuted) {
+            log.last()
+        } else {
+            executed
+        };
         let last = query.last.map_or(end, |last| last.min(end));
-        let status = if query.last.is_none() { Some(self.status(query.first, end)) } else { None };
-        Ok(EntriesReport { cluster: self.cluster.0, piece: self.piece(query, last), status })
+        let status = if query.last.is_none() {
+            Some(self.status(query.first, end))
+        } else {
+            None
+        };
+        Ok(EntriesReport {
+            cluster: self.cluster.0,
+            piece: self.piece(query, last),
+            status,
+        })
     }
 
     fn status(&self, first: LogIndex, executed: LogIndex) -> LogStatus {
         let log = self.raft.log();
         let settings = self.raft.committed_settings();
         let divergence = self.execution.divergence();
-        let skips = settings.skipped.range(first..).map(|(index, skip)| (*index, skip.to_bits()));
+        let skips = settings
+            .skipped
+            .range(first..)
+            .map(|(index, skip)| (*index, skip.to_bits()));
 
         LogStatus {
             is_leader: self.raft.is_leader(),
@@ -62,7 +84,10 @@ impl EntrySource<'_> {
             executed,
             previous_term: log.term_at(first.saturating_sub(1).min(executed)),
             clock: LogClock::new(self.clock, log.time_at(executed)),
-            base_min: log.settings_at(executed).version_since.max(divergence.settled_at()),
+            base_min: log
+                .settings_at(executed)
+                .version_since
+                .max(divergence.settled_at()),
             hash: divergence.confirmed_hash().map(Into::into),
             skips: skips.take_while(|(index, _)| *index <= executed).collect(),
             revoked: settings.revoked.clone(),
@@ -73,8 +98,13 @@ impl EntrySource<'_> {
         let log = self.raft.log();
         // Reads of the WAL for this node and its followers come first.
         let is_wal_free = !log.has_wishes();
-        let records =
-            (query.first..=last).map_while(|index| if is_wal_free { log.read(index) } else { log.get_cached(index) });
+        let records = (query.first..=last).map_while(|index| {
+            if is_wal_free {
+                log.read(index)
+            } else {
+                log.get_cached(index)
+            }
+        });
 
         let mut piece = Vec::with_capacity(CHUNK_LEN);
         let mut to_skip = usize::try_from(query.offset).unwrap_or(usize::MAX);
@@ -87,7 +117,11 @@ impl EntrySource<'_> {
                 continue;
             }
 
-            StoredRecord::from(record).write_piece(std::mem::take(&mut to_skip), CHUNK_LEN, &mut piece);
+            StoredRecord::from(record).write_piece(
+                std::mem::take(&mut to_skip),
+                CHUNK_LEN,
+                &mut piece,
+            );
             if piece.len() == CHUNK_LEN {
                 break;
             }

@@ -10,7 +10,9 @@ use crate::config::{Mode, NodeConfig};
 use crate::consensus::{Consensus, Role};
 use crate::id::{LogIndex, MemberId};
 use crate::node::output::Outbox;
-use crate::node::output::status::{LAG_MAX, MissingRoom, NotReady, QuotaStatus, STALL_MAX, StatusReport};
+use crate::node::output::status::{
+    LAG_MAX, MissingRoom, NotReady, QuotaStatus, STALL_MAX, StatusReport,
+};
 use crate::node::peers::Peers;
 use crate::node::recovery::repair::Repair;
 use crate::node::requests::bodies::Bodies;
@@ -43,7 +45,8 @@ pub(crate) struct Report<'a> {
 impl Report<'_> {
     /// The node's state and counters.
     pub(crate) fn status(&self, now: Instant) -> StatusReport {
-        let (raft, divergence) = (self.raft, self.execution.divergence());
+        let raft = self.raft;
+        let divergence = self.execution.divergence();
         let log = raft.log();
         let role = match raft.role() {
             _ if self.config.mode == Mode::Unreplicated => "unreplicated",
@@ -51,17 +54,46 @@ impl Report<'_> {
             Role::Candidate => "candidate",
             Role::Leader => "leader",
         };
-        let peers = self.peers.members().iter().filter_map(|member| self.leader?.status_of(now, *member));
-        let voters = raft.committed_membership().voters().filter(|_| self.config.mode != Mode::Unreplicated);
-        let node_counters = self.out.counters().iter().map(|(name, value)| (format!("node.{name}"), value));
-        let server_counters =
-            self.intake.server().counters().iter().map(|(name, value)| (format!("server.{name}"), value));
+        let peers = self
+            .peers
+            .members()
+            .iter()
+            .filter_map(|member| self.leader?.status_of(now, *member));
+        let voters = raft
+            .committed_membership()
+            .voters()
+            .filter(|_| self.config.mode != Mode::Unreplicated);
+        let node_counters = self
+            .out
+            .counters()
+            .iter()
+            .map(|(name, value)| (format!("node.{name}"), value));
+        let server_counters = self
+            .intake
+            .server()
+            .counters()
+            .iter()
+            .map(|(name, value)| (format!("server.{name}"), value));
         let settings = log.settings_at(raft.commit());
-        let values = settings.values().map(|(name, value)| CounterValue { name: name.to_owned(), value });
-        let (own, is_alone) = (self.config.service.own(), self.config.mode == Mode::Unreplicated);
-        let quota = if is_alone { self.intake.quota().setting() } else { settings.quota };
-        let restarts_from = if self.config.durable { self.snapshot } else { self.execution.applied() };
-        let upgrade = self.leader.and_then(|leader| leader.upgrade(now, self.execution.agrees_to_upgrade(), raft));
+        let values = settings.values().map(|(name, value)| CounterValue {
+            name: name.to_owned(),
+            value,
+        });
+        let own = self.config.service.own();
+        let is_alone = self.config.mode == Mode::Unreplicated;
+        let quota = if is_alone {
+            self.intake.quota().setting()
+        } else {
+            settings.quota
+        };
+        let restarts_from = if self.config.durable {
+            self.snapshot
+        } else {
+            self.execution.applied()
+        };
+        let upgrade = self
+            .leader
+            .and_then(|leader| leader.upgrade(now, self.execution.agrees_to_upgrade(), raft));
         StatusReport {
             is_overloaded: self.load.is_overloaded(now) && (is_alone || self.leader.is_some()),
             waits: self.load.waits(now),
@@ -70,16 +102,33 @@ impl Report<'_> {
             damage: self.repair.map(Repair::damage),
             program_version: own.version(),
             program_fingerprint: own.fingerprint(),
-            version_in_force: if is_alone { own.version() } else { settings.service_version() },
+            version_in_force: if is_alone {
+                own.version()
+            } else {
+                settings.service_version()
+            },
             program_format: own.format().number().into(),
-            format_in_force: if is_alone { own } else { &settings.service }.format().number().into(),
+            format_in_force: if is_alone { own } else { &settings.service }
+                .format()
+                .number()
+                .into(),
             version_since: settings.version_since,
             is_upgrade_held: settings.is_upgrade_held,
             needs_previous_version: restarts_from < settings.version_since,
-            upgrade_waits: upgrade.filter(|upgrade| !upgrade.is_ready()).map(|upgrade| upgrade.to_string()),
+            upgrade_waits: upgrade
+                .filter(|upgrade| !upgrade.is_ready())
+                .map(|upgrade| upgrade.to_string()),
             packet_max: self.out.packet_max() as u64,
-            cluster: if self.peers.cluster().is_complete() { self.peers.cluster().0 } else { 0 },
-            settings: if settings.is_complete() { values.into() } else { Vec::new() },
+            cluster: if self.peers.cluster().is_complete() {
+                self.peers.cluster().0
+            } else {
+                0
+            },
+            settings: if settings.is_complete() {
+                values.into()
+            } else {
+                Vec::new()
+            },
             skipped: settings.skipped.keys().copied().collect(),
             revoked: settings.revoked.clone(),
             quota: Some(QuotaStatus {
@@ -114,7 +163,10 @@ impl Report<'_> {
             pending: self.leader.map_or(0, Leader::pending) as u64,
             missing: self.bodies.missing() as u64,
             peers: peers.collect(),
-            counters: node_counters.chain(server_counters).map(|(name, value)| CounterValue { name, value }).collect(),
+            counters: node_counters
+                .chain(server_counters)
+                .map(|(name, value)| CounterValue { name, value })
+                .collect(),
             histograms: Vec::new(),
             voters: voters.map(|voter| u32::from(voter.node().0)).collect(),
             durability: String::new(),
@@ -124,13 +176,21 @@ impl Report<'_> {
             premature_pair: None,
             epoch: raft.committed_membership().epoch,
             election: (self.config.mode != Mode::Unreplicated).then(|| self.election.status(now)),
-            behind_us: self.execution.up_to_date_at().map(|at| now.since(at).as_micros() as u64),
+            behind_us: self
+                .execution
+                .up_to_date_at()
+                .map(|at| now.since(at).as_micros() as u64),
             not_ready: self.not_ready().map(|not_ready| not_ready.to_string()),
             boot_id: None,
             hears_data: false,
             has_heard_data: false,
             is_changing: raft.is_membership_uncommitted() || log.settings_since() > raft.commit(),
-            awaited: raft.committed_membership().awaited.iter().map(|node| node.0.into()).collect(),
+            awaited: raft
+                .committed_membership()
+                .awaited
+                .iter()
+                .map(|node| node.0.into())
+                .collect(),
         }
     }
 
@@ -139,8 +199,14 @@ impl Report<'_> {
     /// after a restart the commit index starts far behind.
     pub(crate) fn service(&self) -> ServiceReport {
         let is_alone = self.config.mode == Mode::Unreplicated;
-        let service = if is_alone { self.config.service.own() } else { &self.raft.settings().service };
-        ServiceReport { in_force: (service.version() > 0).then(|| Arc::clone(service)) }
+        let service = if is_alone {
+            self.config.service.own()
+        } else {
+            &self.raft.settings().service
+        };
+        ServiceReport {
+            in_force: (service.version() > 0).then(|| Arc::clone(service)),
+        }
     }
 
     /// Returns the time until which the node counts as ready, unless something changes; `None` if
@@ -162,8 +228,13 @@ impl Report<'_> {
         if self.config.mode == Mode::Unreplicated {
             return true;
         }
-        let is_intact_and_led = matches!(self.not_ready(), None | Some(NotReady::NoVote | NotReady::Leaving));
-        is_intact_and_led && self.raft.commit_is_current() && self.execution.up_to_date_at().is_some()
+        let is_intact_and_led = matches!(
+            self.not_ready(),
+            None | Some(NotReady::NoVote | NotReady::Leaving)
+        );
+        is_intact_and_led
+            && self.raft.commit_is_current()
+            && self.execution.up_to_date_at().is_some()
     }
 
     /// Whether this node is out of contact with at least one member. That is the case if it knows
@@ -171,8 +242,11 @@ impl Report<'_> {
     /// also counts.
     pub(crate) fn misses_a_member(&self, now: Instant) -> bool {
         let is_silent = Leader::silence(self.leader, now);
-        let is_missed =
-            |member| self.raft.leader().is_none() || self.peers.boot_id(member).is_none() || is_silent(member);
+        let is_missed = |member| {
+            self.raft.leader().is_none()
+                || self.peers.boot_id(member).is_none()
+                || is_silent(member)
+        };
         self.peers.members().iter().copied().any(is_missed)
     }
 
@@ -195,14 +269,20 @@ impl Report<'_> {
         } else if self.raft.leader().is_none() {
             Some(NotReady::NoLeader)
         } else {
-            in_membership(self.raft.committed_membership()).or_else(|| in_membership(self.raft.membership()))
+            in_membership(self.raft.committed_membership())
+                .or_else(|| in_membership(self.raft.membership()))
         }
     }
 
     /// The members of the group, by the latest committed membership in this node's log.
     pub(crate) fn members(&self) -> MembersReport {
         let is_alone = self.config.mode == Mode::Unreplicated;
-        let leader = if is_alone { Some(self.config.me) } else { self.raft.leader() }.map(MemberId::node);
+        let leader = if is_alone {
+            Some(self.config.me)
+        } else {
+            self.raft.leader()
+        }
+        .map(MemberId::node);
         let membership = self.peers.located(self.raft.committed_membership());
         MembersReport {
             group: self.config.group,

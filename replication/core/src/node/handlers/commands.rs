@@ -18,7 +18,10 @@ use crate::node::parts::Parts;
 
 /// Carries out a change of the membership, the cluster's settings or the leader. Returns a member
 /// id only if a node has asked to join and the membership that adds it is already committed.
-pub(crate) fn carry_out(parts: &mut Parts, change: Change) -> Result<Option<MemberId>, CommandError> {
+pub(crate) fn carry_out(
+    parts: &mut Parts,
+    change: Change,
+) -> Result<Option<MemberId>, CommandError> {
     match change {
         Change::None => {}
         Change::Admitted(member) => return Ok(Some(member)),
@@ -62,14 +65,19 @@ pub(crate) fn carry_out(parts: &mut Parts, change: Change) -> Result<Option<Memb
 
 /// Carries out the change that `decide` returns, if that is possible now. The caller tries again at
 /// the next tick.
-pub(super) fn try_change(parts: &mut Parts, decide: impl FnOnce(Changes<'_>) -> Result<Change, CommandError>) {
+pub(super) fn try_change(
+    parts: &mut Parts,
+    decide: impl FnOnce(Changes<'_>) -> Result<Change, CommandError>,
+) {
     _ = decide(parts.changes()).and_then(|change| carry_out(parts, change));
 }
 
 /// Proposes an entry that carries only the time, for direct reads or as the index of a snapshot.
 /// Returns whether Raft has accepted it.
 pub(super) fn propose_empty_entry(parts: &mut Parts) -> bool {
-    let Some(leader) = &parts.leader else { return false };
+    let Some(leader) = &parts.leader else {
+        return false;
+    };
     if !leader.may_propose_entry(parts.now, &parts.replica, parts.execution.applied()) {
         return false;
     }
@@ -78,7 +86,10 @@ pub(super) fn propose_empty_entry(parts: &mut Parts) -> bool {
         return false;
     }
 
-    let entry = Entry { time: leader.time(parts.now), ..Entry::term_start() };
+    let entry = Entry {
+        time: leader.time(parts.now),
+        ..Entry::term_start()
+    };
     parts.propose(vec![AppendEntry { entry, body: None }])
 }
 
@@ -92,18 +103,30 @@ pub(super) fn propose_own_changes(parts: &mut Parts) {
     if let Some(change) = parts.changes().next_step() {
         _ = carry_out(parts, change);
     }
-    parts.time.probe_clients(parts.now, parts.execution.applied(), &mut parts.out);
+    parts
+        .time
+        .probe_clients(parts.now, parts.execution.applied(), &mut parts.out);
     if !parts.time.knows_time_of_day() {
         check_time_of_day(parts);
     }
-    let Some(leader) = &mut parts.leader else { return };
-    let Some(entry) = parts.time.next_entry(parts.now, leader, &parts.replica, &parts.peers, &parts.execution) else {
+    let Some(leader) = &mut parts.leader else {
+        return;
+    };
+    let Some(entry) = parts.time.next_entry(
+        parts.now,
+        leader,
+        &parts.replica,
+        &parts.peers,
+        &parts.execution,
+    ) else {
         return;
     };
     if parts.propose(vec![entry]) {
         parts.out.counters_mut().tick_entries_proposed += 1;
     } else if let Some(leader) = &mut parts.leader {
-        leader.orderer_mut().retract(parts.replica.raft().log().last() + 1);
+        leader
+            .orderer_mut()
+            .retract(parts.replica.raft().log().last() + 1);
     }
 }
 
@@ -111,7 +134,11 @@ pub(super) fn propose_own_changes(parts: &mut Parts) {
 /// correction if needed. Does nothing unless this node is the leader.
 pub(super) fn check_time_of_day(parts: &mut Parts) {
     let Some(leader) = &parts.leader else { return };
-    if let Some(next) = parts.time.check_time_of_day(leader, parts.execution.applied(), context!(parts)) {
+    if let Some(next) =
+        parts
+            .time
+            .check_time_of_day(leader, parts.execution.applied(), context!(parts))
+    {
         try_change(parts, |changes| changes.settings(&next));
     }
 }
@@ -119,7 +146,9 @@ pub(super) fn check_time_of_day(parts: &mut Parts) {
 /// Asks this node to take a snapshot, and returns whether it will. No snapshot is taken if the
 /// newest one already covers the index `enough`, or all entries handed over for execution.
 pub(crate) fn want_snapshot(parts: &mut Parts, enough: LogIndex) -> bool {
-    let is_new = parts.snapshots.want(parts.execution.dispatched().min(enough));
+    let is_new = parts
+        .snapshots
+        .want(parts.execution.dispatched().min(enough));
     parts.unsettle();
     is_new
 }
@@ -142,11 +171,14 @@ fn continue_alone(parts: &mut Parts, membership: LogRecord) {
     let raft = parts.raft();
     tracing::warn!(
         node = %parts.config.me.node(), last = raft.log().last(), members = ?raft.membership().members.keys(),
-        "continuing alone, as commanded; requests that other nodes acknowledged without this node are lost"
+        "continuing alone, as commanded; requests that other nodes acknowledged without this node \
+         are lost"
     );
     parts.replica.append_alone(membership);
     parts.out.counters_mut().recoveries += 1;
-    parts.peers.continue_alone(&mut parts.replica, &mut parts.out);
+    parts
+        .peers
+        .continue_alone(&mut parts.replica, &mut parts.out);
     // The waiting requests were sent to the old cluster. The new one may give the ids of their
     // sessions to other clients.
     parts.bodies.discard_all(parts.now, &mut parts.out);

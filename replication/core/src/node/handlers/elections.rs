@@ -25,7 +25,11 @@ pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
 /// own election campaign. It also reconsiders the pre-vote requests that it had rejected while it
 /// still trusted that leader.
 pub(super) fn suspect_leader(parts: &mut Parts, reason: SuspicionReason) {
-    for (from, term, vote) in parts.election.suspect(parts.now, reason, &mut parts.replica, &mut parts.out) {
+    for (from, term, vote) in
+        parts
+            .election
+            .suspect(parts.now, reason, &mut parts.replica, &mut parts.out)
+    {
         handle_vote(parts, from, term, &vote);
     }
     campaign_in_turn(parts);
@@ -33,22 +37,31 @@ pub(super) fn suspect_leader(parts: &mut Parts, reason: SuspicionReason) {
 
 /// Handles a request for this node's vote or pre-vote.
 pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &Vote) {
-    match parts.election.rivalry(parts.now, from, term, vote, parts.raft()) {
+    match parts
+        .election
+        .rivalry(parts.now, from, term, vote, parts.raft())
+    {
         Rivalry::Answer => {}
         Rivalry::GiveWay => parts.step(Consensus::give_way),
         Rivalry::Withhold => return parts.out.counters_mut().votes_withheld += 1,
     }
     parts.step(|raft| raft.step_vote(from, term, vote));
-    parts.election.note_vote(parts.now, from, term, vote, parts.replica.raft());
+    parts
+        .election
+        .note_vote(parts.now, from, term, vote, parts.replica.raft());
 }
 
 /// Starts an election if the time scheduled for this node's campaign has come. Also retransmits
 /// vote requests that may have been lost.
 pub(super) fn campaign_in_turn(parts: &mut Parts) {
-    if parts.election.take_turn(parts.now, parts.replica.raft()) && parts.peers.may_campaign(parts.now) {
+    if parts.election.take_turn(parts.now, parts.replica.raft())
+        && parts.peers.may_campaign(parts.now)
+    {
         parts.step(Consensus::campaign);
     }
-    parts.election.retransmit_requests(parts.now, &parts.replica, &mut parts.out);
+    parts
+        .election
+        .retransmit_requests(parts.now, &parts.replica, &mut parts.out);
 }
 
 /// Begins a leader transfer to `successor`, if there is one. Raft completes it as soon as that

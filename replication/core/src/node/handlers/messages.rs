@@ -35,15 +35,26 @@ fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) 
     let is_present = term == parts.raft().term();
     // Replication has its own signs of life, and a node that takes part in an election neither
     // leads nor follows.
-    if is_present && !matches!(message, Message::Heartbeat(_) | Message::Vote(_) | Message::VoteReply(_)) {
-        parts.election.note_packet(parts.now, from, &mut parts.replica);
+    if is_present
+        && !matches!(
+            message,
+            Message::Heartbeat(_) | Message::Vote(_) | Message::VoteReply(_)
+        )
+    {
+        parts
+            .election
+            .note_packet(parts.now, from, &mut parts.replica);
     }
     let cx = context!(parts);
     match (message, parts.leader.as_mut().filter(|_| is_present)) {
         (Message::Heartbeat(heartbeat), _) => handle_heartbeat(parts, from, term, &heartbeat),
-        (Message::CommitNotice(notice), _) => {
-            parts.follower.handle_notice(from, term, notice.commit, &mut parts.replica, &mut parts.out)
-        }
+        (Message::CommitNotice(notice), _) => parts.follower.handle_notice(
+            from,
+            term,
+            notice.commit,
+            &mut parts.replica,
+            &mut parts.out,
+        ),
         (Message::Vote(vote), _) => elections::handle_vote(parts, from, term, &vote),
         (Message::VoteReply(reply), _) => {
             if parts.election.accepts_vote(&reply, cx.out) {
@@ -51,7 +62,9 @@ fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) 
             }
         }
         (Message::TimeoutNow, _) if cx.raft.obeys_timeout_now(from, term) => {
-            parts.election.note_suspicion(cx.now, SuspicionReason::AskedTo, cx.out);
+            parts
+                .election
+                .note_suspicion(cx.now, SuspicionReason::AskedTo, cx.out);
             parts.step(|raft| raft.step_timeout_now(from, term));
         }
         (Message::Deaf(count), _) => parts.election.note_deaf_leader(cx.now, count),
@@ -66,8 +79,13 @@ fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) 
             parts.bodies.fetch(parts.peers.sources(), cx);
         }
         (Message::Behind(Behind { min }), _) => {
-            if parts.follower.handle_behind(from, term, min, &parts.replica, cx) {
-                parts.transfer.catch_up(min, parts.peers.sources(), &parts.execution, cx);
+            if parts
+                .follower
+                .handle_behind(from, term, min, &parts.replica, cx)
+            {
+                parts
+                    .transfer
+                    .catch_up(min, parts.peers.sources(), &parts.execution, cx);
             }
         }
         (Message::RepairFetch(fetch), _) => handle_repair_fetch(parts, from, term, fetch),
@@ -89,22 +107,29 @@ fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) 
 /// Handles a message about the transfer of a snapshot. Any other message is ignored, and counted as
 /// unexpected.
 pub(super) fn handle_transfer(parts: &mut Parts, from: MemberId, message: Message) {
-    let (execution, cx) = (&parts.execution, context!(parts));
+    let execution = &parts.execution;
+    let cx = context!(parts);
     match message {
         Message::SnapshotFetch(fetch) => {
             if parts.snapshots.needs_entry(&fetch, cx.raft, execution) {
                 commands::propose_empty_entry(parts);
             }
-            parts.snapshots.handle_fetch(from, &fetch, &parts.execution, context!(parts));
+            parts
+                .snapshots
+                .handle_fetch(from, &fetch, &parts.execution, context!(parts));
         }
         Message::SnapshotChunk(chunk) => {
-            parts.transfer.handle_chunk(from, chunk, parts.snapshots.disk(), execution, cx)
+            parts
+                .transfer
+                .handle_chunk(from, chunk, parts.snapshots.disk(), execution, cx)
         }
         Message::Hold(hold) => {
             parts.snapshots.handle_hold(cx.now, from, hold);
             parts.follow_holds();
         }
-        Message::SnapshotMissing(missing) => parts.transfer.handle_missing(from, missing, execution, cx),
+        Message::SnapshotMissing(missing) => {
+            parts.transfer.handle_missing(from, missing, execution, cx)
+        }
         // The message is for a node in another state or term, or only an aggregator may send it.
         _ => cx.counters().peer_messages_ignored_unexpected += 1,
     }
@@ -114,8 +139,14 @@ pub(super) fn handle_transfer(parts: &mut Parts, from: MemberId, message: Messag
 /// `term` is the Raft term that the message refers to.
 pub(crate) fn handle_aggregator(parts: &mut Parts, term: Term, message: Message) {
     match (message, &mut parts.leader) {
-        (Message::AggCommit(commit), _) => return replication::handle_agg_commit(parts, term, &commit),
-        (Message::Armed(armed), Some(leader)) => leader.aggregation_mut().handle_armed(term, armed, context!(parts)),
+        (Message::AggCommit(commit), _) => {
+            return replication::handle_agg_commit(parts, term, &commit);
+        }
+        (Message::Armed(armed), Some(leader)) => {
+            leader
+                .aggregation_mut()
+                .handle_armed(term, armed, context!(parts))
+        }
         (Message::Armed(_), None) => parts.out.counters_mut().aggregator_arms_confirmed_late += 1,
         _ => parts.out.counters_mut().peer_messages_ignored_unexpected += 1,
     }
@@ -130,18 +161,25 @@ fn handle_heartbeat(parts: &mut Parts, from: MemberId, term: Term, heartbeat: &H
             parts.replica.exempt_leader();
         }
         parts.time.follow(parts.now, term, heartbeat.time);
-        parts.follower.handle_heartbeat(parts.now, heartbeat, &mut parts.replica);
-        parts.execution.note_commit_of_leader(parts.now, heartbeat.commit, parts.replica.raft());
+        parts
+            .follower
+            .handle_heartbeat(parts.now, heartbeat, &mut parts.replica);
+        parts
+            .execution
+            .note_commit_of_leader(parts.now, heartbeat.commit, parts.replica.raft());
     }
 }
 
 /// Handles a `Bodies` message from the member `from`. It has either request bodies that this node
 /// has asked for, or a client's session update (such as a keep-alive) that a follower forwards.
 fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
-    parts.bodies.note_unavailable(parts.now, from, &bodies.missing, &mut parts.out);
+    parts
+        .bodies
+        .note_unavailable(parts.now, from, &bodies.missing, &mut parts.out);
     let mut is_any_new = false;
     for piece in bodies.found {
-        let (head, cx) = (piece.head, context!(parts));
+        let head = piece.head;
+        let cx = context!(parts);
         if !head.updates_session() {
             if let Some(body) = parts.bodies.take_piece(cx.now, from, piece, cx.out) {
                 is_any_new = true;
@@ -169,18 +207,31 @@ fn handle_bodies(parts: &mut Parts, from: MemberId, bodies: Bodies) {
 /// any other client request. On a follower, a log entry needs the body, so the body is stored even
 /// if the buffer for unordered requests is full. The number of fetched bodies is limited anyway.
 fn take_fetched(parts: &mut Parts, head: RequestHead, body: Bytes) {
-    let (now, is_known) = (parts.now, parts.bodies.has(&head.identity, parts.raft().log()));
+    let now = parts.now;
+    let is_known = parts.bodies.has(&head.identity, parts.raft().log());
     match parts.leader {
         None if !is_known => parts.bodies.insert_needed(now, head, body),
         // An old operation gets another entry, so that a follower can reply. Failure that this
         // prevents: a leader that is deaf to clients replies from its cache, and never hears the
         // client ask for the rest of that long reply.
-        Some(_) if is_known && !parts.bodies.is_old_operation(now, &head, parts.raft().log()) => {
+        Some(_)
+            if is_known
+                && !parts
+                    .bodies
+                    .is_old_operation(now, &head, parts.raft().log()) =>
+        {
             replication::take_request(parts, &mut ClientRequest::at(now, head, body));
         }
-        Some(_) if !guard!("fetched-request-was-ordered", parts.bodies.was_ordered(now, &head)) => {
+        Some(_)
+            if !guard!(
+                "fetched-request-was-ordered",
+                parts.bodies.was_ordered(now, &head)
+            ) =>
+        {
             let mut request = ClientRequest::at(now, head, body);
-            let queued = parts.intake.insert(&mut request, &mut parts.bodies, context!(parts));
+            let queued = parts
+                .intake
+                .insert(&mut request, &mut parts.bodies, context!(parts));
             replication::enqueue(parts, queued, true);
         }
         _ => {}
@@ -204,5 +255,7 @@ fn handle_repair_fetch(parts: &mut Parts, from: MemberId, term: Term, fetch: Rep
         // Otherwise this node could take no snapshot for the member, whose vote a leader may need.
         parts.step(|raft| raft.commit_known(fetch.index, term));
     }
-    parts.repair_source.handle_fetch(from, fetch, None, context!(parts));
+    parts
+        .repair_source
+        .handle_fetch(from, fetch, None, context!(parts));
 }

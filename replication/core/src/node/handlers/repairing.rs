@@ -13,24 +13,42 @@ use crate::node::recovery::repair::Repair;
 use crate::snapshot::{Sealed, SnapshotStoreEvent};
 
 /// Handles the message of the member `from`.
-pub(crate) fn handle_message(parts: &mut Parts, repair: &mut Repair, from: MemberId, message: Message) {
+pub(crate) fn handle_message(
+    parts: &mut Parts,
+    repair: &mut Repair,
+    from: MemberId,
+    message: Message,
+) {
     match message {
         Message::RepairFetch(fetch) => {
-            parts.repair_source.handle_fetch(from, fetch, Some(repair.stored()), context!(parts));
+            parts
+                .repair_source
+                .handle_fetch(from, fetch, Some(repair.stored()), context!(parts));
         }
-        Message::RepairReply(reply) => repair.handle_reply(parts.now, from, reply, &mut parts.replica, &mut parts.out),
+        Message::RepairReply(reply) => {
+            repair.handle_reply(parts.now, from, reply, &mut parts.replica, &mut parts.out)
+        }
         other => messages::handle_transfer(parts, from, other),
     }
 }
 
 /// Handles a report of the snapshot store.
-pub(crate) fn handle_snapshot_store(parts: &mut Parts, repair: &mut Repair, event: SnapshotStoreEvent) {
+pub(crate) fn handle_snapshot_store(
+    parts: &mut Parts,
+    repair: &mut Repair,
+    event: SnapshotStoreEvent,
+) {
     match event {
         SnapshotStoreEvent::JournalRead(first, read) if parts.repair_source.awaits(first) => {
             _ = parts.repair_source.handle_read(read, context!(parts));
         }
-        SnapshotStoreEvent::JournalRead(first, read) => repair.handle_read(parts.now, first, read, &mut parts.out),
-        SnapshotStoreEvent::Sealed { sealed: Sealed::Whole(info), meta } => {
+        SnapshotStoreEvent::JournalRead(first, read) => {
+            repair.handle_read(parts.now, first, read, &mut parts.out)
+        }
+        SnapshotStoreEvent::Sealed {
+            sealed: Sealed::Whole(info),
+            meta,
+        } => {
             snapshot_store::take_snapshot(parts, info, |parts| {
                 repair.handle_snapshot(parts.now, info, meta.unwrap_or_default())
             });
@@ -51,7 +69,9 @@ pub(crate) fn next_timeout(parts: &Parts, repair: &Repair) -> Deadline {
 pub(crate) fn handle_timeout(parts: &mut Parts) {
     if parts.now >= parts.next_tick {
         parts.next_tick = parts.now + parts.config.timing.tick;
-        parts.peers.tick(parts.now, |_| false, &mut parts.replica, &mut parts.out);
+        parts
+            .peers
+            .tick(parts.now, |_| false, &mut parts.replica, &mut parts.out);
         parts.repair_source.tick(parts.now);
         snapshot_store::tick(parts);
         parts.advance();
@@ -61,7 +81,11 @@ pub(crate) fn handle_timeout(parts: &mut Parts) {
 
 /// Carries out an operator's recovery command, which abandons the repair of the storage. Refuses
 /// all other changes.
-pub(crate) fn carry_out(parts: &mut Parts, repair: &mut Repair, change: &Change) -> Result<(), CommandError> {
+pub(crate) fn carry_out(
+    parts: &mut Parts,
+    repair: &mut Repair,
+    change: &Change,
+) -> Result<(), CommandError> {
     parts.unsettle();
     match change {
         Change::Recover(_) => repair.give_up(),
@@ -72,12 +96,22 @@ pub(crate) fn carry_out(parts: &mut Parts, repair: &mut Repair, change: &Change)
 /// Advances the repair of this node's damaged storage, using the inputs received since the last
 /// call. Returns whether the repair is complete.
 pub(crate) fn settle(parts: &mut Parts, repair: &mut Repair) -> bool {
-    if repair.advance(parts.now, &parts.peers, &parts.replica, &mut parts.transfer, &mut parts.out) {
+    if repair.advance(
+        parts.now,
+        &parts.peers,
+        &parts.replica,
+        &mut parts.transfer,
+        &mut parts.out,
+    ) {
         return true;
     }
-    parts.snapshots.advance(&parts.execution, &parts.bodies, context!(parts));
+    parts
+        .snapshots
+        .advance(&parts.execution, &parts.bodies, context!(parts));
     // The journal must stay as it is during a repair, so nothing is compacted.
-    parts.replica.persist(None, parts.snapshots.wal_mut(), &mut parts.out);
+    parts
+        .replica
+        .persist(None, parts.snapshots.wal_mut(), &mut parts.out);
     parts.observe_load(None);
     false
 }

@@ -32,12 +32,18 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> boo
         Incoming::Request(via, request) => return handle_request(parts, *via, request),
         Incoming::DirectRead(request) => direct_reads::admit(parts, request),
         Incoming::SessionUpdate { via, head, body } => {
-            parts.time.take_update(*via, *head, std::mem::take(body), context!(parts));
+            parts
+                .time
+                .take_update(*via, *head, std::mem::take(body), context!(parts));
             if parts.leader.is_some() {
                 parts.unsettle();
             }
         }
-        Incoming::Handshake { from, rid, extensions } if parts.acknowledges_handshakes() => {
+        Incoming::Handshake {
+            from,
+            rid,
+            extensions,
+        } if parts.acknowledges_handshakes() => {
             parts.intake.acknowledge(*from, *rid, extensions);
         }
         Incoming::Handshake { .. } => parts.out.counters_mut().handshakes_unacknowledged += 1,
@@ -49,10 +55,13 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> boo
 /// retransmission that this follower has already applied, the follower answers it itself.
 fn handle_request(parts: &mut Parts, via: Via, request: &mut ClientRequest) -> bool {
     if via == Via::Unicast
-        && let Some(index) = Intake::applied_as_follower(&request.head, parts.raft(), parts.execution.applied())
+        && let Some(index) =
+            Intake::applied_as_follower(&request.head, parts.raft(), parts.execution.applied())
     {
         parts.out.counters_mut().requests_duplicate += 1;
-        if parts.now < request.arrival.deadline && parts.intake.answer_again(request, index, context!(parts)) {
+        if parts.now < request.arrival.deadline
+            && parts.intake.answer_again(request, index, context!(parts))
+        {
             direct_reads::admit(parts, request);
         }
         false
@@ -64,9 +73,15 @@ fn handle_request(parts: &mut Parts, via: Via, request: &mut ClientRequest) -> b
 /// Adds a request to the unordered set (the requests without a log entry), unless it is a
 /// duplicate. Returns whether it is new.
 pub(super) fn take_request(parts: &mut Parts, request: &mut ClientRequest) -> bool {
-    let Admission { is_new, queued } =
-        parts.intake.take(request, parts.execution.applied(), &mut parts.bodies, context!(parts));
-    if parts.leader.is_none() && (queued.is_some() || parts.bodies.unordered().contains(&request.head.identity)) {
+    let Admission { is_new, queued } = parts.intake.take(
+        request,
+        parts.execution.applied(),
+        &mut parts.bodies,
+        context!(parts),
+    );
+    if parts.leader.is_none()
+        && (queued.is_some() || parts.bodies.unordered().contains(&request.head.identity))
+    {
         parts.election.note_request();
     }
     enqueue(parts, queued, false);
@@ -102,14 +117,20 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
     }
     let cx = context!(parts);
     if parts.snapshots.permits_execution(&parts.execution, cx.out) {
-        let limit = parts.snapshots.update_execution_limit(parts.execution.applied());
-        parts.execution.dispatch(limit, parts.snapshots.restorable(), &mut parts.bodies, cx);
+        let limit = parts
+            .snapshots
+            .update_execution_limit(parts.execution.applied());
+        parts
+            .execution
+            .dispatch(limit, parts.snapshots.restorable(), &mut parts.bodies, cx);
     }
     let reads = parts.reads.dispatch(parts.execution.dispatched(), cx.out);
     parts.execution.end_round(cx.now, reads);
     parts.snapshots.advance(&parts.execution, &parts.bodies, cx);
     persist(parts);
-    parts.is_unsettled |= parts.log_reader.read_if_wished(&mut parts.replica, &mut parts.out);
+    parts.is_unsettled |= parts
+        .log_reader
+        .read_if_wished(&mut parts.replica, &mut parts.out);
     parts.observe_load(parts.leader.as_ref().map(Leader::pending));
     is_checked && is_steady(parts)
 }
@@ -120,8 +141,10 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
 fn do_rare_work(parts: &mut Parts) {
     parts.advance();
     let applied = parts.execution.applied();
-    while let Some((head, body)) =
-        parts.leader.as_mut().and_then(|leader| leader.take_inherited(applied, &mut parts.out))
+    while let Some((head, body)) = parts
+        .leader
+        .as_mut()
+        .and_then(|leader| leader.take_inherited(applied, &mut parts.out))
     {
         take_request(parts, &mut ClientRequest::at(parts.now, head, body));
     }
@@ -131,7 +154,9 @@ fn do_rare_work(parts: &mut Parts) {
     }
     if let Some(leader) = &mut parts.leader {
         leader.maintain_aggregator(&parts.peers, context!(parts));
-        parts.election.note_first_commit(parts.now, parts.replica.raft());
+        parts
+            .election
+            .note_first_commit(parts.now, parts.replica.raft());
     }
 }
 
@@ -140,12 +165,16 @@ fn do_rare_work(parts: &mut Parts) {
 /// work, or set a timer for it, unless their handler signals that.
 #[inline(never)]
 fn is_steady(parts: &Parts) -> bool {
-    let (raft, log) = (parts.raft(), parts.raft().log());
+    let raft = parts.raft();
+    let log = parts.raft().log();
     let is_unchanged = log.settings_since().max(log.membership_since()) <= raft.commit();
     let is_replayed = parts.execution.is_verified() && parts.execution.applied() + 1 >= log.first();
     let is_role_steady = match &parts.leader {
         Some(leader) => {
-            leader.is_steady(raft) && may_order(parts) && parts.time.is_steady() && parts.changes().is_idle()
+            leader.is_steady(raft)
+                && may_order(parts)
+                && parts.time.is_steady()
+                && parts.changes().is_idle()
         }
         None => raft.leader().is_some() && !parts.follower.has_pending(),
     };
@@ -170,21 +199,37 @@ fn lead(parts: &mut Parts) {
 }
 
 fn may_order(parts: &Parts) -> bool {
-    parts.leader.as_ref().is_some_and(|leader| leader.may_order(&parts.replica, &parts.peers))
+    parts
+        .leader
+        .as_ref()
+        .is_some_and(|leader| leader.may_order(&parts.replica, &parts.peers))
         && parts.time.knows_time_of_day()
 }
 
 /// Appends the pending requests to the log, with one proposal per batch.
 fn order(parts: &mut Parts) {
-    while parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0) {
+    while parts
+        .leader
+        .as_ref()
+        .is_some_and(|leader| leader.pending() > 0)
+    {
         let may_order = parts.steady.is_some() || may_order(parts);
-        let Some(leader) = &mut parts.leader else { return };
+        let Some(leader) = &mut parts.leader else {
+            return;
+        };
         let cx = context!(parts);
-        leader.orderer_mut().drop_unorderable(&mut parts.intake, &mut parts.bodies, cx);
-        let batch = may_order.then(|| leader.next_batch(&parts.intake, &mut parts.execution, &parts.bodies, cx));
-        let (Some(batch), first) = (batch.flatten(), cx.raft.log().last() + 1) else { return };
+        leader
+            .orderer_mut()
+            .drop_unorderable(&mut parts.intake, &mut parts.bodies, cx);
+        let batch = may_order
+            .then(|| leader.next_batch(&parts.intake, &mut parts.execution, &parts.bodies, cx));
+        let (Some(batch), first) = (batch.flatten(), cx.raft.log().last() + 1) else {
+            return;
+        };
         let is_taken = parts.propose(batch);
-        let Some(leader) = &mut parts.leader else { return };
+        let Some(leader) = &mut parts.leader else {
+            return;
+        };
         if !is_taken {
             // The bodies stay in the unordered set, and the next leader orders them.
             parts.out.counters_mut().proposals_dropped += 1;
@@ -197,7 +242,8 @@ fn order(parts: &mut Parts) {
 /// Handles the Append of the member `from`, who leads `term`.
 pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, append: Append) {
     if Follower::admits(term, &append, &mut parts.out) && accepts_leader(parts, from, term) {
-        let is_full = |follower: &Follower| follower.is_full(parts.replica.raft(), &parts.execution);
+        let is_full =
+            |follower: &Follower| follower.is_full(parts.replica.raft(), &parts.execution);
         parts.follower.note_arrival(&append, is_full);
         take_append(parts, from, append);
         if parts.follower.has_pending() || parts.bodies.missing() > 0 {
@@ -214,7 +260,10 @@ pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, appen
 /// sender steps down.
 pub(super) fn accepts_leader(parts: &mut Parts, from: MemberId, term: Term) -> bool {
     let ours = parts.raft().term();
-    if !parts.election.may_be_alive(parts.now, from, term, &mut parts.out) {
+    if !parts
+        .election
+        .may_be_alive(parts.now, from, term, &mut parts.out)
+    {
         return false;
     }
     if term == ours && parts.leader.is_some() {
@@ -225,11 +274,16 @@ pub(super) fn accepts_leader(parts: &mut Parts, from: MemberId, term: Term) -> b
     if term != ours || parts.raft().leader() != Some(from) {
         parts.step(|raft| raft.step_heartbeat(from, term));
     }
-    guard!("append-from-earlier-term", term < ours && parts.raft().leader() == Some(from));
+    guard!(
+        "append-from-earlier-term",
+        term < ours && parts.raft().leader() == Some(from)
+    );
     let is_accepted = term >= ours && parts.raft().leader() == Some(from);
     if is_accepted {
         parts.peers.heard_leader(parts.now);
-        parts.election.note_leader_alive(parts.now, from, term, &mut parts.out);
+        parts
+            .election
+            .note_leader_alive(parts.now, from, term, &mut parts.out);
     }
     is_accepted
 }
@@ -237,7 +291,9 @@ pub(super) fn accepts_leader(parts: &mut Parts, from: MemberId, term: Term) -> b
 /// On a follower: retries the received Append messages that had to wait for an earlier Append or
 /// for a missing request body. Adds the entries of those that are now ready to the log.
 pub(super) fn retry_pending_appends(parts: &mut Parts) {
-    let Some(leader) = parts.raft().leader() else { return };
+    let Some(leader) = parts.raft().leader() else {
+        return;
+    };
     while let Some(append) = parts.follower.take_ready(parts.replica.raft()) {
         if !take_append(parts, leader, append) {
             break;
@@ -250,12 +306,24 @@ pub(super) fn retry_pending_appends(parts: &mut Parts) {
 fn take_append(parts: &mut Parts, from: MemberId, append: Append) -> bool {
     // The log is compacted here too, and not only after entries were applied: a service that hangs
     // must not keep old entries.
-    parts.replica.compact(parts.execution.applied(), parts.snapshots.disk().held());
+    parts
+        .replica
+        .compact(parts.execution.applied(), parts.snapshots.disk().held());
     let is_full = parts.follower.is_full(parts.raft(), &parts.execution);
-    let prepared = parts.follower.prepare(append, is_full, &mut parts.bodies, context!(parts));
-    let Some((prefix, prepared_append)) = prepared else { return false };
+    let prepared = parts
+        .follower
+        .prepare(append, is_full, &mut parts.bodies, context!(parts));
+    let Some((prefix, prepared_append)) = prepared else {
+        return false;
+    };
     parts.step(|raft| raft.step_append(from, raft.term(), prefix));
-    parts.follower.appended(prepared_append, &mut parts.replica, &parts.peers, &mut parts.bodies, &mut parts.out);
+    parts.follower.appended(
+        prepared_append,
+        &mut parts.replica,
+        &parts.peers,
+        &mut parts.bodies,
+        &mut parts.out,
+    );
     true
 }
 
@@ -263,8 +331,12 @@ fn take_append(parts: &mut Parts, from: MemberId, append: Append) -> bool {
 /// one.
 fn acknowledge(parts: &mut Parts) {
     let cx = context!(parts);
-    let Some(gaps) = parts.follower.take_due(&parts.peers, cx) else { return };
-    let mut ack = parts.follower.make_ack(&parts.replica, &parts.execution, &parts.time, cx);
+    let Some(gaps) = parts.follower.take_due(&parts.peers, cx) else {
+        return;
+    };
+    let mut ack = parts
+        .follower
+        .make_ack(&parts.replica, &parts.execution, &parts.time, cx);
     if ack.heartbeat {
         parts.load.state_waits(&mut ack);
         ack.disk_size = parts.intake.quota().disk_size();
@@ -279,32 +351,44 @@ fn persist(parts: &mut Parts) {
         return;
     }
     let limit = parts.replica.compaction_limit(parts.execution.applied());
-    let compacted = parts.snapshots.compaction(limit, parts.replica.raft().log());
-    parts.replica.persist(compacted, parts.snapshots.wal_mut(), &mut parts.out);
+    let compacted = parts
+        .snapshots
+        .compaction(limit, parts.replica.raft().log());
+    parts
+        .replica
+        .persist(compacted, parts.snapshots.wal_mut(), &mut parts.out);
 }
 
 /// Handles the disk's report that the journal batches up to `number` are persisted.
 pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
-    let (was_term_safe, before) = (parts.replica.is_term_safe(), parts.raft().persisted());
+    let was_term_safe = parts.replica.is_term_safe();
+    let before = parts.raft().persisted();
     let reached = parts.replica.persisted_up_to(number, &mut parts.out);
-    parts.peers.handle_persisted(parts.now, &parts.replica, &mut parts.out);
+    parts
+        .peers
+        .handle_persisted(parts.now, &parts.replica, &mut parts.out);
     if let Some((index, term)) = reached {
         parts.step(|raft| raft.persisted_up_to(index, term));
     }
     if parts.raft().persisted() > before {
         parts.follower.owe_ack();
-        parts.follower.commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
+        parts
+            .follower
+            .commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
     }
     if !was_term_safe && parts.replica.is_term_safe() {
         parts.follower.owe_ack();
     }
-    parts.replica.release_promises(parts.peers.stale_store().is_none(), &mut parts.out);
+    parts
+        .replica
+        .release_promises(parts.peers.stale_store().is_none(), &mut parts.out);
 }
 
 /// Lets the leader and Raft count a follower's acknowledgement.
 pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &AppendAck) {
     parts.out.counters_mut().acks_received += 1;
-    let (ours, commit) = (parts.raft().term(), parts.raft().commit());
+    let ours = parts.raft().term();
+    let commit = parts.raft().commit();
     if term > ours {
         guard!("ack-of-later-term");
         // This node's term has ended. The numbers in the acknowledgement are about another leader's
@@ -312,19 +396,36 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
         return parts.step(|raft| raft.step_ack(from, term, &AppendAck::default()));
     }
     guard!("ack-of-earlier-term", term < ours && parts.leader.is_some());
-    let Some(leader) = parts.leader.as_mut().filter(|_| term == ours) else { return };
+    let Some(leader) = parts.leader.as_mut().filter(|_| term == ours) else {
+        return;
+    };
     let in_step = leader.followers().in_step();
-    let Some(counted) = leader.note_ack(from, ack, context!(parts)) else { return };
+    let Some(counted) = leader.note_ack(from, ack, context!(parts)) else {
+        return;
+    };
     parts.step(|raft| raft.step_ack(from, term, &counted));
     if ack.reject.is_none() {
         parts.replica.confirm(from, ack.matched);
     }
-    if ack.heartbeat && parts.raft().peer(from).is_some_and(|(_, is_replicating)| !is_replicating) {
+    if ack.heartbeat
+        && parts
+            .raft()
+            .peer(from)
+            .is_some_and(|(_, is_replicating)| !is_replicating)
+    {
         parts.step(|raft| raft.step_heartbeat_ack(from, term));
     }
-    let Some(leader) = &mut parts.leader else { return };
-    let is_in_step = leader.replicator_mut().follow_up_on_ack(from, ack, context!(parts));
-    if ack.heartbeat || ack.reject.is_some() || !is_in_step || leader.followers().in_step() != in_step {
+    let Some(leader) = &mut parts.leader else {
+        return;
+    };
+    let is_in_step = leader
+        .replicator_mut()
+        .follow_up_on_ack(from, ack, context!(parts));
+    if ack.heartbeat
+        || ack.reject.is_some()
+        || !is_in_step
+        || leader.followers().in_step() != in_step
+    {
         parts.unsettle();
     }
     parts.is_unsettled |= parts.raft().commit() > commit || waits_for_room(parts);
@@ -333,7 +434,9 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
 /// Whether this leader has requests or reads that wait for a log entry. They may be held up by the
 /// limit on unapplied entries, or by the limit on the replies that one node may owe.
 fn waits_for_room(parts: &Parts) -> bool {
-    parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0 || leader.read_indexes().awaits_entry(parts.raft()))
+    parts.leader.as_ref().is_some_and(|leader| {
+        leader.pending() > 0 || leader.read_indexes().awaits_entry(parts.raft())
+    })
 }
 
 /// Handles an AggCommit, the message in which the aggregator merges the members' acknowledgements.
@@ -342,41 +445,70 @@ fn waits_for_room(parts: &Parts) -> bool {
 pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommit) {
     parts.is_unsettled = true;
     let Some(leader) = &mut parts.leader else {
-        return parts.follower.handle_agg_commit(term, commit, &mut parts.replica, &parts.peers, &mut parts.out);
+        return parts.follower.handle_agg_commit(
+            term,
+            commit,
+            &mut parts.replica,
+            &parts.peers,
+            &mut parts.out,
+        );
     };
-    if !leader.aggregation_mut().accepts(term, commit, context!(parts)) {
+    if !leader
+        .aggregation_mut()
+        .accepts(term, commit, context!(parts))
+    {
         return;
     }
     for figures in &commit.members {
-        let Some(leader) = &mut parts.leader else { return };
+        let Some(leader) = &mut parts.leader else {
+            return;
+        };
         if leader.note_figures(commit.arm, figures, &parts.peers, context!(parts)) {
-            let ack = AppendAck { matched: figures.matched, ..AppendAck::default() };
+            let ack = AppendAck {
+                matched: figures.matched,
+                ..AppendAck::default()
+            };
             parts.step(|raft| raft.step_ack(figures.id, raft.term(), &ack));
-            let Some(leader) = &mut parts.leader else { return };
-            leader.replicator_mut().follow_raft(parts.now, figures.id, parts.replica.raft());
+            let Some(leader) = &mut parts.leader else {
+                return;
+            };
+            leader
+                .replicator_mut()
+                .follow_raft(parts.now, figures.id, parts.replica.raft());
         }
     }
     if let Some(leader) = &mut parts.leader {
-        leader.aggregation_mut().counted(parts.now, commit, parts.replica.raft());
+        leader
+            .aggregation_mut()
+            .counted(parts.now, commit, parts.replica.raft());
     }
 }
 
 /// Whether the node would have something to do now if the applier reported progress.
 pub(crate) fn awaits_applied(parts: &Parts) -> bool {
     let is_behind = parts.execution.dispatched() < parts.raft().applicable();
-    is_behind || waits_for_room(parts) || parts.leader.is_none() && parts.follower.would_report(parts.execution.owed())
+    is_behind
+        || waits_for_room(parts)
+        || parts.leader.is_none() && parts.follower.would_report(parts.execution.owed())
 }
 
 /// Records that this node has executed all log entries up to `index`. `at` is the time at which it
 /// sent the replies to the clients.
 pub(crate) fn handle_applied(parts: &mut Parts, at: Instant, index: LogIndex) {
     parts.is_unsettled |= awaits_applied(parts);
-    let (now, answered) = (parts.now, parts.execution.handle_applied(at, index));
+    let now = parts.now;
+    let answered = parts.execution.handle_applied(at, index);
     parts.replica.applied(index);
     match &mut parts.leader {
         Some(leader) => leader.handle_applied(at, index),
         None => parts.follower.note_replies(at, answered),
     }
-    let held = parts.leader.as_ref().and_then(|leader| leader.followers().held(now));
-    parts.replica.compact(index, held.into_iter().chain(parts.snapshots.disk().held()).min());
+    let held = parts
+        .leader
+        .as_ref()
+        .and_then(|leader| leader.followers().held(now));
+    parts.replica.compact(
+        index,
+        held.into_iter().chain(parts.snapshots.disk().held()).min(),
+    );
 }

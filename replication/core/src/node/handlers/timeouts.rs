@@ -14,12 +14,18 @@ use crate::node::roles::leader::Leader;
 /// and the election timers.
 pub(crate) fn next_rare(parts: &Parts) -> Deadline {
     Deadline::NEVER
-        .or(parts.intake.forwarders().next_announcement(), "report to gateways or routers")
+        .or(
+            parts.intake.forwarders().next_announcement(),
+            "report to gateways or routers",
+        )
         .or(parts.time.wake_at(), "fire timers, or keep sessions alive")
         .or(Some(parts.next_tick), "tick")
         .or(parts.election.next_due(), "suspect the leader, or campaign")
         .or(parts.bodies.next_due(), "ask for missing bodies")
-        .or(parts.follower.next_overdue(parts.raft()), "give up on a missing Append")
+        .or(
+            parts.follower.next_overdue(parts.raft()),
+            "give up on a missing Append",
+        )
         .or(parts.transfer.next_due(), "ask again for a snapshot")
 }
 
@@ -29,19 +35,40 @@ pub(crate) fn next_of_operations(parts: &Parts, deadline: Deadline) -> Deadline 
     let Some(leader) = &parts.leader else {
         return deadline
             .or(parts.follower.report_at(), "report applied entries")
-            .or(parts.reads.next_query(parts.now, parts.raft()), "ask for a read index");
+            .or(
+                parts.reads.next_query(parts.now, parts.raft()),
+                "ask for a read index",
+            );
     };
-    let aggregator_due = parts.out.aggregator().and_then(|_| leader.aggregator_due(parts.raft()));
+    let aggregator_due = parts
+        .out
+        .aggregator()
+        .and_then(|_| leader.aggregator_due(parts.raft()));
     deadline
-        .or(leader.followers().next_retransmission(), "retransmit an unacknowledged Append")
-        .or(leader.read_indexes().next_round(), "confirm the term for reads")
+        .or(
+            leader.followers().next_retransmission(),
+            "retransmit an unacknowledged Append",
+        )
+        .or(
+            leader.read_indexes().next_round(),
+            "confirm the term for reads",
+        )
         .or(aggregator_due, "arm the aggregator, or continue without it")
 }
 
 /// Sends the current membership to gateways and routers, if that report is due.
 pub(super) fn announce(parts: &mut Parts) {
-    let members = || parts.peers.located(parts.peers.shareable_membership(parts.replica.raft()));
-    parts.intake.forwarders_mut().announce(parts.now, parts.peers.cluster(), members, &mut parts.out);
+    let members = || {
+        parts
+            .peers
+            .located(parts.peers.shareable_membership(parts.replica.raft()))
+    };
+    parts.intake.forwarders_mut().announce(
+        parts.now,
+        parts.peers.cluster(),
+        members,
+        &mut parts.out,
+    );
 }
 
 /// Handles all timers that are due.
@@ -58,7 +85,9 @@ pub(crate) fn handle(parts: &mut Parts) {
         if now.since(parts.next_tick) >= parts.config.timing.tick {
             parts.election.note_missed_tick();
             if parts.leader.is_some() {
-                parts.election.note_stall_as_leader(now.since(parts.next_tick));
+                parts
+                    .election
+                    .note_stall_as_leader(now.since(parts.next_tick));
             }
         }
         parts.next_tick = now + parts.config.timing.tick;
@@ -85,7 +114,9 @@ pub(crate) fn handle(parts: &mut Parts) {
 fn tick(parts: &mut Parts) {
     let now = parts.now;
     if let Some(leader) = &mut parts.leader {
-        leader.replicator_mut().count_silence(now, &mut parts.election, &mut parts.replica);
+        leader
+            .replicator_mut()
+            .count_silence(now, &mut parts.election, &mut parts.replica);
     } else if parts.election.is_leader_silent(parts.replica.raft()) {
         suspect_leader(parts, SuspicionReason::Silence);
     }
@@ -93,46 +124,79 @@ fn tick(parts: &mut Parts) {
         parts.replica.step(Consensus::tick);
     }
     parts.advance();
-    parts.bodies.expire(now, parts.leader.is_some(), &mut parts.out);
+    parts
+        .bodies
+        .expire(now, parts.leader.is_some(), &mut parts.out);
     parts.reads.tick(now);
     if parts.leader.is_some() {
         tick_as_leader(parts);
     } else {
-        parts.follower.send_forward_ids(&parts.bodies, context!(parts));
+        parts
+            .follower
+            .send_forward_ids(&parts.bodies, context!(parts));
     }
-    parts.peers.tick(now, Leader::silence(parts.leader.as_ref(), now), &mut parts.replica, &mut parts.out);
-    parts.execution.retransmit_state_hash(parts.peers.members(), context!(parts));
+    parts.peers.tick(
+        now,
+        Leader::silence(parts.leader.as_ref(), now),
+        &mut parts.replica,
+        &mut parts.out,
+    );
+    parts
+        .execution
+        .retransmit_state_hash(parts.peers.members(), context!(parts));
     if parts.execution.divergence().diverged_at().is_some() && !parts.out.is_stopped() {
         snapshot_store::repair_state(parts);
     }
     snapshot_store::tick(parts);
-    parts.scrubber.tick(now, parts.snapshots.restorable().last(), &mut parts.out);
+    parts
+        .scrubber
+        .tick(now, parts.snapshots.restorable().last(), &mut parts.out);
     parts.log_reader.tick(now, &mut parts.replica);
     parts.repair_source.tick(now);
-    parts.intake.set_acknowledging(parts.acknowledges_handshakes());
+    parts
+        .intake
+        .set_acknowledging(parts.acknowledges_handshakes());
 }
 
 /// Does the periodic work of a leader: it checks the clocks, its own health, and the addresses and
 /// programs of the members.
 fn tick_as_leader(parts: &mut Parts) {
-    let (now, raft) = (parts.now, parts.replica.raft());
-    if parts.leader.as_ref().is_some_and(|leader| leader.has_quorum(now, raft)) {
-        parts.execution.note_commit_of_leader(now, raft.commit(), raft);
+    let now = parts.now;
+    let raft = parts.replica.raft();
+    if parts
+        .leader
+        .as_ref()
+        .is_some_and(|leader| leader.has_quorum(now, raft))
+    {
+        parts
+            .execution
+            .note_commit_of_leader(now, raft.commit(), raft);
     }
     check_time_of_day(parts);
-    let Some(leader) = &mut parts.leader else { return };
+    let Some(leader) = &mut parts.leader else {
+        return;
+    };
     leader.choose_first_replier(now, parts.load.service_wait(), parts.replica.raft());
     let successor = leader.watch_for_deafness(&mut parts.election, context!(parts));
     hand_over(parts, successor);
-    let Some(leader) = &mut parts.leader else { return };
+    let Some(leader) = &mut parts.leader else {
+        return;
+    };
     let successor = leader.watch_for_standstill(parts.execution.applied(), context!(parts));
     hand_over(parts, successor);
     let may_change = parts.changes().may_change().is_ok();
-    if let Some(next) = parts.peers.moved_membership(now, may_change, parts.replica.raft()) {
+    if let Some(next) = parts
+        .peers
+        .moved_membership(now, may_change, parts.replica.raft())
+    {
         try_change(parts, |changes| changes.membership(&next));
     }
     let agrees = parts.execution.agrees_to_upgrade();
-    if parts.leader.as_mut().is_some_and(|leader| leader.watch_upgrade(now, agrees, parts.replica.raft())) {
+    if parts
+        .leader
+        .as_mut()
+        .is_some_and(|leader| leader.watch_upgrade(now, agrees, parts.replica.raft()))
+    {
         try_change(parts, |changes| changes.upgrade());
     }
     let disk_size = parts.intake.quota().disk_size();

@@ -12,16 +12,31 @@ pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
     match incoming {
         Incoming::Request(_, request) | Incoming::DirectRead(request) => execute(parts, request),
         Incoming::SessionUpdate { head, body, .. } => {
-            parts.time.update_alone(parts.now, head, body, &mut parts.execution, &mut parts.out);
+            parts
+                .time
+                .update_alone(parts.now, head, body, &mut parts.execution, &mut parts.out);
         }
-        Incoming::Handshake { from, rid, extensions } => parts.intake.acknowledge(*from, *rid, extensions),
+        Incoming::Handshake {
+            from,
+            rid,
+            extensions,
+        } => parts.intake.acknowledge(*from, *rid, extensions),
     }
 }
 
 /// Hands a client request over for execution. Does not do so if it duplicates a queued read, if it
 /// would probably miss its deadline, or if the execution queue is full.
 fn execute(parts: &mut Parts, request: &mut ClientRequest) {
-    let Parts { now, config, intake, bodies, execution, time, out, .. } = parts;
+    let Parts {
+        now,
+        config,
+        intake,
+        bodies,
+        execution,
+        time,
+        out,
+        ..
+    } = parts;
     let body = request.take_body();
     let ClientRequest { arrival, head, .. } = &*request;
     if *now >= arrival.deadline {
@@ -54,7 +69,9 @@ fn execute(parts: &mut Parts, request: &mut ClientRequest) {
 /// Accepts a jump of the machine's clock, which an operator has confirmed.
 pub(crate) fn accept_time(parts: &mut Parts) {
     parts.time.accept_time(parts.now);
-    parts.time.set_time_alone(parts.now, &mut parts.execution, &mut parts.out);
+    parts
+        .time
+        .set_time_alone(parts.now, &mut parts.execution, &mut parts.out);
     parts.unsettle();
 }
 
@@ -64,7 +81,9 @@ pub(crate) fn accept_time(parts: &mut Parts) {
 pub(crate) fn settle(parts: &mut Parts) -> bool {
     let is_checked = parts.steady.is_none();
     if is_checked {
-        parts.time.keep_up_alone(parts.now, &mut parts.execution, &mut parts.out);
+        parts
+            .time
+            .keep_up_alone(parts.now, &mut parts.execution, &mut parts.out);
     }
     parts.observe_load(Some(0));
     is_checked && parts.time.is_steady()
@@ -73,12 +92,17 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
 /// Returns the earliest timer of an unreplicated node. Client operations never set one.
 pub(crate) fn next_timeout(parts: &Parts) -> Deadline {
     Deadline::NEVER
-        .or(parts.intake.forwarders().next_announcement(), "report to gateways or routers")
+        .or(
+            parts.intake.forwarders().next_announcement(),
+            "report to gateways or routers",
+        )
         .or(parts.time.wake_at(), "fire timers, or keep sessions alive")
 }
 
 /// Handles all timers that are due.
 pub(crate) fn handle_timeout(parts: &mut Parts) {
     timeouts::announce(parts);
-    parts.time.keep_up_alone(parts.now, &mut parts.execution, &mut parts.out);
+    parts
+        .time
+        .keep_up_alone(parts.now, &mut parts.execution, &mut parts.out);
 }

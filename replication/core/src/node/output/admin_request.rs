@@ -27,8 +27,20 @@ pub struct AdminRequest {
 impl AdminRequest {
     /// Converts a request that has the header extension *admin*.
     pub fn new(request: IncomingRequest<'_>) -> Self {
-        let IncomingRequest { from, rid, extensions, body, .. } = request;
-        Self { from, rid, key: extensions.key, nonce: extensions.entry_index, body }
+        let IncomingRequest {
+            from,
+            rid,
+            extensions,
+            body,
+            ..
+        } = request;
+        Self {
+            from,
+            rid,
+            key: extensions.key,
+            nonce: extensions.entry_index,
+            body,
+        }
     }
 
     /// Decodes the command.
@@ -36,14 +48,15 @@ impl AdminRequest {
     /// # Errors
     /// The refusal to send, if the request is malformed or its key lacks the right.
     pub fn decode(&self) -> Result<AdminMessage, AdminReply> {
-        let may_operate = self.key.is_none_or(|key| key.may(ClientKey::OPERATE)) || mutated!(AnyClientOperates);
+        let may_operate =
+            self.key.is_none_or(|key| key.may(ClientKey::OPERATE)) || mutated!(AnyClientOperates);
         match AdminMessage::decode(&self.body) {
             Ok(message)
                 if message != AdminMessage::Query(Query::Members)
                     && guard!("command-without-permission", !may_operate) =>
             {
-                let why = "this key has no right to operate the cluster; use the key file of the cluster, or one from \
-                           `hovercraft key client --operate`";
+                let why = "this key has no right to operate the cluster; use the key file of the \
+                           cluster, or one from `hovercraft key client --operate`";
                 Err(AdminReply::refused(RefusalReason::Forbidden, why))
             }
             Ok(message) => Ok(message),
@@ -55,9 +68,21 @@ impl AdminRequest {
     /// `send`. The reply's header carries `epoch`, the version number of the node's membership.
     pub fn respond(&self, epoch: u64, body: &[u8], packet_max: usize, send: &mut dyn FnMut(Bytes)) {
         let key = self.key.and_then(|key| ClientKey::of_reply(key.number));
-        let (epoch, entry_index) = (Some(epoch), self.nonce);
-        let extensions = Extensions { admin: true, epoch, key, entry_index, ..Extensions::default() };
-        let written = write_response(self.rid, extensions, body, packet_max, &mut |packet| send(packet));
-        verify!(written.is_ok(), "a node writes only short replies to operators");
+        let epoch = Some(epoch);
+        let entry_index = self.nonce;
+        let extensions = Extensions {
+            admin: true,
+            epoch,
+            key,
+            entry_index,
+            ..Extensions::default()
+        };
+        let written = write_response(self.rid, extensions, body, packet_max, &mut |packet| {
+            send(packet)
+        });
+        verify!(
+            written.is_ok(),
+            "a node writes only short replies to operators"
+        );
     }
 }

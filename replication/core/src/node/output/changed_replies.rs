@@ -22,7 +22,12 @@ impl ChangedReplies {
     /// `before` is the program that originally executed the log and stored its state hash. `now` is
     /// the program that replays the log.
     pub(crate) fn new(equal_at: LogIndex, index: LogIndex, before: Program, now: Program) -> Self {
-        Self { equal_at, index, before, now }
+        Self {
+            equal_at,
+            index,
+            before,
+            now,
+        }
     }
 
     /// The last index at which the replay of the log was known to be correct; 0 if there is none.
@@ -46,8 +51,16 @@ impl ChangedReplies {
 
 impl fmt::Display for ChangedReplies {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { equal_at, index, before, now } = *self;
-        write!(f, "the replay of the log gives other replies or another state than before, ")?;
+        let Self {
+            equal_at,
+            index,
+            before,
+            now,
+        } = *self;
+        write!(
+            f,
+            "the replay of the log gives other replies or another state than before, "
+        )?;
         match equal_at + 1 {
             first if first == index => write!(f, "first at entry {index}. ")?,
             first => write!(f, "first at one of the entries {first} to {index}. ")?,
@@ -55,30 +68,37 @@ impl fmt::Display for ChangedReplies {
         if !self.is_by_upgrade() {
             write!(
                 f,
-                "The program is the same, {now}. Check first that the service was created with the same initial state \
-                 as when the log began: the log is replayed on top of it. Otherwise the service is not deterministic, \
-                 its snapshots lack a part of its state, or this machine has damaged data. Test the service with `sim \
-                 swarm`, and check the machine's memory. "
+                "The program is the same, {now}. Check first that the service was created with \
+                 the same initial state as when the log began: the log is replayed on top of it. \
+                 Otherwise the service is not deterministic, its snapshots lack a part of its \
+                 state, or this machine has damaged data. Test the service with `sim swarm`, and \
+                 check the machine's memory. "
             )?;
         } else {
-            write!(f, "The upgrade from {before} to {now} has changed the behaviour of the service")?;
+            write!(
+                f,
+                "The upgrade from {before} to {now} has changed the behaviour of the service"
+            )?;
             let remedy = if now.version == before.version {
-                " without a higher `VERSION`. The stored data is intact: start the previous program again. Then raise \
-                 `VERSION`, and keep the old behaviour while `Context::version` is the old version. "
+                " without a higher `VERSION`. The stored data is intact: start the previous \
+                 program again. Then raise `VERSION`, and keep the old behaviour while \
+                 `Context::version` is the old version. "
             } else {
-                " under the version that was in force. The stored data is intact: start the previous program again. \
-                 Then keep the old behaviour in the new program while `Context::version` is the old version. "
+                " under the version that was in force. The stored data is intact: start the \
+                 previous program again. Then keep the old behaviour in the new program while \
+                 `Context::version` is the old version. "
             };
             f.write_str(remedy)?;
             f.write_str(
-                "Also check that both programs create the same initial state: the log is replayed on top of it, \
-                 so only a migration may change it. ",
+                "Also check that both programs create the same initial state: the log is replayed \
+                 on top of it, so only a migration may change it. ",
             )?;
         }
         write!(
             f,
-            "To continue with the new results although clients have received the old ones, as after a deliberate fix, \
-             start this node with `accept_changed_replies = {index}` in its entry of `nodes`"
+            "To continue with the new results although clients have received the old ones, as \
+             after a deliberate fix, start this node with `accept_changed_replies = {index}` in \
+             its entry of `nodes`"
         )
     }
 }
@@ -91,11 +111,28 @@ mod tests {
 
     #[test]
     fn the_text_names_the_entries_and_blames_an_upgrade_only_if_the_program_has_changed() {
-        let before = Program { version: 1, build: 0xa };
+        let before = Program {
+            version: 1,
+            build: 0xa,
+        };
         for (now, equal_at, parts) in [
             (before, 8, ["first at entry 9.", "same initial state"]),
-            (Program { build: 0xb, ..before }, 3, ["entries 4 to 9.", "without a higher `VERSION`"]),
-            (Program { version: 2, build: 0xb }, 0, ["entries 1 to 9.", "to version 2 (build 000000000000000b)"]),
+            (
+                Program {
+                    build: 0xb,
+                    ..before
+                },
+                3,
+                ["entries 4 to 9.", "without a higher `VERSION`"],
+            ),
+            (
+                Program {
+                    version: 2,
+                    build: 0xb,
+                },
+                0,
+                ["entries 1 to 9.", "to version 2 (build 000000000000000b)"],
+            ),
         ] {
             let text = ChangedReplies::new(equal_at, 9, before, now).to_string();
             assert!(parts.iter().all(|part| text.contains(part)), "{text}");

@@ -24,8 +24,8 @@ pub enum CommandError {
     /// This node's disk is damaged at the given log index. It has lost that entry, or the snapshot
     /// or on-disk tables that end there.
     #[error(
-        "the disk of this node is damaged at entry {0}, and no other member has replaced that yet; use another node, \
-         or restore a backup"
+        "the disk of this node is damaged at entry {0}, and no other member has replaced that \
+         yet; use another node, or restore a backup"
     )]
     Damaged(LogIndex),
     /// The node is still reading its damaged on-disk log, and does not know yet where the intact
@@ -49,14 +49,15 @@ pub enum CommandError {
     /// The operator has asked to upgrade the service without waiting for certain nodes that are
     /// down, but the upgrade is not possible. The string gives the reason.
     #[error(
-        "{0}. The version changes only without nodes that are down and named, and only if all other members run the \
-         same newer program and are a majority"
+        "{0}. The version changes only without nodes that are down and named, and only if all \
+         other members run the same newer program and are a majority"
     )]
     CannotRelease(String),
     /// Recovery is refused, because the group still has a majority.
     #[error(
-        "node {leader} leads, so this group has a majority and there is nothing to recover. Requests that the other \
-         nodes acknowledge would be lost. Remove the lost nodes with `hovercraft cluster remove`"
+        "node {leader} leads, so this group has a majority and there is nothing to recover. \
+         Requests that the other nodes acknowledge would be lost. Remove the lost nodes with \
+         `hovercraft cluster remove`"
     )]
     NotLost {
         /// The leader that this node follows.
@@ -66,7 +67,10 @@ pub enum CommandError {
     #[error("an unreplicated node has no group")]
     Unreplicated,
     /// The command's precondition does not hold. The string names what differs.
-    #[error("{0} has changed since the command was sent, so it had no effect; check the cluster before you repeat it")]
+    #[error(
+        "{0} has changed since the command was sent, so it had no effect; check the cluster \
+         before you repeat it"
+    )]
     Outdated(&'static str),
     /// An argument of the command is invalid.
     #[error(transparent)]
@@ -83,6 +87,9 @@ pub enum CommandError {
 
 impl CommandError {
     pub(crate) fn refused(reason: RefusalReason, text: impl Into<String>) -> Self {
-        Self::Refused { reason, text: text.into() }
+        Self::Refused {
+            reason,
+            text: text.into(),
+        }
     }
 }

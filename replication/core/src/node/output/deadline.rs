@@ -13,6 +13,8 @@ impl Deadline {
     /// Returns the earlier of this deadline and `timer`, whose label is `why`.
     #[must_use]
     pub(crate) fn or(self, timer: Option<Instant>, why: &'static str) -> Self {
-        timer.filter(|at| *at < self.0).map_or(self, |at| Self(at, why))
+        timer
+            .filter(|at| *at < self.0)
+            .map_or(self, |at| Self(at, why))
     }
 }

@@ -27,7 +27,10 @@ pub struct Histogram {
 impl Histogram {
     /// Creates an empty histogram.
     pub fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), ..Self::default() }
+        Self {
+            name: name.to_owned(),
+            ..Self::default()
+        }
     }
 
     /// Adds a duration in nanoseconds.
@@ -55,14 +58,21 @@ impl Histogram {
 
     /// Adds the durations of another histogram.
     pub fn add(&mut self, other: &Self) {
-        self.counts.resize(self.counts.len().max(other.counts.len()), 0);
-        self.counts.iter_mut().zip(&other.counts).for_each(|(own, other)| *own = own.saturating_add(*other));
+        self.counts
+            .resize(self.counts.len().max(other.counts.len()), 0);
+        self.counts
+            .iter_mut()
+            .zip(&other.counts)
+            .for_each(|(own, other)| *own = own.saturating_add(*other));
         self.sum_ns += other.sum_ns;
     }
 
     /// Removes the durations that an earlier copy of this histogram had.
     pub fn subtract(&mut self, earlier: &Self) {
-        self.counts.iter_mut().zip(&earlier.counts).for_each(|(own, other)| *own = own.saturating_sub(*other));
+        self.counts
+            .iter_mut()
+            .zip(&earlier.counts)
+            .for_each(|(own, other)| *own = own.saturating_sub(*other));
         self.sum_ns -= earlier.sum_ns;
     }
 
@@ -70,16 +80,23 @@ impl Histogram {
     /// between 0 and 1. `None` if the histogram is empty.
     pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let rank = ((self.count() as f64 * quantile).ceil() as u64).max(1);
-        (0..=LAST).find(|bucket| self.count_in(bucket + 1) >= rank).map(bound)
+        (0..=LAST)
+            .find(|bucket| self.count_in(bucket + 1) >= rank)
+            .map(bound)
     }
 
     /// Number of durations up to each power of two from 4 µs to 16.8 s.
     pub fn cumulative(&self) -> impl Iterator<Item = (Duration, u64)> {
-        (STEPS..=LAST).step_by(STEPS).map(|buckets| (bound(buckets - 1), self.count_in(buckets)))
+        (STEPS..=LAST)
+            .step_by(STEPS)
+            .map(|buckets| (bound(buckets - 1), self.count_in(buckets)))
     }
 
     fn count_in(&self, buckets: usize) -> u64 {
-        self.counts.iter().take(buckets).fold(0, |sum, count| sum.saturating_add(*count))
+        self.counts
+            .iter()
+            .take(buckets)
+            .fold(0, |sum, count| sum.saturating_add(*count))
     }
 }
 
@@ -107,14 +124,20 @@ mod tests {
             assert_eq!(of([nanos + 1]).quantile(1.0), Some(bound(bucket + 1)));
         }
         let extremes = of([0, u64::MAX]);
-        assert_eq!((extremes.cumulative().last(), extremes.count()), (Some((Duration::from_micros(1 << 24), 1)), 2));
+        assert_eq!(
+            (extremes.cumulative().last(), extremes.count()),
+            (Some((Duration::from_micros(1 << 24), 1)), 2)
+        );
     }
 
     #[test]
     fn quantiles_follow_sums_and_differences() {
-        let (mut all, fast) = (of([1_000_000; 2]), of([10_000; 98]));
+        let mut all = of([1_000_000; 2]);
+        let fast = of([10_000; 98]);
         all.add(&fast);
-        let micros = |histogram: &Histogram| [0.98, 0.99].map(|at| histogram.quantile(at).unwrap().as_micros());
+        let micros = |histogram: &Histogram| {
+            [0.98, 0.99].map(|at| histogram.quantile(at).unwrap().as_micros())
+        };
         assert_eq!(micros(&all), [10, 1024]);
         all.subtract(&fast);
         assert_eq!((micros(&all), all.sum_ns), ([1024, 1024], 2e6));
@@ -123,7 +146,10 @@ mod tests {
 
     #[test]
     fn any_numbers_are_safe() {
-        let mut wild = Histogram { counts: vec![u64::MAX; 1000], ..Histogram::default() };
+        let mut wild = Histogram {
+            counts: vec![u64::MAX; 1000],
+            ..Histogram::default()
+        };
         wild.add(&wild.clone());
         assert_eq!(wild.quantile(1.0), Some(bound(0)));
     }

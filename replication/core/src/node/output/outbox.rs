@@ -64,7 +64,9 @@ impl Outbox {
             counters: Counters::default(),
             is_stopped: false,
             routes: BTreeMap::new(),
-            aggregator: config.aggregator.filter(|_| config.mode == Mode::HovercraftPlusPlus),
+            aggregator: config
+                .aggregator
+                .filter(|_| config.mode == Mode::HovercraftPlusPlus),
             mode: config.mode,
             group: config.group,
             me: config.me,
@@ -163,7 +165,10 @@ impl Outbox {
     #[inline(always)]
     pub(crate) fn apply(&mut self, work: Work) {
         if !(guard!("work-for-diverged-state", self.withholds_work)
-            || guard!("reply-from-unverified-replay", self.withholds_replies && work.is_optional()))
+            || guard!(
+                "reply-from-unverified-replay",
+                self.withholds_replies && work.is_optional()
+            ))
         {
             self.push(Output::Apply(work));
         }
@@ -231,21 +236,49 @@ impl Outbox {
             process: self.process,
         };
         self.rid = self.rid.wrapping_add(1);
-        let key = self.digest_key.filter(|_| matches!(message, Message::Append(append) if append.arm != 0));
-        let mut extensions = Extensions { digest: key.map(|_| Digest(0)), ..Extensions::default() };
+        let key = self
+            .digest_key
+            .filter(|_| matches!(message, Message::Append(append) if append.arm != 0));
+        let mut extensions = Extensions {
+            digest: key.map(|_| Digest(0)),
+            ..Extensions::default()
+        };
         let header_len = extensions.header_len();
         let mut packet = message.emit_behind(header_len, &envelope);
         extensions.digest = key.map(|key| r2p2::digest(&key, None, &packet[header_len..]));
-        let (kind, policy, rid, outputs) = (MessageType::RaftMessage, Policy::Fixed, self.rid, &mut self.outputs);
+        let kind = MessageType::RaftMessage;
+        let policy = Policy::Fixed;
+        let rid = self.rid;
+        let outputs = &mut self.outputs;
         if packet.len() <= packet_max {
-            Header { kind, policy, first: true, last: true, rid, order: 1, extensions }.emit(&mut packet);
-            return outputs.push_back(Output::Peers { to, packet: packet.into() });
+            Header {
+                kind,
+                policy,
+                first: true,
+                last: true,
+                rid,
+                order: 1,
+                extensions,
+            }
+            .emit(&mut packet);
+            return outputs.push_back(Output::Peers {
+                to,
+                packet: packet.into(),
+            });
         }
-        let head = MessageHead { kind, policy, rid, extensions };
+        let head = MessageHead {
+            kind,
+            policy,
+            rid,
+            extensions,
+        };
         let written = write_packets(&head, &packet[header_len..], packet_max, &mut |packet| {
             outputs.push_back(Output::Peers { to, packet });
         });
-        verify!(written.is_ok(), "limits keep internal messages below the maximum R2P2 message");
+        verify!(
+            written.is_ok(),
+            "limits keep internal messages below the maximum R2P2 message"
+        );
     }
 
     /// Sends a datagram to a client, gateway or router.
@@ -256,7 +289,10 @@ impl Outbox {
     /// Answers the request `rid` of a client.
     pub(crate) fn respond(&mut self, to: Address, rid: u16, extensions: Extensions, body: &[u8]) {
         let cluster = self.cluster.is_complete().then_some(self.cluster.0);
-        let extensions = Extensions { cluster, ..extensions };
+        let extensions = Extensions {
+            cluster,
+            ..extensions
+        };
         let written = write_response(rid, extensions, body, BASE_PACKET_MAX, &mut |packet| {
             self.outputs.push_back(Output::Client { to, packet });
         });
@@ -265,15 +301,24 @@ impl Outbox {
 
     /// Answers a request about the node or its group.
     pub(crate) fn respond_to_admin(&mut self, request: &AdminRequest, epoch: u64, body: &[u8]) {
-        let (to, packet_max) = (request.from, self.packet_max.min(BASE_PACKET_MAX));
-        request.respond(epoch, body, packet_max, &mut |packet| self.outputs.push_back(Output::Client { to, packet }));
+        let to = request.from;
+        let packet_max = self.packet_max.min(BASE_PACKET_MAX);
+        request.respond(epoch, body, packet_max, &mut |packet| {
+            self.outputs.push_back(Output::Client { to, packet })
+        });
     }
 
     /// Checks that an `Output::Stop` is queued only if the node has stopped, and that it is then
     /// the first output in the queue.
     pub(crate) fn check(&self) -> Result<(), String> {
-        let stop = self.outputs.iter().position(|output| matches!(output, Output::Stop(_)));
-        invariant!(stop.is_none() || self.is_stopped && stop == Some(0), "output {stop:?} tells the driver to stop");
+        let stop = self
+            .outputs
+            .iter()
+            .position(|output| matches!(output, Output::Stop(_)));
+        invariant!(
+            stop.is_none() || self.is_stopped && stop == Some(0),
+            "output {stop:?} tells the driver to stop"
+        );
         Ok(())
     }
 }
@@ -311,10 +356,13 @@ mod tests {
 
     #[test]
     fn a_message_one_byte_past_the_packet_length_is_split_but_a_probe_never() {
-        let (mut parts, message) = (Parts::new(|_| {}), Message::Probe(600));
+        let mut parts = Parts::new(|_| {});
+        let message = Message::Probe(600);
         parts.out.set_packet_max(512);
         parts.out.send_whole(Destination::Group, &message);
-        let [Output::Peers { packet, .. }] = &parts.outputs()[..] else { panic!("the probe is split") };
+        let [Output::Peers { packet, .. }] = &parts.outputs()[..] else {
+            panic!("the probe is split")
+        };
         for (packet_max, packets) in [(packet.len(), 1), (packet.len() - 1, 2)] {
             parts.out.set_packet_max(packet_max);
             parts.out.send_to(Destination::Group, 0, &message);

@@ -284,10 +284,14 @@ impl StatusReport {
             // During an upgrade, nodes with an earlier program report no reason.
             _ if self.diverged_at.is_some() => Some(NotReady::Diverged.to_string()),
             (0, _) => Some(NotReady::NoLeader.to_string()),
-            (_, None) => Some(format!("it has not caught up since its start, and is at entry {}", self.applied)),
-            (_, Some(behind)) if Duration::from_micros(behind) > LAG_MAX => {
-                Some(format!("it is {:.1} s behind the leader", behind as f64 / 1e6))
-            }
+            (_, None) => Some(format!(
+                "it has not caught up since its start, and is at entry {}",
+                self.applied
+            )),
+            (_, Some(behind)) if Duration::from_micros(behind) > LAG_MAX => Some(format!(
+                "it is {:.1} s behind the leader",
+                behind as f64 / 1e6
+            )),
             (_, Some(_)) => None,
         }
     }
@@ -324,11 +328,17 @@ impl MissingRoom {
     pub(crate) fn find(to_receive: u64, to_save: u64, for_others: u64) -> Option<Self> {
         let shortages = [
             (to_receive, "it cannot receive the snapshot that it needs"),
-            (to_save, "it cannot take a snapshot, so its WAL keeps growing"),
+            (
+                to_save,
+                "it cannot take a snapshot, so its WAL keeps growing",
+            ),
             (for_others, "it keeps nothing for backups and transfers"),
         ];
         let (bytes, effect) = shortages.into_iter().find(|(bytes, _)| *bytes > 0)?;
-        Some(Self { bytes, effect: effect.to_owned() })
+        Some(Self {
+            bytes,
+            effect: effect.to_owned(),
+        })
     }
 }
 
@@ -375,13 +385,20 @@ impl Difference {
     /// Creates the report of a state divergence that no upgrade explains, because the replicas run
     /// the same program. `affected_from` is the first log index that may be affected.
     pub(crate) fn unexplained(affected_from: LogIndex) -> Self {
-        Self { affected_from, upgrade: None }
+        Self {
+            affected_from,
+            upgrade: None,
+        }
     }
 
     /// Creates the report that the states of the nodes `one` and `two` have diverged, and that an
     /// upgrade is the cause, because they run different programs. `affected_from` is the first log
     /// index that may be affected.
-    pub(crate) fn by_upgrade(affected_from: LogIndex, one: (NodeId, Program), two: (NodeId, Program)) -> Self {
+    pub(crate) fn by_upgrade(
+        affected_from: LogIndex,
+        one: (NodeId, Program),
+        two: (NodeId, Program),
+    ) -> Self {
         let fault = if one.1.version == two.1.version {
             "without a higher `VERSION`"
         } else {
@@ -391,26 +408,33 @@ impl Difference {
             "{} runs {} and {} runs {}: the upgrade changes the behaviour of the service {fault}",
             one.0, one.1, two.0, two.1
         );
-        Self { affected_from, upgrade: Some(upgrade) }
+        Self {
+            affected_from,
+            upgrade: Some(upgrade),
+        }
     }
 
     /// Creates a record of a state divergence that this node had already detected before its
     /// restart. In that divergence, this replica's state differs from that of a majority of
     /// replicas, which run a different executable.
     pub(crate) fn before_restart(affected_from: LogIndex) -> Self {
-        let upgrade = "the replay has given the state that differed from a majority with another program";
-        Self { affected_from, upgrade: Some(upgrade.to_owned()) }
+        let upgrade =
+            "the replay has given the state that differed from a majority with another program";
+        Self {
+            affected_from,
+            upgrade: Some(upgrade.to_owned()),
+        }
     }
 
     /// The remedy for the operator.
     pub fn remedy(&self) -> &'static str {
         if self.upgrade.is_some() {
-            "Stop the upgrade, and start the previous program on all nodes. The new program must create the same \
-             initial state. For new behaviour it needs a higher `VERSION`, and must keep the old behaviour while \
-             `Context::version` is the old version"
+            "Stop the upgrade, and start the previous program on all nodes. The new program must \
+             create the same initial state. For new behaviour it needs a higher `VERSION`, and \
+             must keep the old behaviour while `Context::version` is the old version"
         } else {
-            "Check that all nodes create the same initial state. Test with `sim swarm` whether the service is \
-             deterministic, and check the memory of the machine"
+            "Check that all nodes create the same initial state. Test with `sim swarm` whether the \
+             service is deterministic, and check the memory of the machine"
         }
     }
 
@@ -418,7 +442,9 @@ impl Difference {
     /// entry whose reply may be affected.
     pub fn summary(&self) -> String {
         match (&self.upgrade, self.affected_from) {
-            (Some(upgrade), from) => format!("{upgrade}. Replies from entry {from} on may be affected"),
+            (Some(upgrade), from) => {
+                format!("{upgrade}. Replies from entry {from} on may be affected")
+            }
             (None, from) => format!("Replies from entry {from} on may be affected"),
         }
     }
@@ -494,7 +520,9 @@ pub enum NotReady {
     #[error("its state differs from that of the majority")]
     Diverged,
     /// The replica has diverged, and an operator must decide which state is right.
-    #[error("its state differs from that of a majority with another program, and may be the right one")]
+    #[error(
+        "its state differs from that of a majority with another program, and may be the right one"
+    )]
     RepairHeld,
     /// The service has panicked on this entry.
     #[error("its service has panicked on entry {0}")]
@@ -518,7 +546,9 @@ impl NotReady {
         match membership.get(me).map(|member| member.role) {
             Some(MemberRole::Voter | MemberRole::Learner { promote: false }) => None,
             Some(MemberRole::Leaving) => Some(Self::Leaving),
-            None | Some(MemberRole::Joining | MemberRole::Learner { promote: true }) => Some(Self::NoVote),
+            None | Some(MemberRole::Joining | MemberRole::Learner { promote: true }) => {
+                Some(Self::NoVote)
+            }
         }
     }
 }
@@ -546,15 +576,32 @@ mod tests {
 
     #[test]
     fn a_node_is_ready_if_it_knows_a_leader_and_is_up_to_date() {
-        let report = |leader, behind_us| StatusReport { leader, behind_us, ..StatusReport::default() };
+        let report = |leader, behind_us| StatusReport {
+            leader,
+            behind_us,
+            ..StatusReport::default()
+        };
         assert_eq!(report(1, Some(LAG_MAX.as_micros() as u64)).unready(), None);
         for (unready, reason) in [
             (report(0, Some(0)), "knows no leader"),
             (report(1, None), "not caught up"),
-            (report(1, Some(LAG_MAX.as_micros() as u64 + 1)), "1.0 s behind"),
+            (
+                report(1, Some(LAG_MAX.as_micros() as u64 + 1)),
+                "1.0 s behind",
+            ),
         ] {
-            assert!(unready.unready().is_some_and(|text| text.contains(reason)), "{unready:?}");
+            assert!(
+                unready.unready().is_some_and(|text| text.contains(reason)),
+                "{unready:?}"
+            );
         }
-        assert_eq!(StatusReport { role: "unreplicated".to_owned(), ..report(0, None) }.unready(), None);
+        assert_eq!(
+            StatusReport {
+                role: "unreplicated".to_owned(),
+                ..report(0, None)
+            }
+            .unready(),
+            None
+        );
     }
 }

@@ -93,10 +93,12 @@ pub enum StopReason {
     /// A peer has already heard from a process with this node's member id but different stored
     /// data. This can happen if the node was restored twice (docs/internals/protocol/restart.md).
     #[error(
-        "node {by} has already heard {me:?} with other data, as after a second restore of this node. This data lacks \
-         the votes and acknowledgements of the first (docs/internals/protocol/restart.md). If the first data directory still exists, \
-         start the node with that. Otherwise start it with an empty one: the group then adds it as a new member, which \
-         receives a copy of everything. Keep the present data until you know that nothing is missing"
+        "node {by} has already heard {me:?} with other data, as after a second restore of this \
+         node. This data lacks the votes and acknowledgements of the first \
+         (docs/internals/protocol/restart.md). If the first data directory still exists, start \
+         the node with that. Otherwise start it with an empty one: the group then adds it as a \
+         new member, which receives a copy of everything. Keep the present data until you know \
+         that nothing is missing"
     )]
     OtherProcess {
         /// The member that has already heard from this node when it had different data. That
@@ -109,10 +111,10 @@ pub enum StopReason {
     /// acknowledgements. The other members have a leader, so the node can rejoin as a new member
     /// after a restart.
     #[error(
-        "node {by} knows that {me:?} had stored batch {stored}, but its data ({loaded} batches at its start) lacks \
-         that one: it is a stale store, or a power failure has taken its end. So the node has forgotten votes and \
-         acknowledgements (docs/internals/protocol/restart.md). At its next start, it keeps its old data aside, and joins the group as \
-         a new member"
+        "node {by} knows that {me:?} had stored batch {stored}, but its data ({loaded} batches at \
+         its start) lacks that one: it is a stale store, or a power failure has taken its end. So \
+         the node has forgotten votes and acknowledgements (docs/internals/protocol/restart.md). \
+         At its next start, it keeps its old data aside, and joins the group as a new member"
     )]
     StaleStore {
         /// The peer that detected the loss. It remembers that this node had persisted a write batch
@@ -130,9 +132,9 @@ pub enum StopReason {
     /// The group has admitted this node again as a later incarnation (a new generation of its
     /// storage), so this identity is obsolete.
     #[error(
-        "node {by} says that this node has gone on as another incarnation than {me:?}: the group has admitted it again \
-         since then. If that incarnation is no longer running, this node's next start sets its old data aside and \
-         rejoins (docs/internals/protocol/restart.md)"
+        "node {by} says that this node has gone on as another incarnation than {me:?}: the group \
+         has admitted it again since then. If that incarnation is no longer running, this node's \
+         next start sets its old data aside and rejoins (docs/internals/protocol/restart.md)"
     )]
     OtherIncarnation {
         /// The node that has reported the change of the membership.
@@ -142,8 +144,8 @@ pub enum StopReason {
     },
     /// The node has been removed from the group.
     #[error(
-        "node {by} says that {me:?} has been removed from the group. If that was a mistake, add it again with an empty \
-         data directory (`hovercraft cluster add`)"
+        "node {by} says that {me:?} has been removed from the group. If that was a mistake, add \
+         it again with an empty data directory (`hovercraft cluster add`)"
     )]
     Removed {
         /// The node that has reported the change of the membership.
@@ -158,9 +160,10 @@ pub enum StopReason {
     /// The service has panicked on a log entry on this node, and the cluster is now skipping that
     /// entry. This node cannot roll back, because it has no snapshot from before the entry.
     #[error(
-        "the group skips entry {index}, on which the service has panicked, but this node has no snapshot from before \
-         it. Its next start resolves that: with durability `os` or `sync` it executes its log without the entry, and with \
-         `memory` it receives the state of another node"
+        "the group skips entry {index}, on which the service has panicked, but this node has no \
+         snapshot from before it. Its next start resolves that: with durability `os` or `sync` it \
+         executes its log without the entry, and with `memory` it receives the state of another \
+         node"
     )]
     CannotSkip {
         /// Index of the log entry that the group skips, because the service has panicked on it.
@@ -169,9 +172,9 @@ pub enum StopReason {
     /// The cluster has decided to skip a log entry that this node has already executed, so this
     /// node's state differs from that of the other replicas.
     #[error(
-        "the group skips entry {index}, but this node has executed it, so its state differs from that of the others. \
-         Keep its data directory for an investigation, and start it with another directory, so that it \
-         joins as a new member"
+        "the group skips entry {index}, but this node has executed it, so its state differs from \
+         that of the others. Keep its data directory for an investigation, and start it with \
+         another directory, so that it joins as a new member"
     )]
     HasExecuted {
         /// Index of the log entry that the group skips, but that this node has already executed.

@@ -42,18 +42,38 @@ pub(super) struct Belonging {
 impl Belonging {
     /// Determines which cluster this starting node belongs to. Uses the cluster id stored before a
     /// restart if there is one, and otherwise the id from the configuration or the log.
-    pub(super) fn new(config: &Arc<NodeConfig>, stored: &Stored, replica: &mut Replica, out: &mut Outbox) -> Self {
-        let stored = stored.boot_ids.iter().rev().find(|(member, _)| *member == CLUSTER).map(|(_, id)| ClusterId(*id));
+    pub(super) fn new(
+        config: &Arc<NodeConfig>,
+        stored: &Stored,
+        replica: &mut Replica,
+        out: &mut Outbox,
+    ) -> Self {
+        let stored = stored
+            .boot_ids
+            .iter()
+            .rev()
+            .find(|(member, _)| *member == CLUSTER)
+            .map(|(_, id)| ClusterId(*id));
         // The identity of a node names the cluster or its origin. A restored node has the origin in
         // its snapshot.
-        let (log, told) = (replica.raft().log(), config.settings.cluster);
-        let known = if told == ClusterId::UNKNOWN { log.settings_at(log.oldest() - 1).cluster } else { told };
+        let log = replica.raft().log();
+        let told = config.settings.cluster;
+        let known = if told == ClusterId::UNKNOWN {
+            log.settings_at(log.oldest() - 1).cluster
+        } else {
+            told
+        };
         if stored.is_none() && told.is_complete() {
             replica.store_boot_id(CLUSTER, told.0);
         }
         let id = stored.unwrap_or(known);
         out.set_cluster(id);
-        Self { config: Arc::clone(config), id, neighbours: BTreeSet::new(), has_reported_anonymous: false }
+        Self {
+            config: Arc::clone(config),
+            id,
+            neighbours: BTreeSet::new(),
+            has_reported_anonymous: false,
+        }
     }
 
     /// Id of the cluster, as far as it is known.
@@ -115,8 +135,9 @@ impl Belonging {
                 tracing::warn!(
                     node = %self.config.me.node(),
                     %from,
-                    "ignoring requests that do not name a cluster; to serve plain R2P2 clients, set \
-                     `sessionless_clients = true` and give this cluster multicast addresses of its own"
+                    "ignoring requests that do not name a cluster; to serve plain R2P2 clients, \
+                     set `sessionless_clients = true` and give this cluster multicast addresses of \
+                     its own"
                 );
             }
             None => {}
@@ -133,8 +154,9 @@ impl Belonging {
                 group = group.0,
                 %other,
                 ours = %self.id,
-                "another cluster uses addresses of this one, and its messages are ignored; give each cluster its own \
-                 `request_group` and `peer_group`, and stop nodes and clients of clusters that were replaced"
+                "another cluster uses addresses of this one, and its messages are ignored; give \
+                 each cluster its own `request_group` and `peer_group`, and stop nodes and clients \
+                 of clusters that were replaced"
             );
         }
     }
@@ -148,16 +170,27 @@ mod tests {
 
     #[test]
     fn only_messages_that_can_be_of_this_group_and_cluster_are_admitted() {
-        let (mut parts, ours) = (Parts::new(|_| {}), settings().cluster);
+        let mut parts = Parts::new(|_| {});
+        let ours = settings().cluster;
         let admits = |(group, cluster)| {
             parts.peers.belonging.admits(
                 CLIENT,
-                &Envelope { group: GroupId(group), cluster, ..envelope(2) },
+                &Envelope {
+                    group: GroupId(group),
+                    cluster,
+                    ..envelope(2)
+                },
                 &mut parts.out,
             )
         };
         assert_eq!(
-            [(1, ours), (1, ClusterId::UNKNOWN), (2, ours), (1, ClusterId(ours.0 + 1))].map(admits),
+            [
+                (1, ours),
+                (1, ClusterId::UNKNOWN),
+                (2, ours),
+                (1, ClusterId(ours.0 + 1))
+            ]
+            .map(admits),
             [true, true, false, false]
         );
     }
@@ -166,7 +199,10 @@ mod tests {
     fn other_clusters_at_the_limit_and_one_past_it() {
         let mut belonging = Parts::new(|_| {}).peers.belonging;
         for other in 1..=NEIGHBOURS_MAX + 1 {
-            belonging.report_misdirected(Misdirected { from: CLIENT, cluster: Some(other as u64) });
+            belonging.report_misdirected(Misdirected {
+                from: CLIENT,
+                cluster: Some(other as u64),
+            });
             assert_eq!(belonging.neighbours.len(), other.min(NEIGHBOURS_MAX));
         }
     }
@@ -174,12 +210,24 @@ mod tests {
     #[test]
     fn a_cluster_that_a_node_has_founded_outlasts_a_restart_and_the_settings_in_its_log() {
         let mut parts = Parts::new(|config| config.durable = true);
-        parts.peers.belonging.found(&mut parts.replica, &mut parts.out);
+        parts
+            .peers
+            .belonging
+            .found(&mut parts.replica, &mut parts.out);
         parts.write_batch();
-        let Some(Output::Persist(batch)) = parts.out.pop() else { panic!("the id is not stored") };
-        let stored = Stored { boot_ids: batch.boot_ids, ..Stored::default() };
-        let mut restarted = Belonging::new(&parts.config, &stored, &mut parts.replica, &mut parts.out);
+        let Some(Output::Persist(batch)) = parts.out.pop() else {
+            panic!("the id is not stored")
+        };
+        let stored = Stored {
+            boot_ids: batch.boot_ids,
+            ..Stored::default()
+        };
+        let mut restarted =
+            Belonging::new(&parts.config, &stored, &mut parts.replica, &mut parts.out);
         restarted.follow_settings(&mut parts.replica, &mut parts.out);
-        assert!(restarted.id() == parts.peers.cluster() && !restarted.id().agrees_with(settings().cluster));
+        assert!(
+            restarted.id() == parts.peers.cluster()
+                && !restarted.id().agrees_with(settings().cluster)
+        );
     }
 }

@@ -32,7 +32,13 @@ pub(super) struct Inquiries {
 
 impl Inquiries {
     pub(super) fn new(now: Instant) -> Self {
-        Self { led_at: now, searches: 0, refuser: None, ask_refuser_at: now, strangers: STRANGERS_MAX }
+        Self {
+            led_at: now,
+            searches: 0,
+            refuser: None,
+            ask_refuser_at: now,
+            strangers: STRANGERS_MAX,
+        }
     }
 
     /// Notes that a leader was heard.
@@ -42,7 +48,12 @@ impl Inquiries {
 
     /// Returns the member to ask for the membership now, if no leader was heard for `timeout`.
     /// Successive calls go round-robin through `sources`.
-    pub(super) fn search(&mut self, now: Instant, timeout: Duration, sources: &[MemberId]) -> Option<MemberId> {
+    pub(super) fn search(
+        &mut self,
+        now: Instant,
+        timeout: Duration,
+        sources: &[MemberId],
+    ) -> Option<MemberId> {
         if now.since(self.led_at) < timeout || sources.is_empty() {
             return None;
         }
@@ -60,7 +71,11 @@ impl Inquiries {
     /// Returns the node to ask next for the current membership: one that has rejected this node's
     /// messages, but is not a known member. Returns a node at most once per `interval`, because it
     /// may reject the query too.
-    pub(super) fn take_refuser(&mut self, now: Instant, interval: Duration) -> Option<(NodeId, Address)> {
+    pub(super) fn take_refuser(
+        &mut self,
+        now: Instant,
+        interval: Duration,
+    ) -> Option<(NodeId, Address)> {
         let refuser = self.refuser.take().filter(|_| now >= self.ask_refuser_at)?;
         self.ask_refuser_at = now + interval;
         Some(refuser)
@@ -102,9 +117,12 @@ mod tests {
             if is_refused {
                 inquiries.refused_by(NodeId(2), Address::NONE);
             }
-            inquiries.take_refuser(Instant::from_nanos(at), Duration::from_nanos(10)).is_some()
+            inquiries
+                .take_refuser(Instant::from_nanos(at), Duration::from_nanos(10))
+                .is_some()
         };
-        let asked = [(0, true), (9, true), (10, false), (10, true)].map(|(at, is_refused)| is_asked(at, is_refused));
+        let asked = [(0, true), (9, true), (10, false), (10, true)]
+            .map(|(at, is_refused)| is_asked(at, is_refused));
         assert_eq!(asked, [true, false, false, true]);
     }
 
@@ -114,9 +132,18 @@ mod tests {
         let timeout = Duration::from_nanos(10);
         let mut inquiries = Inquiries::new(Instant::ZERO);
         let mut search = |at| inquiries.search(Instant::from_nanos(at), timeout, &sources);
-        assert_eq!([9, 10, 19, 20].map(&mut search), [None, Some(sources[1]), None, Some(sources[0])]);
+        assert_eq!(
+            [9, 10, 19, 20].map(&mut search),
+            [None, Some(sources[1]), None, Some(sources[0])]
+        );
         inquiries.heard_leader(Instant::from_nanos(25));
-        assert_eq!(inquiries.search(Instant::from_nanos(34), timeout, &sources), None);
-        assert_eq!(inquiries.search(Instant::from_nanos(35), timeout, &[]), None);
+        assert_eq!(
+            inquiries.search(Instant::from_nanos(34), timeout, &sources),
+            None
+        );
+        assert_eq!(
+            inquiries.search(Instant::from_nanos(35), timeout, &[]),
+            None
+        );
     }
 }

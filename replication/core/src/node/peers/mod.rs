@@ -40,7 +40,8 @@ use crate::id::{ClusterId, LogIndex, MemberId, NodeId, Term};
 use crate::log::settings::{SETTINGS_LEN_MAX, Settings};
 use crate::membership::{Addresses, HostName, MEMBERS_MAX, Membership};
 use crate::message::{
-    Envelope, Figures, MembersQuery, Message, MessageError, PeerHelloAck, Refusal, Refused, StateHash,
+    Envelope, Figures, MembersQuery, Message, MessageError, PeerHelloAck, Refusal, Refused,
+    StateHash,
 };
 use crate::node::context::Context;
 use crate::node::output::status::Queue;
@@ -139,10 +140,19 @@ impl Peers {
             ..ReassemblyLimits::default()
         };
         // The id of the cluster is stored among the boot ids.
-        let boot_ids = stored.boot_ids.iter().copied().filter(|(member, _)| member.node() != NodeId::NONE);
+        let boot_ids = stored
+            .boot_ids
+            .iter()
+            .copied()
+            .filter(|(member, _)| member.node() != NodeId::NONE);
         Self {
             config: Arc::clone(config),
-            roster: Roster::new(config.me, config.membership.clone(), boot_ids, &stored.peers),
+            roster: Roster::new(
+                config.me,
+                config.membership.clone(),
+                boot_ids,
+                &stored.peers,
+            ),
             belonging: Belonging::new(config, stored, replica, out),
             packets: Reassembler::new(limits, config.digest_key),
             request_max: 0,
@@ -171,7 +181,10 @@ impl Peers {
 
     /// The other member that sends from this address.
     pub(super) fn member_at(&self, address: Address) -> Option<MemberId> {
-        self.members().iter().copied().find(|member| self.roster.address(member.node()) == Some(address))
+        self.members()
+            .iter()
+            .copied()
+            .find(|member| self.roster.address(member.node()) == Some(address))
     }
 
     /// Returns the boot id that `member` stated in its first message to this node. A boot id is a
@@ -205,7 +218,10 @@ impl Peers {
     /// first (the boot id) identifies the member's copy of its data, and the second its running
     /// process.
     pub(super) fn process_of(&self, member: MemberId) -> (u64, u32) {
-        (self.roster.boot_id(member).unwrap_or(0), self.roster.process(member).unwrap_or(0))
+        (
+            self.roster.boot_id(member).unwrap_or(0),
+            self.roster.process(member).unwrap_or(0),
+        )
     }
 
     /// Returns `membership` with the new addresses of those members that have moved and proved
@@ -228,7 +244,8 @@ impl Peers {
     /// Whether the replicated settings in the log name a service version and this node's cluster.
     /// Until they do, a leader appends no client requests to the log.
     pub(super) fn has_own_settings(&self, raft: &Consensus) -> bool {
-        let (settings, cluster) = (raft.settings(), self.cluster());
+        let settings = raft.settings();
+        let cluster = self.cluster();
         settings.is_complete() && (settings.cluster == cluster || !cluster.is_complete())
     }
 
@@ -244,7 +261,8 @@ impl Peers {
     pub(super) fn follow_request_max(&mut self, settings: &Settings) {
         if settings.request_max != self.request_max && settings.is_complete() {
             self.request_max = settings.request_max;
-            self.packets.set_message_max(message_max(settings.request_max));
+            self.packets
+                .set_message_max(message_max(settings.request_max));
         }
     }
 
@@ -258,10 +276,14 @@ impl Peers {
     /// stopped.
     pub(super) fn follow_membership(&mut self, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
-        let (me, latest, committed) = (self.config.me.node(), raft.membership(), raft.committed_membership());
+        let me = self.config.me.node();
+        let latest = raft.membership();
+        let committed = raft.committed_membership();
         let departed = self.roster.update(latest, committed);
         cx.out.set_routes(self.roster.addresses());
-        departed.iter().for_each(|(member, _)| self.peer_hellos.forget(*member));
+        departed
+            .iter()
+            .for_each(|(member, _)| self.peer_hellos.forget(*member));
         if committed.was_removed(self.config.me) {
             self.leave(me, committed.expects(me), cx);
             return false;
@@ -269,7 +291,14 @@ impl Peers {
         tracing::info!(node = %me, epoch = latest.epoch, members = ?latest.members.keys(), "members");
         cx.out.push(Output::Members(self.roster.located(latest)));
         for (member, at) in departed.into_iter().filter(|_| raft.is_leader()) {
-            self.notify_removed(member, Destination::Peer { node: member.node(), at }, cx);
+            self.notify_removed(
+                member,
+                Destination::Peer {
+                    node: member.node(),
+                    at,
+                },
+                cx,
+            );
         }
         true
     }
@@ -289,9 +318,13 @@ impl Peers {
     /// membership `has_successor`, it contains or awaits a later incarnation of this node.
     fn leave(&mut self, by: NodeId, has_successor: bool, cx: &mut Context<'_>) {
         if has_successor {
-            self.stale_stores.handle_successor(by, self.config.durable, cx);
+            self.stale_stores
+                .handle_successor(by, self.config.durable, cx);
         } else {
-            cx.out.stop(StopReason::Removed { by, me: self.config.me });
+            cx.out.stop(StopReason::Removed {
+                by,
+                me: self.config.me,
+            });
         }
     }
 
@@ -315,9 +348,21 @@ impl Peers {
     pub(super) fn queues(&self) -> [Queue; 3] {
         let limits = self.packets.limits();
         [
-            Queue::new("incomplete messages", self.packets.held_messages(), limits.slots_max),
-            Queue::new("bytes of incomplete messages", self.packets.held_bytes(), limits.bytes_max),
-            Queue::new("boot ids of members", self.roster.boot_id_count(), 2 * MEMBERS_MAX + UNLISTED_MAX),
+            Queue::new(
+                "incomplete messages",
+                self.packets.held_messages(),
+                limits.slots_max,
+            ),
+            Queue::new(
+                "bytes of incomplete messages",
+                self.packets.held_bytes(),
+                limits.bytes_max,
+            ),
+            Queue::new(
+                "boot ids of members",
+                self.roster.boot_id_count(),
+                2 * MEMBERS_MAX + UNLISTED_MAX,
+            ),
         ]
     }
 
@@ -325,11 +370,26 @@ impl Peers {
     /// that each of them has an address. Also checks that `out` sends messages to the addresses in
     /// that list.
     pub(super) fn check(&self, raft: &Consensus, out: &Outbox) -> Result<(), String> {
-        let others = raft.membership().members.keys().filter(|member| **member != self.config.me);
-        invariant!(others.eq(self.members()), "the roster has other members than the log: {:?}", self.members());
-        invariant!(out.routes() == self.roster.addresses(), "messages go to other addresses than the roster states");
+        let others = raft
+            .membership()
+            .members
+            .keys()
+            .filter(|member| **member != self.config.me);
+        invariant!(
+            others.eq(self.members()),
+            "the roster has other members than the log: {:?}",
+            self.members()
+        );
+        invariant!(
+            out.routes() == self.roster.addresses(),
+            "messages go to other addresses than the roster states"
+        );
         let lacks_address = |member: &&MemberId| self.roster.address(member.node()).is_none();
-        let lost = self.members().iter().chain(self.sources()).find(lacks_address);
+        let lost = self
+            .members()
+            .iter()
+            .chain(self.sources())
+            .find(lacks_address);
         invariant!(lost.is_none(), "{lost:?} has no address");
         self.packets.check()
     }
@@ -349,7 +409,8 @@ impl Peers {
         out: &mut Outbox,
     ) -> Received {
         let count = |counters: &Counters| {
-            let malformed = counters.peer_packets_malformed + counters.peer_messages_ignored_malformed;
+            let malformed =
+                counters.peer_packets_malformed + counters.peer_messages_ignored_malformed;
             (counters.peer_messages_ignored_unknown_sender, malformed)
         };
         let before = count(out.counters());
@@ -360,16 +421,17 @@ impl Peers {
             tracing::warn!(
                 node = %me,
                 %from,
-                "ignoring messages from this address, because no member has it; if it is a node of this cluster that \
-                 has moved, it cannot prove that: check that its `peers` port is reachable from here"
+                "ignoring messages from this address, because no member has it; if it is a node of \
+                 this cluster that has moved, it cannot prove that: check that its `peers` port is \
+                 reachable from here"
             );
         }
         if after.1 > before.1 && self.malformed.occurs(now) {
             tracing::warn!(
                 node = %me,
                 %from,
-                "ignoring datagrams from this address, because they are not messages of a node; another program sends \
-                 to the port of `peers` or `peer_group`"
+                "ignoring datagrams from this address, because they are not messages of a node; \
+                 another program sends to the port of `peers` or `peer_group`"
             );
         }
         received
@@ -424,10 +486,15 @@ impl Peers {
             return Received::Own;
         }
         // An armed Append that the aggregator has passed on counts as sent by its leader.
-        let is_passed_on =
-            out.aggregator() == Some(from) && matches!(&message, Message::Append(append) if append.arm != 0);
-        let sender = if is_passed_on { self.roster.address(envelope.from.node()).unwrap_or(from) } else { from };
-        let (is_stranger, from) = (is_stranger && sender == from, sender);
+        let is_passed_on = out.aggregator() == Some(from)
+            && matches!(&message, Message::Append(append) if append.arm != 0);
+        let sender = if is_passed_on {
+            self.roster.address(envelope.from.node()).unwrap_or(from)
+        } else {
+            from
+        };
+        let is_stranger = is_stranger && sender == from;
+        let from = sender;
         if is_stranger && out.aggregator() == Some(from) {
             return Received::Aggregator(envelope.term, message);
         }
@@ -438,26 +505,52 @@ impl Peers {
             return Received::Nothing;
         }
         if is_stranger {
-            self.handle_stranger(from, &envelope, &message, &mut Context::new(now, replica.raft(), out));
+            self.handle_stranger(
+                from,
+                &envelope,
+                &message,
+                &mut Context::new(now, replica.raft(), out),
+            );
             return Received::News;
         }
-        if !self.is_accepted(now, from, &envelope, &message, replica, out) || !self.may_handle(now, &message, out) {
+        if !self.is_accepted(now, from, &envelope, &message, replica, out)
+            || !self.may_handle(now, &message, out)
+        {
             return Received::Nothing;
         }
-        self.handle_member(from, &envelope, message, replica, &mut Context::new(now, replica.raft(), out))
+        self.handle_member(
+            from,
+            &envelope,
+            message,
+            replica,
+            &mut Context::new(now, replica.raft(), out),
+        )
     }
 
     /// Parses the message that a packet completes; `Ok(None)` if packets are still missing. A
     /// single-packet message is parsed in place.
     #[inline]
-    fn parse(&mut self, now: Instant, from: Address, packet: &[u8]) -> Result<Option<Parsed>, Malformed> {
+    fn parse(
+        &mut self,
+        now: Instant,
+        from: Address,
+        packet: &[u8],
+    ) -> Result<Option<Parsed>, Malformed> {
         let packet = Packet::new_checked(packet).map_err(|_| Malformed)?;
-        let header = Header::parse(&packet).ok().filter(|of| of.kind == MessageType::RaftMessage).ok_or(Malformed)?;
+        let header = Header::parse(&packet)
+            .ok()
+            .filter(|of| of.kind == MessageType::RaftMessage)
+            .ok_or(Malformed)?;
         if header.first && header.last {
-            self.packets.check_whole(&header, packet.payload()).map_err(|_| Malformed)?;
+            self.packets
+                .check_whole(&header, packet.payload())
+                .map_err(|_| Malformed)?;
             return Ok(Some(Message::parse_borrowed(packet.payload())));
         }
-        let whole = self.packets.accept_parsed(now, from, &header, packet.payload()).map_err(|_| Malformed)?;
+        let whole = self
+            .packets
+            .accept_parsed(now, from, &header, packet.payload())
+            .map_err(|_| Malformed)?;
         Ok(whole.map(|whole| Message::parse(&whole.body)))
     }
 
@@ -472,13 +565,19 @@ impl Peers {
         replica: &Replica,
         cx: &mut Context<'_>,
     ) -> Received {
-        let (from, term) = (envelope.from, envelope.term);
+        let from = envelope.from;
+        let term = envelope.term;
         tracing::trace!(node = %self.config.me.node(), ?from, message = message.name(), term, "receive");
         match message {
             Message::Locate(proof) => self.moves.answer_locate(from.node(), source, proof, cx),
             Message::Located(located) => {
-                let sender = Sender { from: source, envelope, cluster: self.cluster() };
-                self.moves.handle_located(sender, &located, &mut self.roster, cx);
+                let sender = Sender {
+                    from: source,
+                    envelope,
+                    cluster: self.cluster(),
+                };
+                self.moves
+                    .handle_located(sender, &located, &mut self.roster, cx);
                 return Received::News;
             }
             Message::Probe(padding) => cx.out.send(from.node(), 0, &Message::Probed(padding)),
@@ -494,7 +593,9 @@ impl Peers {
                 self.handle_members(from.node(), &membership, cx);
                 return Received::News;
             }
-            Message::PeerHelloAck(peer_hello_ack) => return self.handle_peer_hello_ack(from, peer_hello_ack, cx.out),
+            Message::PeerHelloAck(peer_hello_ack) => {
+                return self.handle_peer_hello_ack(from, peer_hello_ack, cx.out);
+            }
             other => return Received::Member(from, term, other),
         }
         Received::Nothing
@@ -515,22 +616,40 @@ impl Peers {
         let sender = envelope.from;
         let has_moved = self.roster.is_relocated(sender, from);
         let is_member = |membership: &Membership| {
-            let is_there = |known: Address| known == from || has_moved || mutated!(AnyAddressAccepted);
-            membership.get(sender).is_some_and(|member| is_there(member.addresses.peers))
+            let is_there =
+                |known: Address| known == from || has_moved || mutated!(AnyAddressAccepted);
+            membership
+                .get(sender)
+                .is_some_and(|member| is_there(member.addresses.peers))
         };
         if !self.roster.listened(replica.raft()).any(is_member) {
-            self.handle_stranger(from, envelope, message, &mut Context::new(now, replica.raft(), out));
+            self.handle_stranger(
+                from,
+                envelope,
+                message,
+                &mut Context::new(now, replica.raft(), out),
+            );
             return false;
         }
-        let starts = if let Message::MembersQuery(query) = message { Some(&query.starts) } else { None };
+        let starts = if let Message::MembersQuery(query) = message {
+            Some(&query.starts)
+        } else {
+            None
+        };
         let (reason, stored) = match self.roster.identify(envelope, starts) {
             Process::Known => return true,
             process @ (Process::New | Process::Started) => {
                 if process == Process::New {
                     replica.store_boot_id(sender, envelope.boot_id);
                 }
-                let Envelope { process, stored, .. } = *envelope;
-                replica.store_start(PeerStorage { member: sender, process, stored });
+                let Envelope {
+                    process, stored, ..
+                } = *envelope;
+                replica.store_start(PeerStorage {
+                    member: sender,
+                    process,
+                    stored,
+                });
                 self.peer_hellos.hurry_for(sender);
                 return true;
             }
@@ -550,7 +669,14 @@ impl Peers {
                 (Refusal::StaleStore, stored)
             }
         };
-        self.refuse(from, envelope, message, reason, stored, &mut Context::new(now, replica.raft(), out));
+        self.refuse(
+            from,
+            envelope,
+            message,
+            reason,
+            stored,
+            &mut Context::new(now, replica.raft(), out),
+        );
         false
     }
 
@@ -560,7 +686,9 @@ impl Peers {
     /// confirmed that its stored data is not stale. It waits for that confirmation for at most one
     /// election timeout. A node whose data has proved stale ignores further kinds of messages.
     fn may_handle(&self, now: Instant, message: &Message, out: &mut Outbox) -> bool {
-        if matches!(message, Message::Vote(_) | Message::VoteReply(_)) && !self.has_confirmed_data(now) {
+        if matches!(message, Message::Vote(_) | Message::VoteReply(_))
+            && !self.has_confirmed_data(now)
+        {
             guard!("vote-with-unconfirmed-data");
             out.counters_mut().votes_unconfirmed += 1;
             return false;
@@ -584,7 +712,10 @@ impl Peers {
         stored: u64,
         cx: &mut Context<'_>,
     ) {
-        let (node, Envelope { boot_id, process, .. }) = (sender.from.node(), *sender);
+        let node = sender.from.node();
+        let Envelope {
+            boot_id, process, ..
+        } = *sender;
         match message {
             // A refusal is never answered, or two nodes could refuse each other forever.
             Message::Refused(_) => return,
@@ -593,13 +724,28 @@ impl Peers {
             Message::MembersQuery(_) => self.tell_members(node, cx),
             _ => {}
         }
-        cx.out.send(node, 0, &Message::Refused(Refused { reason, boot_id, process, stored }));
+        cx.out.send(
+            node,
+            0,
+            &Message::Refused(Refused {
+                reason,
+                boot_id,
+                process,
+                stored,
+            }),
+        );
     }
 
     /// Handles a message from a sender that is not a known member at its known address. It may be a
     /// new member that this node does not know yet, or a former member that does not know that it
     /// was removed.
-    fn handle_stranger(&mut self, from: Address, envelope: &Envelope, message: &Message, cx: &mut Context<'_>) {
+    fn handle_stranger(
+        &mut self,
+        from: Address,
+        envelope: &Envelope,
+        message: &Message,
+        cx: &mut Context<'_>,
+    ) {
         cx.counters().peer_messages_ignored_unknown_sender += 1;
         if let Message::Members(membership) = message {
             // A stranger that has not had a leader yet may be of another cluster from the same
@@ -625,30 +771,64 @@ impl Peers {
             _ => {}
         }
         // The other messages of a member that has moved must not use up the turn of its proof.
-        if !self.moves.is_about_a_move(from, envelope, message, &self.roster) && !self.inquiries.admits_stranger() {
+        if !self
+            .moves
+            .is_about_a_move(from, envelope, message, &self.roster)
+            && !self.inquiries.admits_stranger()
+        {
             return;
         }
-        let sender = Sender { from, envelope, cluster: self.cluster() };
+        let sender = Sender {
+            from,
+            envelope,
+            cluster: self.cluster(),
+        };
         match message {
-            Message::Locate(proof) => return self.moves.answer_locate(envelope.from.node(), from, *proof, cx),
+            Message::Locate(proof) => {
+                return self
+                    .moves
+                    .answer_locate(envelope.from.node(), from, *proof, cx);
+            }
             Message::Located(located) => {
-                return self.moves.handle_located(sender, located, &mut self.roster, cx);
+                return self
+                    .moves
+                    .handle_located(sender, located, &mut self.roster, cx);
             }
             _ if self.moves.locate(sender, &mut self.roster, cx) => return,
             _ => {}
         }
         let committed = self.shareable_membership(cx.raft);
         let reply = match message {
-            Message::MembersQuery(_) => Message::Members(committed.as_sent_to(envelope.from.node())),
+            Message::MembersQuery(_) => {
+                Message::Members(committed.as_sent_to(envelope.from.node()))
+            }
             _ if committed.was_removed(envelope.from) => {
                 let is_replaced = committed.expects(envelope.from.node());
-                let reason = if is_replaced { Refusal::OtherIncarnation } else { Refusal::Removed };
-                let Envelope { boot_id, process, .. } = *envelope;
-                Message::Refused(Refused { reason, boot_id, process, stored: 0 })
+                let reason = if is_replaced {
+                    Refusal::OtherIncarnation
+                } else {
+                    Refusal::Removed
+                };
+                let Envelope {
+                    boot_id, process, ..
+                } = *envelope;
+                Message::Refused(Refused {
+                    reason,
+                    boot_id,
+                    process,
+                    stored: 0,
+                })
             }
             _ => self.members_query(),
         };
-        cx.out.send_to(Destination::Peer { node: envelope.from.node(), at: from }, 0, &reply);
+        cx.out.send_to(
+            Destination::Peer {
+                node: envelope.from.node(),
+                at: from,
+            },
+            0,
+            &reply,
+        );
     }
 
     /// Handles a notice that the member `from` rejects this process's messages, for example because
@@ -660,13 +840,20 @@ impl Peers {
             cx.counters().peer_messages_ignored_unexpected += 1;
             return;
         }
-        let (by, me) = (from.node(), self.config.me);
+        let by = from.node();
+        let me = self.config.me;
         let reason = match refused.reason {
             Refusal::OtherProcess => StopReason::OtherProcess { by, me },
-            Refusal::OtherIncarnation => return self.stale_stores.handle_successor(by, self.config.durable, cx),
+            Refusal::OtherIncarnation => {
+                return self
+                    .stale_stores
+                    .handle_successor(by, self.config.durable, cx);
+            }
             Refusal::Removed => StopReason::Removed { by, me },
             // A durable node keeps its boot id, so an earlier process may have been refused.
-            Refusal::StaleStore | Refusal::NoPeerHello if refused.process != self.config.process() => {
+            Refusal::StaleStore | Refusal::NoPeerHello
+                if refused.process != self.config.process() =>
+            {
                 cx.counters().peer_messages_ignored_unexpected += 1;
                 return;
             }
@@ -684,7 +871,12 @@ impl Peers {
         let me = self.config.me;
         // An old membership proves nothing, not even that this node was removed. It may be from
         // before this node was a member, or from another group in which this node id was used.
-        if told.epoch <= self.roster.latest_committed(cx.raft.committed_membership()).epoch {
+        if told.epoch
+            <= self
+                .roster
+                .latest_committed(cx.raft.committed_membership())
+                .epoch
+        {
             guard!("removal-by-old-membership", told.was_removed(me));
             return;
         }
@@ -722,7 +914,11 @@ impl Peers {
         }
         self.send_peer_hellos(&mut Context::new(now, raft, out));
         self.ask_refuser(now, out);
-        self.moves.check_addresses(is_silent, &mut self.roster, &mut Context::new(now, raft, out));
+        self.moves.check_addresses(
+            is_silent,
+            &mut self.roster,
+            &mut Context::new(now, raft, out),
+        );
         self.exchange_storage_news(now, replica, out);
     }
 
@@ -753,14 +949,19 @@ impl Peers {
     /// If an unknown node has rejected this process as a member, asks that node for the group's
     /// membership. Does nothing unless such a query is due.
     fn ask_refuser(&mut self, now: Instant, out: &mut Outbox) {
-        if let Some((node, at)) = self.inquiries.take_refuser(now, self.config.timing.election_min()) {
+        if let Some((node, at)) = self
+            .inquiries
+            .take_refuser(now, self.config.timing.election_min())
+        {
             out.send_to(Destination::Peer { node, at }, 0, &self.members_query());
         }
     }
 
     /// Returns a membership query, which also introduces this process to the receiver.
     fn members_query(&self) -> Message {
-        Message::MembersQuery(MembersQuery { starts: self.peer_hellos.starts().clone() })
+        Message::MembersQuery(MembersQuery {
+            starts: self.peer_hellos.starts().clone(),
+        })
     }
 
     /// Periodically sends a PeerHello, which introduces this process, to each member that has not
@@ -774,7 +975,14 @@ impl Peers {
         // then.
         let timing = self.config.timing;
         let is_urgent = !self.has_confirmed_data(cx.now);
-        if !self.peer_hellos.is_due(cx.now, if is_urgent { timing.tick } else { timing.election_min() }) {
+        if !self.peer_hellos.is_due(
+            cx.now,
+            if is_urgent {
+                timing.tick
+            } else {
+                timing.election_min()
+            },
+        ) {
             return;
         }
         // A leader that the log does not name yet also ignores this process until it is introduced.
@@ -798,8 +1006,14 @@ impl Peers {
         while replica.are_starts_safe()
             && let Some(member) = self.peer_hellos.take_owed()
         {
-            if let Some((boot_id, process)) = self.roster.boot_id(member).zip(self.roster.process(member)) {
-                out.send(member.node(), 0, &Message::PeerHelloAck(PeerHelloAck { boot_id, process }));
+            if let Some((boot_id, process)) =
+                self.roster.boot_id(member).zip(self.roster.process(member))
+            {
+                out.send(
+                    member.node(),
+                    0,
+                    &Message::PeerHelloAck(PeerHelloAck { boot_id, process }),
+                );
             }
         }
     }
@@ -807,8 +1021,14 @@ impl Peers {
     /// Handles a PeerHelloAck, with which a member confirms that it accepts this process as the
     /// node that it claims to be. An acknowledgement for an earlier process of this node is
     /// ignored.
-    fn handle_peer_hello_ack(&mut self, from: MemberId, peer_hello_ack: PeerHelloAck, out: &mut Outbox) -> Received {
-        let is_mine = (peer_hello_ack.boot_id, peer_hello_ack.process) == (self.config.boot_id, self.config.process());
+    fn handle_peer_hello_ack(
+        &mut self,
+        from: MemberId,
+        peer_hello_ack: PeerHelloAck,
+        out: &mut Outbox,
+    ) -> Received {
+        let is_mine = (peer_hello_ack.boot_id, peer_hello_ack.process)
+            == (self.config.boot_id, self.config.process());
         if !is_mine {
             guard!("peer-hello-ack-for-other-process");
             out.counters_mut().peer_messages_ignored_process_ended += 1;
@@ -825,7 +1045,10 @@ impl Peers {
     /// the aggregator, which merges acknowledgements. This node may count towards such a quorum
     /// only if the leader has accepted it.
     pub(super) fn is_accepted_by_leader(&self, raft: &Consensus) -> bool {
-        self.stale_stores.proof().is_none() && raft.leader().is_some_and(|id| self.peer_hellos.is_accepted_by(id))
+        self.stale_stores.proof().is_none()
+            && raft
+                .leader()
+                .is_some_and(|id| self.peer_hellos.is_accepted_by(id))
     }
 
     /// Whether the data that this process loaded from disk at its start counts as confirmed. It
@@ -833,7 +1056,11 @@ impl Peers {
     /// election timeout. True if the process started without data.
     fn has_confirmed_data(&self, now: Instant) -> bool {
         !self.stale_stores.has_loaded_data()
-            || self.peer_hellos.is_settled(now, self.roster.peers(), self.config.timing.election_min())
+            || self.peer_hellos.is_settled(
+                now,
+                self.roster.peers(),
+                self.config.timing.election_min(),
+            )
     }
 
     /// The evidence that this node's data directory has returned to an earlier state, if there is
@@ -873,7 +1100,11 @@ impl Peers {
         let stored = replica.promised();
         if stored > self.told_stored && !replica.raft().is_leader() && replica.raft().term() > 0 {
             self.told_stored = stored;
-            out.send_to(Destination::Group, replica.raft().term(), &Message::StateHash(StateHash::default()));
+            out.send_to(
+                Destination::Group,
+                replica.raft().term(),
+                &Message::StateHash(StateHash::default()),
+            );
         }
     }
 }
@@ -894,8 +1125,14 @@ impl Peers {
     /// Returns a new membership for the leader to propose, which records changed addresses or host
     /// names of members. `None` if there are no such changes, or if `may_change` is false because
     /// the leader cannot change the membership now.
-    pub(super) fn moved_membership(&mut self, now: Instant, may_change: bool, raft: &Consensus) -> Option<Membership> {
-        self.moves.next_membership(now, may_change, &self.roster, raft)
+    pub(super) fn moved_membership(
+        &mut self,
+        now: Instant,
+        may_change: bool,
+        raft: &Consensus,
+    ) -> Option<Membership> {
+        self.moves
+            .next_membership(now, may_change, &self.roster, raft)
     }
 
     /// Sets `limit`, the size in bytes of the longest UDP payload that this machine can send. It
@@ -921,13 +1158,30 @@ impl Peers {
     ///
     /// Returns `None` if the cluster has no cryptographic keys, or if this node has never heard
     /// from the member.
-    pub(super) fn ack_tag(&self, id: MemberId, arm: u64, matched: LogIndex, raft: &Consensus) -> Option<u64> {
+    pub(super) fn ack_tag(
+        &self,
+        id: MemberId,
+        arm: u64,
+        matched: LogIndex,
+        raft: &Consensus,
+    ) -> Option<u64> {
         if !self.config.has_keys() {
             return None;
         }
-        let boot_id = if id == self.config.me { self.config.boot_id } else { self.roster.boot_id(id)? };
+        let boot_id = if id == self.config.me {
+            self.config.boot_id
+        } else {
+            self.roster.boot_id(id)?
+        };
         let fact = [raft.term(), raft.membership().epoch, arm, matched].map(u64::to_be_bytes);
-        Some(digest_of(&self.config.digest_key, [ACKNOWLEDGEMENT, id.raft(), boot_id], fact.as_flattened()).0 as u64)
+        Some(
+            digest_of(
+                &self.config.digest_key,
+                [ACKNOWLEDGEMENT, id.raft(), boot_id],
+                fact.as_flattened(),
+            )
+            .0 as u64,
+        )
     }
 
     /// Whether the aggregator's reports are trusted without authentication tags, because the
@@ -941,7 +1195,8 @@ impl Peers {
     /// acknowledgements. The tag must be valid for `arm`, the id under which the leader has
     /// activated the aggregator. Always returns true if the cluster has no encryption keys.
     pub(super) fn is_genuine(&self, arm: u64, figures: &Figures, raft: &Consensus) -> bool {
-        self.trusts_aggregator() || self.ack_tag(figures.id, arm, figures.matched, raft) == Some(figures.tag)
+        self.trusts_aggregator()
+            || self.ack_tag(figures.id, arm, figures.matched, raft) == Some(figures.tag)
     }
 }
 
@@ -963,26 +1218,52 @@ mod tests {
     use crate::node::fixture::*;
 
     fn refusal(boot_id: u64) -> Refused {
-        Refused { reason: Refusal::OtherProcess, boot_id, process: 0, stored: 0 }
+        Refused {
+            reason: Refusal::OtherProcess,
+            boot_id,
+            process: 0,
+            stored: 0,
+        }
     }
 
     #[test]
     fn a_second_process_with_the_identity_of_a_member_is_refused() {
         let mut parts = Parts::new(|_| {});
-        assert!(matches!(parts.receive(envelope(2), &Message::TimeoutNow), Received::Member(..)));
         assert!(matches!(
-            parts.receive(Envelope { boot_id: 99, ..envelope(2) }, &Message::TimeoutNow),
+            parts.receive(envelope(2), &Message::TimeoutNow),
+            Received::Member(..)
+        ));
+        assert!(matches!(
+            parts.receive(
+                Envelope {
+                    boot_id: 99,
+                    ..envelope(2)
+                },
+                &Message::TimeoutNow
+            ),
             Received::Nothing
         ));
-        assert_eq!(parts.sent(), [(To::Member(2), Message::Refused(refusal(99)))]);
+        assert_eq!(
+            parts.sent(),
+            [(To::Member(2), Message::Refused(refusal(99)))]
+        );
     }
 
     #[test]
     fn a_refusal_is_never_answered() {
         let mut parts = Parts::new(|_| {});
         parts.receive(envelope(2), &Message::TimeoutNow);
-        for other_process_or_stranger in [Envelope { boot_id: 99, ..envelope(2) }, envelope(4)] {
-            parts.receive(other_process_or_stranger, &Message::Refused(refusal(parts.config.boot_id)));
+        for other_process_or_stranger in [
+            Envelope {
+                boot_id: 99,
+                ..envelope(2)
+            },
+            envelope(4),
+        ] {
+            parts.receive(
+                other_process_or_stranger,
+                &Message::Refused(refusal(parts.config.boot_id)),
+            );
             assert!(parts.outputs().is_empty());
         }
     }
@@ -999,19 +1280,41 @@ mod tests {
     #[test]
     fn a_stranger_is_not_believed_but_asked_for_the_membership() {
         let mut parts = Parts::new(|_| {});
-        assert!(matches!(parts.receive(envelope(4), &Message::TimeoutNow), Received::News));
-        assert!(matches!(parts.sent()[..], [(To::Member(4), Message::MembersQuery(_))]));
+        assert!(matches!(
+            parts.receive(envelope(4), &Message::TimeoutNow),
+            Received::News
+        ));
+        assert!(matches!(
+            parts.sent()[..],
+            [(To::Member(4), Message::MembersQuery(_))]
+        ));
     }
 
     #[test]
     fn a_peer_hello_ack_waits_until_the_start_of_the_process_is_persisted() {
         let mut parts = Parts::new(|config| config.durable = true);
         parts.persist();
-        parts.receive(envelope(2), &Message::MembersQuery(MembersQuery { starts: Starts::default() }));
+        parts.receive(
+            envelope(2),
+            &Message::MembersQuery(MembersQuery {
+                starts: Starts::default(),
+            }),
+        );
         assert!(matches!(parts.sent()[..], [(_, Message::Members(_))]));
         parts.persist();
-        parts.peers.handle_persisted(START, &parts.replica, &mut parts.out);
-        assert_eq!(parts.sent(), [(To::Member(2), Message::PeerHelloAck(PeerHelloAck { boot_id: 2, process: 0 }))]);
+        parts
+            .peers
+            .handle_persisted(START, &parts.replica, &mut parts.out);
+        assert_eq!(
+            parts.sent(),
+            [(
+                To::Member(2),
+                Message::PeerHelloAck(PeerHelloAck {
+                    boot_id: 2,
+                    process: 0
+                })
+            )]
+        );
     }
 
     #[test]
@@ -1019,6 +1322,9 @@ mod tests {
         let mut parts = Parts::new(|_| {});
         assert_eq!(parts.peers.check(parts.replica.raft(), &parts.out), Ok(()));
         parts.out.set_routes(&[(NodeId(2), CLIENT)].into());
-        assert_broken(parts.peers.check(parts.replica.raft(), &parts.out), "other addresses");
+        assert_broken(
+            parts.peers.check(parts.replica.raft(), &parts.out),
+            "other addresses",
+        );
     }
 }

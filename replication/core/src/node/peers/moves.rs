@@ -65,7 +65,12 @@ impl Moves {
     /// Records the addresses that the configuration or DNS gives for `node`. If `node` is this
     /// node, the first one becomes its own address. Otherwise they are stored in `roster` only as
     /// hints where to look for that node.
-    pub(super) fn handle_address(&mut self, node: NodeId, addresses: &[Addresses], roster: &mut Roster) {
+    pub(super) fn handle_address(
+        &mut self,
+        node: NodeId,
+        addresses: &[Addresses],
+        roster: &mut Roster,
+    ) {
         if node == self.config.me.node() {
             self.own_addresses = addresses.first().copied().or(self.own_addresses);
         } else {
@@ -103,7 +108,8 @@ impl Moves {
             if let Some((at, _)) = moved {
                 self.send_locate(member, at, 0, roster, cx.out);
             }
-            let is_missed = || is_leaderless || roster.boot_id(member).is_none() || is_silent(member);
+            let is_missed =
+                || is_leaderless || roster.boot_id(member).is_none() || is_silent(member);
             if moved.map_or_else(is_missed, |(_, is_confirmed)| !is_confirmed) {
                 self.look_for(member, roster, cx.out);
             }
@@ -111,29 +117,63 @@ impl Moves {
         // The leader sees no new source if only the name or the address for clients has changed.
         let is_renamed = raft.membership().names.get(&self.config.me) != self.own_name.as_ref();
         if let (Some(addresses), Some(leader)) = (self.own_addresses, raft.other_leader())
-            && raft.membership().get(self.config.me).is_some_and(|stated| stated.addresses != addresses || is_renamed)
+            && raft
+                .membership()
+                .get(self.config.me)
+                .is_some_and(|stated| stated.addresses != addresses || is_renamed)
         {
-            cx.out.send(leader.node(), 0, &Message::Located(Located { proof: 0, addresses, name: None }));
+            cx.out.send(
+                leader.node(),
+                0,
+                &Message::Located(Located {
+                    proof: 0,
+                    addresses,
+                    name: None,
+                }),
+            );
         }
     }
 
     /// Sends a Locate message to the address `at`, to verify that `member` is there. The message
     /// carries a challenge number that the member must echo. `mark` is ORed into that number, and
     /// is either 0 or [`SECOND_ATTEMPT`].
-    fn send_locate(&self, member: MemberId, at: Address, mark: u64, roster: &Roster, out: &mut Outbox) {
+    fn send_locate(
+        &self,
+        member: MemberId,
+        at: Address,
+        mark: u64,
+        roster: &Roster,
+        out: &mut Outbox,
+    ) {
         let proof = self.proof(member, at, roster) | mark;
-        out.send_to(Destination::Peer { node: member.node(), at }, 0, &Message::Locate(proof));
+        out.send_to(
+            Destination::Peer {
+                node: member.node(),
+                at,
+            },
+            0,
+            &Message::Locate(proof),
+        );
     }
 
     /// Challenges a sender at an unknown address to prove that it is the member that it claims to
     /// be. Returns false if it cannot be a member that has moved.
-    pub(super) fn locate(&self, sender: Sender<'_>, roster: &mut Roster, cx: &mut Context<'_>) -> bool {
+    pub(super) fn locate(
+        &self,
+        sender: Sender<'_>,
+        roster: &mut Roster,
+        cx: &mut Context<'_>,
+    ) -> bool {
         self.locate_with(sender, 0, roster, cx)
     }
 
     fn locate_with(
         &self,
-        Sender { from, envelope, cluster }: Sender<'_>,
+        Sender {
+            from,
+            envelope,
+            cluster,
+        }: Sender<'_>,
         mark: u64,
         roster: &mut Roster,
         cx: &mut Context<'_>,
@@ -144,7 +184,9 @@ impl Moves {
             Some(boot_id) => boot_id == envelope.boot_id,
             None => cluster.is_complete() && envelope.cluster == cluster,
         };
-        if !roster.listens_to(sender, cx.raft) || !is_member && roster.hints(sender).all(|at| at != from) {
+        if !roster.listens_to(sender, cx.raft)
+            || !is_member && roster.hints(sender).all(|at| at != from)
+        {
             return false;
         }
         self.send_locate(sender, from, mark, roster, cx.out);
@@ -162,7 +204,9 @@ impl Moves {
         roster: &Roster,
     ) -> bool {
         match message {
-            Message::Located(located) => located.proof & !SECOND_ATTEMPT == self.proof(envelope.from, from, roster),
+            Message::Located(located) => {
+                located.proof & !SECOND_ATTEMPT == self.proof(envelope.from, from, roster)
+            }
             Message::Locate(_) => roster.boot_id(envelope.from) == Some(envelope.boot_id),
             _ => false,
         }
@@ -178,10 +222,20 @@ impl Moves {
 
     /// Answers a Locate by echoing its challenge number `proof`, which shows that this node
     /// receives messages at the address to which it was sent.
-    pub(super) fn answer_locate(&self, node: NodeId, at: Address, proof: u64, cx: &mut Context<'_>) {
+    pub(super) fn answer_locate(
+        &self,
+        node: NodeId,
+        at: Address,
+        proof: u64,
+        cx: &mut Context<'_>,
+    ) {
         let stated = || Some(cx.raft.membership().get(self.config.me)?.addresses);
         if let Some(addresses) = self.own_addresses.or_else(stated) {
-            let located = Message::Located(Located { proof, addresses, name: self.own_name.clone() });
+            let located = Message::Located(Located {
+                proof,
+                addresses,
+                name: self.own_name.clone(),
+            });
             cx.out.send_to(Destination::Peer { node, at }, 0, &located);
         }
     }
@@ -209,14 +263,28 @@ impl Moves {
             }
             return;
         }
-        let Envelope { boot_id, process, .. } = *envelope;
+        let Envelope {
+            boot_id, process, ..
+        } = *envelope;
         if roster.boot_id(member).is_some_and(|known| known != boot_id) {
             // A new container has the member's name, but not its state. It has to join again
             // (docs/internals/protocol/restart.md).
             guard!("move-by-other-process");
             cx.counters().peer_messages_ignored_other_process += 1;
-            let refused = Message::Refused(Refused { reason: Refusal::OtherProcess, boot_id, process, stored: 0 });
-            return cx.out.send_to(Destination::Peer { node: member.node(), at: from }, 0, &refused);
+            let refused = Message::Refused(Refused {
+                reason: Refusal::OtherProcess,
+                boot_id,
+                process,
+                stored: 0,
+            });
+            return cx.out.send_to(
+                Destination::Peer {
+                    node: member.node(),
+                    at: from,
+                },
+                0,
+                &refused,
+            );
         }
         if cx.raft.is_leader() {
             self.told_names.insert(member, located.name.clone());
@@ -245,10 +313,15 @@ impl Moves {
         if !may_change {
             return None;
         }
-        let own = self.own_addresses.map(|addresses| (self.config.me, addresses));
+        let own = self
+            .own_addresses
+            .map(|addresses| (self.config.me, addresses));
         let membership = raft.membership();
-        let has_moved =
-            |(id, at): &(MemberId, Addresses)| membership.get(*id).is_some_and(|known| known.addresses != *at);
+        let has_moved = |(id, at): &(MemberId, Addresses)| {
+            membership
+                .get(*id)
+                .is_some_and(|known| known.addresses != *at)
+        };
         let moves: Vec<_> = roster.relocated().chain(own).filter(has_moved).collect();
         if moves.is_empty() {
             let names = told.iter().chain([(&self.config.me, &self.own_name)]);
@@ -256,8 +329,14 @@ impl Moves {
         }
         // Members that have swapped addresses need one entry. A conflict must not hold up the
         // others.
-        let single = || moves.iter().find_map(|one| membership.with_addresses(&[*one]).ok());
-        let next = membership.with_addresses(&moves).or_else(|error| single().ok_or(error));
+        let single = || {
+            moves
+                .iter()
+                .find_map(|one| membership.with_addresses(&[*one]).ok())
+        };
+        let next = membership
+            .with_addresses(&moves)
+            .or_else(|error| single().ok_or(error));
         if let Err(error) = &next
             && self.conflict.occurs(now)
         {
@@ -269,11 +348,17 @@ impl Moves {
     /// The challenge number that `member` must echo from the address `at` to prove that it is
     /// there. Only this process can compute it.
     fn proof(&self, member: MemberId, at: Address, roster: &Roster) -> u64 {
-        let mut hasher = SipHasher13::new_with_keys(self.config.cluster_seed, self.config.feedback_epoch);
+        let mut hasher =
+            SipHasher13::new_with_keys(self.config.cluster_seed, self.config.feedback_epoch);
         hasher.write_u64(member.raft());
         hasher.write(&at.to_bytes());
         // A late reply must not undo a later move.
-        hasher.write(&roster.address(member.node()).unwrap_or(Address::NONE).to_bytes());
+        hasher.write(
+            &roster
+                .address(member.node())
+                .unwrap_or(Address::NONE)
+                .to_bytes(),
+        );
         hasher.finish() & !SECOND_ATTEMPT
     }
 }
@@ -296,19 +381,44 @@ mod tests {
     /// Lets a process of member 2 send a message from the addresses of node 9. Returns the number
     /// in the Locate that it gets.
     fn send_from_elsewhere(parts: &mut Parts, boot_id: u64, proof: Option<u64>) -> Option<u64> {
-        let envelope = Envelope { boot_id, ..envelope(2) };
-        let sender = Sender { from: addresses(9).peers, envelope: &envelope, cluster: parts.peers.cluster() };
-        let (moves, roster, raft) = (&mut parts.peers.moves, &mut parts.peers.roster, parts.replica.raft());
-        match proof.map(|proof| Located { proof, addresses: addresses(9), name: None }) {
-            Some(located) => {
-                moves.handle_located(sender, &located, roster, &mut Context::new(START, raft, &mut parts.out))
+        let envelope = Envelope {
+            boot_id,
+            ..envelope(2)
+        };
+        let sender = Sender {
+            from: addresses(9).peers,
+            envelope: &envelope,
+            cluster: parts.peers.cluster(),
+        };
+        let moves = &mut parts.peers.moves;
+        let roster = &mut parts.peers.roster;
+        let raft = parts.replica.raft();
+        match proof.map(|proof| Located {
+            proof,
+            addresses: addresses(9),
+            name: None,
+        }) {
+            Some(located) => moves.handle_located(
+                sender,
+                &located,
+                roster,
+                &mut Context::new(START, raft, &mut parts.out),
+            ),
+            None => {
+                _ = moves.locate(
+                    sender,
+                    roster,
+                    &mut Context::new(START, raft, &mut parts.out),
+                )
             }
-            None => _ = moves.locate(sender, roster, &mut Context::new(START, raft, &mut parts.out)),
         }
-        parts
-            .sent()
-            .pop()
-            .and_then(|(_, message)| if let Message::Locate(proof) = message { Some(proof) } else { None })
+        parts.sent().pop().and_then(|(_, message)| {
+            if let Message::Locate(proof) = message {
+                Some(proof)
+            } else {
+                None
+            }
+        })
     }
 
     /// A leader that has heard member 2 at its old address.
@@ -322,13 +432,18 @@ mod tests {
     fn a_new_address_is_recorded_only_after_the_member_has_returned_the_number() {
         let mut parts = leading();
         let next = |parts: &mut Parts, may_change| {
-            let next = parts.peers.moved_membership(START, may_change, parts.replica.raft())?;
+            let next = parts
+                .peers
+                .moved_membership(START, may_change, parts.replica.raft())?;
             Some(next.get(member(2))?.addresses)
         };
         let proof = send_from_elsewhere(&mut parts, 2, None);
         assert_eq!(next(&mut parts, true), None);
         send_from_elsewhere(&mut parts, 2, proof);
-        assert_eq!([false, true].map(|may_change| next(&mut parts, may_change)), [None, Some(addresses(9))]);
+        assert_eq!(
+            [false, true].map(|may_change| next(&mut parts, may_change)),
+            [None, Some(addresses(9))]
+        );
     }
 
     #[test]
@@ -341,9 +456,17 @@ mod tests {
             if is_candidate {
                 parts.step(|raft| raft.step_timeout_now(member(2), 1));
             }
-            parts.peers.tick(START, |_| false, &mut parts.replica, &mut parts.out);
-            let locates = parts.sent().into_iter().filter(|(_, message)| matches!(message, Message::Locate(_)));
-            assert_eq!(locates.map(|(to, _)| to).collect::<Vec<_>>(), vec![To::Member(3); expected]);
+            parts
+                .peers
+                .tick(START, |_| false, &mut parts.replica, &mut parts.out);
+            let locates = parts
+                .sent()
+                .into_iter()
+                .filter(|(_, message)| matches!(message, Message::Locate(_)));
+            assert_eq!(
+                locates.map(|(to, _)| to).collect::<Vec<_>>(),
+                vec![To::Member(3); expected]
+            );
         }
     }
 
@@ -362,7 +485,10 @@ mod tests {
         let overheard = send_from_elsewhere(&mut parts, 2, None);
         send_from_elsewhere(&mut parts, 99, overheard);
         assert_eq!(
-            (parts.peers.roster.relocated().count(), parts.out.counters().peer_messages_ignored_other_process),
+            (
+                parts.peers.roster.relocated().count(),
+                parts.out.counters().peer_messages_ignored_other_process
+            ),
             (0, 1)
         );
     }

@@ -49,9 +49,16 @@ impl PathMtu {
     /// driver adds.
     pub(super) fn set_limit(&mut self, limit: usize, seal_len: usize, out: &mut Outbox) {
         let limit = limit.max(LENGTHS[LENGTHS.len() - 1]);
-        let proved = if self.lengths.is_empty() { BASE_PACKET_MAX - seal_len } else { out.packet_max() };
+        let proved = if self.lengths.is_empty() {
+            BASE_PACKET_MAX - seal_len
+        } else {
+            out.packet_max()
+        };
         let shorter = LENGTHS.into_iter().filter(|len| *len < limit);
-        self.lengths = std::iter::once(limit).chain(shorter).map(|len| len - seal_len).collect();
+        self.lengths = std::iter::once(limit)
+            .chain(shorter)
+            .map(|len| len - seal_len)
+            .collect();
         self.adopt(proved, out);
     }
 
@@ -62,16 +69,30 @@ impl PathMtu {
             return false;
         }
         self.next = now + INTERVAL;
-        self.answered.retain(|node, _| roster.peers().iter().any(|peer| peer.node() == *node));
+        self.answered
+            .retain(|node, _| roster.peers().iter().any(|peer| peer.node() == *node));
         // A member that answers nothing is down, which says nothing about its path.
-        let longest = self.answered.values().filter_map(|rounds| rounds.iter().copied().max());
+        let longest = self
+            .answered
+            .values()
+            .filter_map(|rounds| rounds.iter().copied().max());
         let common = longest.filter(|len| *len > 0).min();
         for node in roster.peers().iter().map(|peer| peer.node()) {
-            let Some(at) = roster.address(node) else { continue };
+            let Some(at) = roster.address(node) else {
+                continue;
+            };
             let rounds = self.answered.entry(node).or_default();
             // Shorter probes tell nothing while a longer one passes.
-            for len in self.lengths.iter().rev().filter(|len| **len >= rounds[0].min(self.lengths[0])) {
-                out.send_whole(Destination::Peer { node, at }, &Message::Probe((len - PROBE_LEN) as u16));
+            for len in self
+                .lengths
+                .iter()
+                .rev()
+                .filter(|len| **len >= rounds[0].min(self.lengths[0]))
+            {
+                out.send_whole(
+                    Destination::Peer { node, at },
+                    &Message::Probe((len - PROBE_LEN) as u16),
+                );
             }
             rounds.rotate_right(1);
             rounds[0] = 0;
@@ -95,7 +116,10 @@ impl PathMtu {
     fn adopt(&self, len: usize, out: &mut Outbox) {
         let len = len.min(self.lengths[0]);
         if out.packet_max() != len {
-            tracing::debug!(bytes = len, "the longest datagram to other nodes has changed");
+            tracing::debug!(
+                bytes = len,
+                "the longest datagram to other nodes has changed"
+            );
             out.set_packet_max(len);
         }
     }
@@ -110,7 +134,8 @@ mod tests {
     /// Returns the packet length after each round.
     fn lengths<const N: usize>(replies: [[usize; 2]; N]) -> [usize; N] {
         let Parts { peers, mut out, .. } = Parts::new(|_| {});
-        let (mut paths, mut now) = (PathMtu::default(), START);
+        let mut paths = PathMtu::default();
+        let mut now = START;
         paths.set_limit(1472, 0, &mut out);
         paths.probe(now, &peers.roster, &mut out);
         replies.map(|round| {
@@ -136,7 +161,11 @@ mod tests {
 
     #[test]
     fn a_length_is_lowered_after_three_failed_rounds_and_raised_at_once() {
-        let (wide, narrow) = ([1472, 1472], [1472, 932]);
-        assert_eq!(lengths([wide, narrow, narrow, narrow, wide]), [1472, 1472, 1472, 932, 1472]);
+        let wide = [1472, 1472];
+        let narrow = [1472, 932];
+        assert_eq!(
+            lengths([wide, narrow, narrow, narrow, wide]),
+            [1472, 1472, 1472, 932, 1472]
+        );
     }
 }

@@ -42,7 +42,13 @@ impl PeerHellos {
     /// written to its data, and is empty if the node has no disk.
     pub(super) fn new(now: Instant, starts: Starts) -> Self {
         let ready_at = starts.is_empty().then_some(now);
-        Self { starts, ready_at, due_at: now, accepted_by: BTreeSet::new(), owed: BTreeSet::new() }
+        Self {
+            starts,
+            ready_at,
+            due_at: now,
+            accepted_by: BTreeSet::new(),
+            owed: BTreeSet::new(),
+        }
     }
 
     /// The record of this node's latest process starts, which the current process sends when it
@@ -134,11 +140,29 @@ mod tests {
     #[test]
     fn a_durable_process_introduces_itself_and_begins_to_wait_when_its_start_is_stored() {
         let at = Instant::from_nanos;
-        let mut peer_hellos = PeerHellos::new(at(0), Starts::from_iter([Start { process: 1, loaded: 4 }]));
-        assert!(!peer_hellos.is_due(at(50), INTERVAL) && !peer_hellos.is_settled(at(50), &[member(2)], INTERVAL));
-        assert_eq!([50, 55].map(|now| peer_hellos.start_stored(at(now))), [true, false]);
-        assert_eq!([50, 59, 60].map(|now| peer_hellos.is_due(at(now), INTERVAL)), [true, false, true]);
-        assert_eq!([59, 60].map(|now| peer_hellos.is_settled(at(now), &[member(2)], INTERVAL)), [false, true]);
+        let mut peer_hellos = PeerHellos::new(
+            at(0),
+            Starts::from_iter([Start {
+                process: 1,
+                loaded: 4,
+            }]),
+        );
+        assert!(
+            !peer_hellos.is_due(at(50), INTERVAL)
+                && !peer_hellos.is_settled(at(50), &[member(2)], INTERVAL)
+        );
+        assert_eq!(
+            [50, 55].map(|now| peer_hellos.start_stored(at(now))),
+            [true, false]
+        );
+        assert_eq!(
+            [50, 59, 60].map(|now| peer_hellos.is_due(at(now), INTERVAL)),
+            [true, false, true]
+        );
+        assert_eq!(
+            [59, 60].map(|now| peer_hellos.is_settled(at(now), &[member(2)], INTERVAL)),
+            [false, true]
+        );
     }
 
     #[test]
@@ -148,7 +172,10 @@ mod tests {
         assert!(peer_hellos.is_due(now, INTERVAL));
         peer_hellos.accepted(member(2));
         peer_hellos.hurry_for(member(2));
-        assert!(peer_hellos.is_settled(now, &[member(2)], INTERVAL) && !peer_hellos.is_due(now, INTERVAL));
+        assert!(
+            peer_hellos.is_settled(now, &[member(2)], INTERVAL)
+                && !peer_hellos.is_due(now, INTERVAL)
+        );
         assert!(!peer_hellos.is_settled(now, &[member(2), member(3)], INTERVAL));
         peer_hellos.unknown_to(member(2));
         assert!(!peer_hellos.is_accepted_by(member(2)) && peer_hellos.is_due(now, INTERVAL));

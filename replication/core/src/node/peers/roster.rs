@@ -130,7 +130,15 @@ impl Roster {
             let known = storage.iter().find(|known| known.member == member);
             let stored = known.map_or(0, |known| known.stored);
             let process = known.map(|known| known.process);
-            (member, Heard { boot_id, process, stored, is_news: false })
+            (
+                member,
+                Heard {
+                    boot_id,
+                    process,
+                    stored,
+                    is_news: false,
+                },
+            )
         });
         Self {
             me,
@@ -172,14 +180,20 @@ impl Roster {
 
     /// Returns the memberships from whose members this node accepts messages: the committed and the
     /// latest one in its log, and any that another node has reported.
-    pub(super) fn listened<'a>(&'a self, raft: &'a Consensus) -> impl Iterator<Item = &'a Membership> {
-        self.told.iter().chain([raft.committed_membership(), raft.membership()])
+    pub(super) fn listened<'a>(
+        &'a self,
+        raft: &'a Consensus,
+    ) -> impl Iterator<Item = &'a Membership> {
+        self.told
+            .iter()
+            .chain([raft.committed_membership(), raft.membership()])
     }
 
     /// Whether this node accepts messages from `member`. It does if `member` is in the latest
     /// membership, the committed membership, or a membership that another node has reported.
     pub(super) fn listens_to(&self, member: MemberId, raft: &Consensus) -> bool {
-        self.listened(raft).any(|membership| membership.get(member).is_some())
+        self.listened(raft)
+            .any(|membership| membership.get(member).is_some())
     }
 
     /// Whether `address` belongs to one of the nodes whose messages this node accepts.
@@ -213,31 +227,49 @@ impl Roster {
 
     /// Notes that a member has moved. Returns whether that is new.
     pub(super) fn relocate(&mut self, member: MemberId, at: Address, addresses: Addresses) -> bool {
-        let Some(was) = self.relocated.get(&member).map(|known| known.was).or_else(|| self.address(member.node()))
+        let Some(was) = self
+            .relocated
+            .get(&member)
+            .map(|known| known.was)
+            .or_else(|| self.address(member.node()))
         else {
             return false;
         };
         let is_new = self.address(member.node()) != Some(at);
-        let before = self.relocated.insert(member, Relocated { was, at, addresses, is_confirmed: true });
+        let before = self.relocated.insert(
+            member,
+            Relocated {
+                was,
+                at,
+                addresses,
+                is_confirmed: true,
+            },
+        );
         self.is_outdated |= is_new || before.is_none_or(|before| before.addresses != addresses);
         is_new
     }
 
     /// Whether a member has moved to this address.
     pub(super) fn is_relocated(&self, member: MemberId, at: Address) -> bool {
-        self.relocated.get(&member).is_some_and(|relocated| relocated.at == at)
+        self.relocated
+            .get(&member)
+            .is_some_and(|relocated| relocated.at == at)
     }
 
     /// Returns the members whose network addresses have changed, each with the new addresses that
     /// it has reported.
     pub(super) fn relocated(&self) -> impl Iterator<Item = (MemberId, Addresses)> {
-        self.relocated.iter().map(|(id, relocated)| (*id, relocated.addresses))
+        self.relocated
+            .iter()
+            .map(|(id, relocated)| (*id, relocated.addresses))
     }
 
     /// Returns the new address of `member`, and whether the member has answered from that address
     /// since the last call. `None` if no change of its address is recorded.
     pub(super) fn check_move(&mut self, member: MemberId) -> Option<(Address, bool)> {
-        self.relocated.get_mut(&member).map(|moved| (moved.at, std::mem::take(&mut moved.is_confirmed)))
+        self.relocated
+            .get_mut(&member)
+            .map(|moved| (moved.at, std::mem::take(&mut moved.is_confirmed)))
     }
 
     /// Returns `membership` with the new addresses of those members that have moved and proved
@@ -246,7 +278,10 @@ impl Roster {
         let mut membership = membership.clone();
         for (id, moved) in &self.relocated {
             if let Some(member) = membership.members.get_mut(id) {
-                member.addresses = Addresses { peers: moved.at, ..moved.addresses };
+                member.addresses = Addresses {
+                    peers: moved.at,
+                    ..moved.addresses
+                };
             }
         }
         membership
@@ -261,9 +296,16 @@ impl Roster {
     /// Returns alternative addresses at which `member` may be reachable, such as its previous
     /// address. The address that this node currently uses for the member is left out.
     pub(super) fn hints(&self, member: MemberId) -> impl Iterator<Item = Address> {
-        let stated = self.hints.get(&member.node()).into_iter().flatten().copied();
+        let stated = self
+            .hints
+            .get(&member.node())
+            .into_iter()
+            .flatten()
+            .copied();
         let left = self.relocated.get(&member).map(|moved| moved.was);
-        stated.chain(left).filter(move |at| self.address(member.node()) != Some(*at))
+        stated
+            .chain(left)
+            .filter(move |at| self.address(member.node()) != Some(*at))
     }
 
     /// Checks whether a message comes from the process that this node knows for the sending member,
@@ -274,10 +316,20 @@ impl Roster {
     /// `starts` provides the evidence. It is present only in the message with which a process
     /// introduces itself (PeerHello). Messages from one process may arrive out of order.
     pub(super) fn identify(&mut self, sender: &Envelope, starts: Option<&Starts>) -> Process {
-        let Envelope { boot_id, process, stored, .. } = *sender;
+        let Envelope {
+            boot_id,
+            process,
+            stored,
+            ..
+        } = *sender;
         let heard = match self.heard.entry(sender.from) {
             Entry::Vacant(entry) => {
-                entry.insert(Heard { boot_id, process: Some(process), stored, is_news: stored > 0 });
+                entry.insert(Heard {
+                    boot_id,
+                    process: Some(process),
+                    stored,
+                    is_news: stored > 0,
+                });
                 return Process::New;
             }
             Entry::Occupied(entry) => entry.into_mut(),
@@ -286,17 +338,23 @@ impl Roster {
             guard!("peer-with-other-boot-id");
             return Process::Other;
         }
-        if let Some(before) = heard.process.filter(|before| *before != process && heard.stored > 0) {
+        if let Some(before) = heard
+            .process
+            .filter(|before| *before != process && heard.stored > 0)
+        {
             // A process whose start is not stored yet has no batch that this node could remember.
             match starts.filter(|_| stored > 0) {
                 None => {
                     guard!("restart-without-peer-hello");
                     return Process::NoPeerHello;
                 }
-                Some(starts) if starts.has_batch(before, heard.stored) || mutated!(StaleStoreAccepted) => {}
+                Some(starts)
+                    if starts.has_batch(before, heard.stored) || mutated!(StaleStoreAccepted) => {}
                 Some(_) => {
                     guard!("peer-with-stale-store");
-                    return Process::Outdated { stored: heard.stored };
+                    return Process::Outdated {
+                        stored: heard.stored,
+                    };
                 }
             }
             heard.stored = 0;
@@ -305,15 +363,25 @@ impl Roster {
         heard.process = Some(process);
         heard.is_news |= stored > heard.stored;
         heard.stored = heard.stored.max(stored);
-        if has_started { Process::Started } else { Process::Known }
+        if has_started {
+            Process::Started
+        } else {
+            Process::Known
+        }
     }
 
     /// Returns the number of the last batch that each other member is known to have written to its
     /// disk. Includes only the members for which this knowledge has changed since the last call.
     pub(super) fn take_news(&mut self) -> Vec<PeerStorage> {
         let news = self.heard.iter_mut().filter_map(|(member, heard)| {
-            let process = heard.process.filter(|_| std::mem::take(&mut heard.is_news))?;
-            Some(PeerStorage { member: *member, process, stored: heard.stored })
+            let process = heard
+                .process
+                .filter(|_| std::mem::take(&mut heard.is_news))?;
+            Some(PeerStorage {
+                member: *member,
+                process,
+                stored: heard.stored,
+            })
         });
         news.collect()
     }
@@ -327,7 +395,10 @@ impl Roster {
     /// Returns the latest committed membership that this node knows. That is `in_log`, the latest
     /// committed one in its log, unless another member has reported a newer one.
     pub(super) fn latest_committed<'a>(&'a self, in_log: &'a Membership) -> &'a Membership {
-        self.told.as_ref().filter(|told| told.epoch > in_log.epoch).unwrap_or(in_log)
+        self.told
+            .as_ref()
+            .filter(|told| told.epoch > in_log.epoch)
+            .unwrap_or(in_log)
     }
 
     /// Records a committed membership that another node has sent. It takes effect when `update`
@@ -349,41 +420,89 @@ impl Roster {
     ///
     /// This node remembers up to [`UNLISTED_MAX`] such members, and forgets each one once it knows
     /// that the member was removed.
-    pub(super) fn update(&mut self, latest: &Membership, committed: &Membership) -> Vec<(MemberId, Address)> {
+    pub(super) fn update(
+        &mut self,
+        latest: &Membership,
+        committed: &Membership,
+    ) -> Vec<(MemberId, Address)> {
         self.is_outdated = false;
         self.committed_epoch = committed.epoch;
-        self.told = self.told.take().filter(|told| told.epoch >= committed.epoch);
-        let newest = self.told.as_ref().filter(|told| told.epoch > latest.epoch).unwrap_or(latest);
-        self.peers = latest.members.keys().copied().filter(|member| *member != self.me).collect();
-        self.sources = newest.members.keys().copied().filter(|member| *member != self.me).collect();
+        self.told = self
+            .told
+            .take()
+            .filter(|told| told.epoch >= committed.epoch);
+        let newest = self
+            .told
+            .as_ref()
+            .filter(|told| told.epoch > latest.epoch)
+            .unwrap_or(latest);
+        self.peers = latest
+            .members
+            .keys()
+            .copied()
+            .filter(|member| *member != self.me)
+            .collect();
+        self.sources = newest
+            .members
+            .keys()
+            .copied()
+            .filter(|member| *member != self.me)
+            .collect();
         let mut listened: Vec<&Membership> = self.told.iter().chain([committed, latest]).collect();
         // The address in the latest membership wins.
         listened.sort_by_key(|membership| membership.epoch);
         let members = listened.iter().flat_map(|membership| &membership.members);
-        let mut addresses: BTreeMap<_, _> = members.map(|(id, member)| (id.node(), member.addresses.peers)).collect();
+        let mut addresses: BTreeMap<_, _> = members
+            .map(|(id, member)| (id.node(), member.addresses.peers))
+            .collect();
         // The membership decides again once it states another address than the one that a member
         // has left.
         self.relocated.retain(|id, moved| {
-            let holder = listened.iter().rev().find_map(|membership| membership.of_node(id.node()));
-            let is_stated = |member: &Member| (member.addresses, member.addresses.peers) == (moved.addresses, moved.at);
+            let holder = listened
+                .iter()
+                .rev()
+                .find_map(|membership| membership.of_node(id.node()));
+            let is_stated = |member: &Member| {
+                (member.addresses, member.addresses.peers) == (moved.addresses, moved.at)
+            };
             addresses.get(&id.node()) == Some(&moved.was)
                 && holder.is_some_and(|(holder, member)| holder == *id && !is_stated(member))
         });
-        addresses.extend(self.relocated.iter().map(|(id, relocated)| (id.node(), relocated.at)));
-        let departed: Vec<MemberId> =
-            self.heard().filter(|id| listened.iter().all(|membership| membership.get(*id).is_none())).collect();
+        addresses.extend(
+            self.relocated
+                .iter()
+                .map(|(id, relocated)| (id.node(), relocated.at)),
+        );
+        let departed: Vec<MemberId> = self
+            .heard()
+            .filter(|id| {
+                listened
+                    .iter()
+                    .all(|membership| membership.get(*id).is_none())
+            })
+            .collect();
         let before = std::mem::replace(&mut self.addresses, addresses);
-        self.foreign_versions.retain(|at, _| self.addresses.values().any(|address| address == at));
+        self.foreign_versions
+            .retain(|at, _| self.addresses.values().any(|address| address == at));
         // A member that is neither listed nor removed belongs to a membership that this node has
         // yet to commit, for example after its restart. If the node forgot that member's process,
         // it would accept a stale store.
-        let is_removed = |id: &MemberId| self.told.iter().chain([committed]).any(|known| known.was_removed(*id));
-        let (removed, unlisted): (Vec<MemberId>, Vec<MemberId>) = departed.iter().copied().partition(is_removed);
+        let is_removed = |id: &MemberId| {
+            self.told
+                .iter()
+                .chain([committed])
+                .any(|known| known.was_removed(*id))
+        };
+        let (removed, unlisted): (Vec<MemberId>, Vec<MemberId>) =
+            departed.iter().copied().partition(is_removed);
         guard!("unlisted-member-forgotten", !unlisted.is_empty());
         for id in removed.iter().chain(unlisted.iter().skip(UNLISTED_MAX)) {
             self.heard.remove(id);
         }
-        departed.into_iter().filter_map(|id| Some((id, *before.get(&id.node())?))).collect()
+        departed
+            .into_iter()
+            .filter_map(|id| Some((id, *before.get(&id.node())?)))
+            .collect()
     }
 }
 
@@ -401,13 +520,22 @@ mod tests {
     fn peers_follow_the_log_and_sources_the_latest_known_membership() {
         let mut roster = Roster::new(member(1), group(1, &[1, 2, 3]), [], &[]);
         roster.update(&group(1, &[1, 2, 3]), &group(1, &[1, 2, 3]));
-        assert_eq!((roster.peers(), roster.sources()), (&[member(2), member(3)][..], &[member(2), member(3)][..]));
+        assert_eq!(
+            (roster.peers(), roster.sources()),
+            (&[member(2), member(3)][..], &[member(2), member(3)][..])
+        );
         roster.learn(group(4, &[1, 5]));
         assert!(roster.is_outdated(1));
         roster.update(&group(1, &[1, 2, 3]), &group(1, &[1, 2, 3]));
         assert!(!roster.is_outdated(1) && roster.is_outdated(2));
-        assert_eq!((roster.peers(), roster.sources()), (&[member(2), member(3)][..], &[member(5)][..]));
-        assert!(roster.has_address(address(2)) && roster.has_address(address(5)), "it listens to both memberships");
+        assert_eq!(
+            (roster.peers(), roster.sources()),
+            (&[member(2), member(3)][..], &[member(5)][..])
+        );
+        assert!(
+            roster.has_address(address(2)) && roster.has_address(address(5)),
+            "it listens to both memberships"
+        );
     }
 
     #[test]
@@ -419,7 +547,10 @@ mod tests {
         roster.update(&group(5, &[1, 6]), &group(5, &[1, 6]));
         assert_eq!(roster.told, None);
         assert_eq!(roster.latest_committed(&group(5, &[1, 6])).epoch, 5);
-        assert_eq!((roster.address(NodeId(5)), roster.address(NodeId(6))), (None, Some(address(6))));
+        assert_eq!(
+            (roster.address(NodeId(5)), roster.address(NodeId(6))),
+            (None, Some(address(6)))
+        );
     }
 
     #[test]
@@ -427,29 +558,64 @@ mod tests {
         let mut roster = Roster::new(member(1), group(1, &[1, 2, 3]), [(member(3), 30)], &[]);
         roster.update(&group(1, &[1, 2, 3]), &group(1, &[1, 2, 3]));
         let processes = [(2, 20), (2, 20), (2, 21), (3, 30), (3, 31)];
-        let identified = processes.map(|(id, boot_id)| roster.identify(&envelope(id, boot_id, 1, 0), None));
-        assert_eq!(identified, [Process::New, Process::Known, Process::Other, Process::Started, Process::Other]);
-        assert_eq!((roster.boot_id(member(2)), roster.boot_id_count()), (Some(20), 2));
-        assert_eq!(roster.update(&group(2, &[1, 2]), &group(1, &[1, 2, 3])), [], "the change may be taken back");
-        let without = Membership { removed: [(NodeId(3), member(3).incarnation())].into(), ..group(2, &[1, 2]) };
+        let identified =
+            processes.map(|(id, boot_id)| roster.identify(&envelope(id, boot_id, 1, 0), None));
+        assert_eq!(
+            identified,
+            [
+                Process::New,
+                Process::Known,
+                Process::Other,
+                Process::Started,
+                Process::Other
+            ]
+        );
+        assert_eq!(
+            (roster.boot_id(member(2)), roster.boot_id_count()),
+            (Some(20), 2)
+        );
+        assert_eq!(
+            roster.update(&group(2, &[1, 2]), &group(1, &[1, 2, 3])),
+            [],
+            "the change may be taken back"
+        );
+        let without = Membership {
+            removed: [(NodeId(3), member(3).incarnation())].into(),
+            ..group(2, &[1, 2])
+        };
         assert_eq!(roster.update(&without, &without), [(member(3), address(3))]);
         assert_eq!(roster.boot_id(member(3)), None);
     }
 
     #[test]
     fn a_restarted_witness_remembers_a_member_that_it_has_yet_to_commit() {
-        let known = PeerStorage { member: member(3), process: 1, stored: 9 };
+        let known = PeerStorage {
+            member: member(3),
+            process: 1,
+            stored: 9,
+        };
         let mut roster = Roster::new(member(1), group(1, &[1, 2]), [(member(3), 30)], &[known]);
         roster.update(&group(1, &[1, 2]), &group(1, &[1, 2]));
         roster.learn(group(2, &[1, 2, 3]));
         roster.update(&group(1, &[1, 2]), &group(1, &[1, 2]));
-        assert_eq!(roster.identify(&envelope(3, 30, 2, 10), Some(&after(8))), Process::Outdated { stored: 9 });
+        assert_eq!(
+            roster.identify(&envelope(3, 30, 2, 10), Some(&after(8))),
+            Process::Outdated { stored: 9 }
+        );
     }
 
     #[test]
     fn a_limited_number_of_members_outside_all_memberships_is_remembered() {
-        for (heard, kept) in [(UNLISTED_MAX, UNLISTED_MAX), (UNLISTED_MAX + 1, UNLISTED_MAX)] {
-            let mut roster = Roster::new(member(1), group(1, &[1]), (2..).take(heard).map(|id| (member(id), 7)), &[]);
+        for (heard, kept) in [
+            (UNLISTED_MAX, UNLISTED_MAX),
+            (UNLISTED_MAX + 1, UNLISTED_MAX),
+        ] {
+            let mut roster = Roster::new(
+                member(1),
+                group(1, &[1]),
+                (2..).take(heard).map(|id| (member(id), 7)),
+                &[],
+            );
             roster.update(&group(1, &[1]), &group(1, &[1]));
             assert_eq!(roster.boot_id_count(), kept);
         }
@@ -462,13 +628,43 @@ mod tests {
             roster.identify(&envelope(2, 20, process, stored), starts.as_ref())
         };
         let first = [0, 5, 9, 7].map(|stored| hear(1, stored, None));
-        assert_eq!(first, [Process::New, Process::Started, Process::Known, Process::Known]);
-        assert_eq!(hear(2, 30, None), Process::NoPeerHello, "it may have stored other batches than those it lacks");
+        assert_eq!(
+            first,
+            [
+                Process::New,
+                Process::Started,
+                Process::Known,
+                Process::Known
+            ]
+        );
+        assert_eq!(
+            hear(2, 30, None),
+            Process::NoPeerHello,
+            "it may have stored other batches than those it lacks"
+        );
         assert_eq!(hear(2, 30, Some(after(8))), Process::Outdated { stored: 9 });
-        assert_eq!(hear(2, 0, Some(after(9))), Process::NoPeerHello, "its start is not stored yet");
-        assert_eq!([hear(2, 10, Some(after(9))), hear(2, 11, None)], [Process::Started, Process::Known]);
-        assert_eq!(hear(1, 9, None), Process::NoPeerHello, "a late message of the earlier process");
-        assert_eq!(roster.take_news(), [PeerStorage { member: member(2), process: 2, stored: 11 }]);
+        assert_eq!(
+            hear(2, 0, Some(after(9))),
+            Process::NoPeerHello,
+            "its start is not stored yet"
+        );
+        assert_eq!(
+            [hear(2, 10, Some(after(9))), hear(2, 11, None)],
+            [Process::Started, Process::Known]
+        );
+        assert_eq!(
+            hear(1, 9, None),
+            Process::NoPeerHello,
+            "a late message of the earlier process"
+        );
+        assert_eq!(
+            roster.take_news(),
+            [PeerStorage {
+                member: member(2),
+                process: 2,
+                stored: 11
+            }]
+        );
         assert_eq!(roster.take_news(), []);
     }
 
@@ -481,12 +677,24 @@ mod tests {
 
     #[test]
     fn a_restarted_node_remembers_how_much_the_members_had_stored() {
-        let known = PeerStorage { member: member(2), process: 1, stored: 9 };
+        let known = PeerStorage {
+            member: member(2),
+            process: 1,
+            stored: 9,
+        };
         let restart = || Roster::new(member(1), group(1, &[1, 2]), [(member(2), 20)], &[known]);
         let late = envelope(2, 20, 1, 8);
-        assert_eq!(restart().identify(&late, None), Process::Known, "a late message of the same process");
-        let introduced = [9, 8].map(|loaded| restart().identify(&envelope(2, 20, 2, 10), Some(&after(loaded))));
-        assert_eq!(introduced, [Process::Started, Process::Outdated { stored: 9 }]);
+        assert_eq!(
+            restart().identify(&late, None),
+            Process::Known,
+            "a late message of the same process"
+        );
+        let introduced =
+            [9, 8].map(|loaded| restart().identify(&envelope(2, 20, 2, 10), Some(&after(loaded))));
+        assert_eq!(
+            introduced,
+            [Process::Started, Process::Outdated { stored: 9 }]
+        );
     }
 
     #[test]
@@ -497,12 +705,22 @@ mod tests {
     }
 
     fn envelope(id: u16, boot_id: u64, process: u32, stored: u64) -> Envelope {
-        Envelope { process, stored, ..Envelope::new(GroupId(1), member(id), boot_id, 1) }
+        Envelope {
+            process,
+            stored,
+            ..Envelope::new(GroupId(1), member(id), boot_id, 1)
+        }
     }
 
     /// The starts of process 2, which continues after batch `loaded` of process 1.
     fn after(loaded: u64) -> Starts {
-        Starts::from_iter([Start { process: 1, loaded: 0 }, Start { process: 2, loaded }])
+        Starts::from_iter([
+            Start {
+                process: 1,
+                loaded: 0,
+            },
+            Start { process: 2, loaded },
+        ])
     }
 
     fn address(id: u16) -> Address {
@@ -510,7 +728,14 @@ mod tests {
     }
 
     fn group(epoch: u64, ids: &[u16]) -> Membership {
-        let addresses = |id| Addresses { peers: address(id), requests: address(id), group_requests: None };
-        Membership { epoch, ..Membership::of_voters(ids.iter().map(|id| (member(*id), addresses(*id)))) }
+        let addresses = |id| Addresses {
+            peers: address(id),
+            requests: address(id),
+            group_requests: None,
+        };
+        Membership {
+            epoch,
+            ..Membership::of_voters(ids.iter().map(|id| (member(*id), addresses(*id))))
+        }
     }
 }

@@ -62,8 +62,18 @@ impl StaleStores {
     /// none. `known` is the evidence that this node's store is stale, if it received any before its
     /// restart.
     pub(super) fn new(now: Instant, me: MemberId, loaded: u64, known: Option<StaleStore>) -> Self {
-        let outdated = known.map(|proof| Outdated { proof, since: now, ticks: 0, is_reported: false });
-        Self { me, loaded, outdated, overruled: None }
+        let outdated = known.map(|proof| Outdated {
+            proof,
+            since: now,
+            ticks: 0,
+            is_reported: false,
+        });
+        Self {
+            me,
+            loaded,
+            outdated,
+            overruled: None,
+        }
     }
 
     /// The evidence that this node's data directory has returned to an earlier state, if there is
@@ -87,14 +97,19 @@ impl StaleStores {
     /// reverted to an earlier state handles only refusals, introductions of processes, and messages
     /// about the membership. It stops when it hears a leader.
     pub(super) fn may_handle(&self, message: &Message, out: &mut Outbox) -> bool {
-        let Some(outdated) = self.outdated else { return true };
+        let Some(outdated) = self.outdated else {
+            return true;
+        };
         match message {
             Message::Append(_) | Message::Heartbeat(_) => {
                 guard!("stale-store-hears-leader");
                 self.stop(outdated.proof, out);
                 false
             }
-            Message::Refused(_) | Message::Members(_) | Message::MembersQuery(_) | Message::PeerHelloAck(_) => true,
+            Message::Refused(_)
+            | Message::Members(_)
+            | Message::MembersQuery(_)
+            | Message::PeerHelloAck(_) => true,
             _ => {
                 guard!("stale-store-takes-part");
                 false
@@ -110,15 +125,20 @@ impl StaleStores {
             return;
         }
         let proof = StaleStore::RolledBack { by, stored };
-        self.outdated = Some(Outdated { proof, since: cx.now, ticks: 0, is_reported: false });
+        self.outdated = Some(Outdated {
+            proof,
+            since: cx.now,
+            ticks: 0,
+            is_reported: false,
+        });
         if cx.raft.is_leader() {
             guard!("stale-store-leads");
             return self.stop(proof, cx.out);
         }
         tracing::warn!(
             node = %self.me.node(), %by, ends_with = self.loaded, stored,
-            "the store of this node is stale, or a power failure has taken its end; the node does not vote, and \
-             joins as a new member when it hears a leader"
+            "the store of this node is stale, or a power failure has taken its end; the node does \
+             not vote, and joins as a new member when it hears a leader"
         );
     }
 
@@ -127,7 +147,12 @@ impl StaleStores {
     pub(super) fn handle_successor(&mut self, by: NodeId, is_durable: bool, cx: &mut Context<'_>) {
         let proof = StaleStore::Superseded { by };
         if is_durable {
-            self.outdated = Some(Outdated { proof, since: cx.now, ticks: 0, is_reported: false });
+            self.outdated = Some(Outdated {
+                proof,
+                since: cx.now,
+                ticks: 0,
+                is_reported: false,
+            });
         }
         self.stop(proof, cx.out);
     }
@@ -135,7 +160,12 @@ impl StaleStores {
     fn stop(&self, proof: StaleStore, out: &mut Outbox) {
         let me = self.me;
         out.stop(match proof {
-            StaleStore::RolledBack { by, stored } => StopReason::StaleStore { by, me, loaded: self.loaded, stored },
+            StaleStore::RolledBack { by, stored } => StopReason::StaleStore {
+                by,
+                me,
+                loaded: self.loaded,
+                stored,
+            },
             StaleStore::Superseded { by } => StopReason::OtherIncarnation { by, me },
         });
     }
@@ -143,24 +173,30 @@ impl StaleStores {
     /// Clears the evidence, because an operator has decided to continue from this data. The WAL
     /// batch `stored_in` records that decision.
     pub(super) fn accept(&mut self, stored_in: u64) {
-        self.overruled = self.outdated.take().map(|outdated| (outdated.proof, stored_in));
+        self.overruled = self
+            .outdated
+            .take()
+            .map(|outdated| (outdated.proof, stored_in));
     }
 
     /// Returns whether this node may take part in elections. It may not if its data directory has
     /// lost writes that it had acknowledged. If such a node hears no leader for a long time, this
     /// call logs recovery instructions for the operator.
     pub(super) fn may_campaign(&mut self, now: Instant) -> bool {
-        let Some(outdated) = &mut self.outdated else { return true };
+        let Some(outdated) = &mut self.outdated else {
+            return true;
+        };
         outdated.ticks = outdated.ticks.saturating_add(1);
         let has_waited = now.since(outdated.since) >= TIMEOUT && outdated.ticks >= TICKS_MIN;
         if has_waited && !std::mem::replace(&mut outdated.is_reported, true) {
             let node = self.me.node().0;
             tracing::error!(
                 node, by = %outdated.proof.witness(), ends_with = self.loaded,
-                "the data of this node is older than what it had acknowledged, and no majority of the other nodes has \
-                 a leader; start the missing nodes. If a power failure has hit all of them, no majority may have \
-                 complete data: compare `last` of all nodes in `hovercraft status`, and let the newest one continue \
-                 alone with `hovercraft cluster recover {node} --lose-what-others-acknowledged`"
+                "the data of this node is older than what it had acknowledged, and no majority of \
+                 the other nodes has a leader; start the missing nodes. If a power failure has hit \
+                 all of them, no majority may have complete data: compare `last` of all nodes in \
+                 `hovercraft status`, and let the newest one continue alone with `hovercraft \
+                 cluster recover {node} --lose-what-others-acknowledged`"
             );
         }
         false
@@ -184,7 +220,8 @@ mod tests {
     #[test]
     fn a_stale_store_takes_no_part_in_elections_until_an_operator_accepts_it() {
         let mut parts = Parts::new(|_| {});
-        let (mut copies, vote) = (refused(&mut parts), Message::Vote(vote(false)));
+        let mut copies = refused(&mut parts);
+        let vote = Message::Vote(vote(false));
         assert!(!copies.may_campaign(START) && !copies.may_handle(&vote, &mut parts.out));
         copies.accept(6);
         assert!(copies.proof_on_disk(5).is_some() && copies.proof_on_disk(6).is_none());
@@ -196,7 +233,10 @@ mod tests {
         let mut parts = Parts::new(|_| {});
         let copies = refused(&mut parts);
         assert!(!parts.out.is_stopped());
-        assert!(!copies.may_handle(&Message::Append(append(0, blanks(1))), &mut parts.out) && parts.out.is_stopped());
+        assert!(
+            !copies.may_handle(&Message::Append(append(0, blanks(1))), &mut parts.out)
+                && parts.out.is_stopped()
+        );
         let (mut parts, _) = Parts::elected(|_| {});
         refused(&mut parts);
         assert!(parts.out.is_stopped());

@@ -39,7 +39,9 @@ impl Needed {
     /// Names this missing part of the storage for the operator.
     pub(super) fn describe(self) -> String {
         match self {
-            Self::Snapshot(index, _) => format!("the snapshot or file of tables with the entries up to {index}"),
+            Self::Snapshot(index, _) => {
+                format!("the snapshot or file of tables with the entries up to {index}")
+            }
             Self::Entry(index, term) => format!("entry {index} of term {term}"),
         }
     }
@@ -60,7 +62,11 @@ impl Restoration {
     /// # Errors
     /// [`StorageError::Damaged`] or [`StorageError::Version`] if the snapshot's metadata cannot be
     /// read.
-    pub(crate) fn new(now: Instant, config: &Arc<NodeConfig>, mut stored: Stored) -> Result<Self, StorageError> {
+    pub(crate) fn new(
+        now: Instant,
+        config: &Arc<NodeConfig>,
+        mut stored: Stored,
+    ) -> Result<Self, StorageError> {
         let mut log = Log::new(config.membership.clone());
         let mut sessionless = SessionlessDedup::new(config.limits.plain);
         if let Some((info, meta)) = &stored.snapshot {
@@ -70,18 +76,41 @@ impl Restoration {
             // The node may have received the snapshot without having heard of that term.
             if meta.known_in > stored.hard_state.term {
                 guard!("restart-behind-snapshot-term");
-                stored.hard_state = HardState { term: meta.known_in, vote: None };
+                stored.hard_state = HardState {
+                    term: meta.known_in,
+                    vote: None,
+                };
             }
         }
         // The entries behind the snapshot belong to the same log only if the journal has the last
         // entry of the snapshot too.
         let is_replaced = stored.log.is_replaced_by((log.last(), log.last_term()));
-        guard!("restart-with-replaced-journal", is_replaced && stored.log.last() > log.last());
-        let last = if is_replaced { log.last() } else { stored.log.last() };
-        let log = if config.durable { log.with_journal(true).with_earlier(&stored.log) } else { log };
+        guard!(
+            "restart-with-replaced-journal",
+            is_replaced && stored.log.last() > log.last()
+        );
+        let last = if is_replaced {
+            log.last()
+        } else {
+            stored.log.last()
+        };
+        let log = if config.durable {
+            log.with_journal(true).with_earlier(&stored.log)
+        } else {
+            log
+        };
         let wal = Wal::new(&stored.log, stored.snapshot.as_ref().map(|(info, _)| *info));
-        let restored = Restored { log, sessionless, wal };
-        Ok(Self { config: Arc::clone(config), stored, restored, last })
+        let restored = Restored {
+            log,
+            sessionless,
+            wal,
+        };
+        Ok(Self {
+            config: Arc::clone(config),
+            stored,
+            restored,
+            last,
+        })
     }
 
     /// The contents of the storage.
@@ -97,17 +126,27 @@ impl Restoration {
     /// Whether this node knows of any other member, past or present, that it could ask for lost
     /// data.
     pub(crate) fn has_others(&self) -> bool {
-        self.log().membership().members.keys().any(|member| *member != self.config.me) || !self.stored.peers.is_empty()
+        self.log()
+            .membership()
+            .members
+            .keys()
+            .any(|member| *member != self.config.me)
+            || !self.stored.peers.is_empty()
     }
 
     /// Returns the snapshot or log entry that must be loaded next to rebuild the log, or `None` if
     /// the log is complete.
     pub(crate) fn needed(&self) -> Option<Needed> {
-        let ((base, base_term), next) = (self.stored.log.base(), self.log().last() + 1);
+        let (base, base_term) = self.stored.log.base();
+        let next = self.log().last() + 1;
         if base >= next {
             return Some(Needed::Snapshot(base, base_term));
         }
-        self.stored.log.term_at(next).filter(|_| next <= self.last).map(|term| Needed::Entry(next, term))
+        self.stored
+            .log
+            .term_at(next)
+            .filter(|_| next <= self.last)
+            .map(|term| Needed::Entry(next, term))
     }
 
     /// Index up to which the stored log is known to be committed. It is the highest index in the
@@ -117,7 +156,12 @@ impl Restoration {
     /// log up to this index and compare its hashes without a leader
     /// (docs/internals/protocol/divergence.md#replicas-that-differ).
     pub(crate) fn confirmed(&self) -> LogIndex {
-        self.stored.hashes.iter().map(|(hash, _)| hash.index).rfind(|index| *index <= self.last).unwrap_or(0)
+        self.stored
+            .hashes
+            .iter()
+            .map(|(hash, _)| hash.index)
+            .rfind(|index| *index <= self.last)
+            .unwrap_or(0)
     }
 
     /// Restores entries from `journal` until the log is complete or the journal cannot supply the
@@ -126,8 +170,14 @@ impl Restoration {
     /// # Errors
     /// [`StorageError::OpenFiles`], which says nothing about the journal. See also
     /// [`Self::append`].
-    pub(crate) fn read(&mut self, now: Instant, journal: &mut dyn Journal) -> Result<(), StorageError> {
-        self.restored.wal.measure_retained(&self.stored.log, journal);
+    pub(crate) fn read(
+        &mut self,
+        now: Instant,
+        journal: &mut dyn Journal,
+    ) -> Result<(), StorageError> {
+        self.restored
+            .wal
+            .measure_retained(&self.stored.log, journal);
         while let Some(Needed::Entry(index, _)) = self.needed() {
             let read = journal.read(index, read_cache::run_bytes(&self.config.limits.retention));
             if let Err(error @ StorageError::OpenFiles(_)) = read {
@@ -142,7 +192,11 @@ impl Restoration {
 
     /// Returns the records in `read`, which is the result of reading the write-ahead log from
     /// `index` on. If the read has failed, logs the error and returns an empty list.
-    pub(crate) fn readable(&self, index: LogIndex, read: Result<Vec<StoredRecord>, StorageError>) -> Vec<StoredRecord> {
+    pub(crate) fn readable(
+        &self,
+        index: LogIndex,
+        read: Result<Vec<StoredRecord>, StorageError>,
+    ) -> Vec<StoredRecord> {
         let node = self.config.me.node();
         read.inspect_err(|error| tracing::debug!(%node, index, reason = error.detail(), "an entry cannot be read"))
             .unwrap_or_default()
@@ -154,23 +208,36 @@ impl Restoration {
     /// # Errors
     /// [`StorageError::Damaged`] if a record is invalid, so that no node can have written it.
     /// [`StorageError::Version`] if a record may come from a later release.
-    pub(crate) fn append(&mut self, now: Instant, records: &[StoredRecord]) -> Result<usize, StorageError> {
+    pub(crate) fn append(
+        &mut self,
+        now: Instant,
+        records: &[StoredRecord],
+    ) -> Result<usize, StorageError> {
         let first = self.log().last() + 1;
         for record in records {
-            let Some(Needed::Entry(index, term)) = self.needed() else { break };
+            let Some(Needed::Entry(index, term)) = self.needed() else {
+                break;
+            };
             // A record of another term was replaced by one that is lost.
             if record.term != term {
                 guard!("restart-with-replaced-record");
                 break;
             }
-            let (before, current) = (self.log().last_term(), self.stored.hard_state.term);
+            let before = self.log().last_term();
+            let current = self.stored.hard_state.term;
             if term < before || term > current {
                 return Err(StorageError::Damaged(format!(
-                    "entry {index} has term {term}, but follows one of term {before}; the node is in term {current}"
+                    "entry {index} has term {term}, but follows one of term {before}; the node is \
+                     in term {current}"
                 )));
             }
-            let record = LogRecord::of_stored(now, index, record.clone()).map_err(|error| self.explain(error))?;
-            let Restored { log, sessionless, wal } = &mut self.restored;
+            let record = LogRecord::of_stored(now, index, record.clone())
+                .map_err(|error| self.explain(error))?;
+            let Restored {
+                log,
+                sessionless,
+                wal,
+            } = &mut self.restored;
             if record.entry.is_request() && record.entry.request.session.is_none() {
                 sessionless.ordered(now, &record.entry);
             }
@@ -179,7 +246,9 @@ impl Restoration {
         }
         let committed = self.confirmed().min(self.log().last());
         if self.log().may_compact(committed) && !mutated!(JournalKeptInMemory) {
-            self.restored.log.compact(committed, &self.config.limits.retention);
+            self.restored
+                .log
+                .compact(committed, &self.config.limits.retention);
         }
         Ok((self.log().last() + 1 - first) as usize)
     }
@@ -187,8 +256,16 @@ impl Restoration {
     /// Returns the error to report for a record that cannot be parsed. This is `damage`, unless the
     /// log has switched to a format that this program does not know: then it is a version error.
     fn explain(&self, damage: StorageError) -> StorageError {
-        let [found, known] = [&self.log().settings().service, self.config.service.own()].map(|it| it.format().number());
-        if found > known { StorageError::Version { found: found.into(), known: known.into() } } else { damage }
+        let [found, known] = [&self.log().settings().service, self.config.service.own()]
+            .map(|it| it.format().number());
+        if found > known {
+            StorageError::Version {
+                found: found.into(),
+                known: known.into(),
+            }
+        } else {
+            damage
+        }
     }
 
     /// Truncates the log after the last entry that was restored from storage. This gives up all
@@ -204,19 +281,30 @@ impl Restoration {
     /// membership and settings that the node needs to communicate.
     pub(crate) fn interim(&self) -> Restored {
         let so_far = self.log();
-        let index = self.confirmed().clamp(self.stored.snapshot_index(), so_far.last());
-        let mut log = Log::after((index, so_far.term_at(index).unwrap_or(0)), so_far.membership_at(index).clone())
-            .with_settings(so_far.settings_at(index).clone());
+        let index = self
+            .confirmed()
+            .clamp(self.stored.snapshot_index(), so_far.last());
+        let mut log = Log::after(
+            (index, so_far.term_at(index).unwrap_or(0)),
+            so_far.membership_at(index).clone(),
+        )
+        .with_settings(so_far.settings_at(index).clone());
         log.resume_from(self.stored.hard_state, index);
         let sessionless = SessionlessDedup::new(self.config.limits.plain);
-        Restored { log, sessionless, wal: Wal::default() }
+        Restored {
+            log,
+            sessionless,
+            wal: Wal::default(),
+        }
     }
 
     /// Ends the restoration. Returns the state that has been restored so far, and the contents of
     /// the storage.
     pub(crate) fn finish(mut self) -> (Restored, Stored) {
         let confirmed = self.confirmed().min(self.log().last());
-        self.restored.log.resume_from(self.stored.hard_state, confirmed);
+        self.restored
+            .log
+            .resume_from(self.stored.hard_state, confirmed);
         (self.restored, self.stored)
     }
 }

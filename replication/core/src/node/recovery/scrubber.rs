@@ -46,7 +46,11 @@ impl Scrubber {
     /// the node's startup for the disk.
     pub(crate) fn new(now: Instant, config: &Arc<NodeConfig>) -> Self {
         let due = config.durable.then(|| now + config.timing.scrub_pause);
-        Self { config: Arc::clone(config), due, pass: None }
+        Self {
+            config: Arc::clone(config),
+            due,
+            pass: None,
+        }
     }
 
     /// Requests the next scrub step if it is due. Called at every tick. `newest` is the newest
@@ -55,17 +59,27 @@ impl Scrubber {
         if self.due.take_if(|due| now >= *due).is_none() {
             return;
         }
-        let first = |info: SnapshotInfo| if info.is_checkpoint() { Step::Tables } else { Step::Snapshot(info, 0) };
-        let (steps, step) = self.pass.get_or_insert((0, newest.map_or(Step::Journal, first)));
+        let first = |info: SnapshotInfo| {
+            if info.is_checkpoint() {
+                Step::Tables
+            } else {
+                Step::Snapshot(info, 0)
+            }
+        };
+        let (steps, step) = self
+            .pass
+            .get_or_insert((0, newest.map_or(Step::Journal, first)));
         *steps += 1;
-        if matches!(*step, Step::Snapshot(info, first) if first >= info.chunks().max(1) || newest != Some(info)) {
+        if matches!(*step, Step::Snapshot(info, first) if first >= info.chunks().max(1) || newest != Some(info))
+        {
             *step = Step::Journal;
         }
         out.snapshot_store(match step {
             Step::Tables => SnapshotStoreWork::ScrubTables,
-            Step::Snapshot(info, next) => {
-                SnapshotStoreWork::Scrub { id: info.id, first: std::mem::replace(next, *next + SCRUB_STEP_CHUNKS) }
-            }
+            Step::Snapshot(info, next) => SnapshotStoreWork::Scrub {
+                id: info.id,
+                first: std::mem::replace(next, *next + SCRUB_STEP_CHUNKS),
+            },
             Step::Journal => SnapshotStoreWork::ScrubJournal,
         });
     }
@@ -73,7 +87,10 @@ impl Scrubber {
     /// Handles the completion of a step that checked the tables. If `last` is true, all tables are
     /// checked, and the pass continues with the journal.
     pub(crate) fn handle_tables_step(&mut self, now: Instant, last: bool, out: &mut Outbox) {
-        self.pass.iter_mut().filter(|_| last).for_each(|(_, step)| *step = Step::Journal);
+        self.pass
+            .iter_mut()
+            .filter(|_| last)
+            .for_each(|(_, step)| *step = Step::Journal);
         self.handle_step(now, false, out);
     }
 
@@ -99,19 +116,33 @@ mod tests {
     fn a_pass_checks_the_snapshot_and_the_journal_in_steps_and_then_pauses() {
         let mut parts = Parts::new(|config| config.durable = true);
         let mut scrubber = Scrubber::new(START, &parts.config);
-        let info = SnapshotInfo { id: 9, index: 3, term: 1, len: 300 << 10 };
+        let info = SnapshotInfo {
+            id: 9,
+            index: 3,
+            term: 1,
+            len: 300 << 10,
+        };
         let mut steps = Vec::new();
         for millis in (0..=10_200).step_by(50) {
             scrubber.tick(at(millis), Some(info), &mut parts.out);
             if let Some(Output::SnapshotStore(work)) = parts.outputs().pop() {
-                scrubber.handle_step(at(millis), work == SnapshotStoreWork::ScrubJournal, &mut parts.out);
+                scrubber.handle_step(
+                    at(millis),
+                    work == SnapshotStoreWork::ScrubJournal,
+                    &mut parts.out,
+                );
                 steps.push((millis, work));
             }
         }
         let chunks = |first| SnapshotStoreWork::Scrub { id: 9, first };
         assert_eq!(
             steps,
-            [(5000, chunks(0)), (5100, chunks(32)), (5200, SnapshotStoreWork::ScrubJournal), (10_200, chunks(0))]
+            [
+                (5000, chunks(0)),
+                (5100, chunks(32)),
+                (5200, SnapshotStoreWork::ScrubJournal),
+                (10_200, chunks(0))
+            ]
         );
     }
 }

@@ -39,7 +39,11 @@ pub(crate) struct LogReader {
 impl LogReader {
     /// Creates a reader with no read in progress.
     pub(crate) fn new(now: Instant, config: &Arc<NodeConfig>) -> Self {
-        Self { config: Arc::clone(config), is_reading: false, idle_check: (now, 0) }
+        Self {
+            config: Arc::clone(config),
+            is_reading: false,
+            idle_check: (now, 0),
+        }
     }
 
     /// Starts reading the next requested log entry from disk, unless a read is in progress.
@@ -53,7 +57,9 @@ impl LogReader {
             return false;
         }
         let was_full = replica.raft().log().drops_wishes();
-        let Some(first) = replica.journaled_log().take_wish() else { return was_full };
+        let Some(first) = replica.journaled_log().take_wish() else {
+            return was_full;
+        };
         self.is_reading = true;
         out.counters_mut().journal_reads += 1;
         let bytes_max = read_cache::run_bytes(&self.config.limits.retention);
@@ -82,7 +88,9 @@ impl LogReader {
         if !log.is_only_in_journal(first) {
             return Ok(());
         }
-        let Err(error) = read.and_then(|records| log.put_in_read_cache(now, first, records)) else { return Ok(()) };
+        let Err(error) = read.and_then(|records| log.put_in_read_cache(now, first, records)) else {
+            return Ok(());
+        };
         if first > execution.needs_after() {
             out.stop(error.into());
             return Ok(());
@@ -97,13 +105,19 @@ impl LogReader {
     pub(crate) fn tick(&mut self, now: Instant, replica: &mut Replica) {
         if now >= self.idle_check.0 {
             self.idle_check.0 = now + IDLE_AFTER;
-            replica.journaled_log().drop_read_cache_if_idle(&mut self.idle_check.1);
+            replica
+                .journaled_log()
+                .drop_read_cache_if_idle(&mut self.idle_check.1);
         }
     }
 
     /// Returns the usage and the limit of the cache for log entries read from disk. Both are
     /// counted in runs of consecutive entries.
     pub(crate) fn queue(log: &Log) -> Queue {
-        Queue::new("runs of entries read from the journal", log.read_cache_runs(), read_cache::RUNS_MAX)
+        Queue::new(
+            "runs of entries read from the journal",
+            log.read_cache_runs(),
+            read_cache::RUNS_MAX,
+        )
     }
 }

@@ -68,14 +68,24 @@ pub(super) enum Duty {
     /// The follower answers a heartbeat.
     AnswerHeartbeat,
     /// The follower rejects an Append.
-    Reject { to: NodeId, term: Term, reject: Reject },
+    Reject {
+        to: NodeId,
+        term: Term,
+        reject: Reject,
+    },
 }
 
 impl Replica {
     /// Creates a follower with a log restored from disk. `hard_state` is the stored Raft state, and
     /// `number` is the number of the last stored journal batch. `starts`, the record of the
     /// processes that have written this node's data, is persisted with the next batch.
-    pub(super) fn new(config: &Arc<NodeConfig>, log: Log, hard_state: HardState, number: u64, starts: Starts) -> Self {
+    pub(super) fn new(
+        config: &Arc<NodeConfig>,
+        log: Log,
+        hard_state: HardState,
+        number: u64,
+        starts: Starts,
+    ) -> Self {
         let raft = Consensus::new(config, log);
         let mut persistence = Persistence::new(config.durable, hard_state, number, starts);
         if config.durable {
@@ -151,17 +161,29 @@ impl Replica {
     fn store_entries(
         &mut self,
         now: Instant,
-        Unstable { first, term, entries }: Unstable,
+        Unstable {
+            first,
+            term,
+            entries,
+        }: Unstable,
         bodies: &mut Bodies,
         execution: &mut Execution,
         out: &mut Outbox,
     ) {
         verify!(first <= self.raft.log().last() + 1, "a log has no gaps");
-        verify!(self.raft.log().term_at(first) != Some(term), "only a conflicting entry is replaced");
+        verify!(
+            self.raft.log().term_at(first) != Some(term),
+            "only a conflicting entry is replaced"
+        );
         let replaces = first <= self.raft.log().last();
-        let may_change_members = replaces || entries.iter().any(|item| item.entry.kind == EntryKind::Membership);
-        self.has_rare_entries |=
-            may_change_members || entries.iter().any(|item| item.entry.kind == EntryKind::Settings);
+        let may_change_members = replaces
+            || entries
+                .iter()
+                .any(|item| item.entry.kind == EntryKind::Membership);
+        self.has_rare_entries |= may_change_members
+            || entries
+                .iter()
+                .any(|item| item.entry.kind == EntryKind::Settings);
         if replaces && !mutated!(TruncationSkipped) {
             execution.replace_from(first);
             for record in self.raft.log_mut().truncate(first) {
@@ -194,7 +216,9 @@ impl Replica {
     /// Whether term, role, membership or settings may have changed since the node last handled such
     /// changes.
     pub(super) fn has_changed(&self) -> bool {
-        self.has_rare_entries || self.has_new_membership || (self.raft.term(), self.raft.role()) != self.last_role
+        self.has_rare_entries
+            || self.has_new_membership
+            || (self.raft.term(), self.raft.role()) != self.last_role
     }
 
     /// Takes back the drained vector of messages from [`Self::store`], so that the next Raft step
@@ -218,16 +242,31 @@ impl Replica {
         let to = MemberId::from_raft(message.to);
         let term = message.term;
         match message.msg_type {
-            MessageType::MsgAppend => return Some(Duty::Probe { to, prev: message.index }),
+            MessageType::MsgAppend => {
+                return Some(Duty::Probe {
+                    to,
+                    prev: message.index,
+                });
+            }
             MessageType::MsgAppendResponse if message.reject => {
-                let reject = Reject { index: message.index, hint: message.reject_hint, hint_term: message.log_term };
+                let reject = Reject {
+                    index: message.index,
+                    hint: message.reject_hint,
+                    hint_term: message.log_term,
+                };
                 out.counters_mut().appends_rejected += 1;
-                return Some(Duty::Reject { to: to.node(), term, reject });
+                return Some(Duty::Reject {
+                    to: to.node(),
+                    term,
+                    reject,
+                });
             }
             // The acknowledgement waits until the entries are persisted.
             MessageType::MsgAppendResponse
                 if Some(to) == self.raft.leader() && message.index > self.raft.persisted() => {}
-            MessageType::MsgAppendResponse if Some(to) == self.raft.leader() => return Some(Duty::Acknowledge),
+            MessageType::MsgAppendResponse if Some(to) == self.raft.leader() => {
+                return Some(Duty::Acknowledge);
+            }
             // The receiver leads an earlier term. The reply tells it that its term has ended.
             MessageType::MsgAppendResponse => {
                 out.send(to.node(), term, &Message::AppendAck(AppendAck::default()));
@@ -243,7 +282,8 @@ impl Replica {
                     commit: message.commit,
                     commit_term: message.commit_term,
                 };
-                self.persistence.promise(to.node(), term, Message::Vote(vote), out);
+                self.persistence
+                    .promise(to.node(), term, Message::Vote(vote), out);
             }
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
                 let (boot_id, process) = process_of(to);
@@ -255,7 +295,8 @@ impl Replica {
                     boot_id,
                     process,
                 };
-                self.persistence.promise(to.node(), term, Message::VoteReply(reply), out);
+                self.persistence
+                    .promise(to.node(), term, Message::VoteReply(reply), out);
             }
             MessageType::MsgTimeoutNow => out.send(to.node(), term, &Message::TimeoutNow),
             // Raft sends no snapshots, because the log never offers one, and proposals are never
@@ -267,7 +308,8 @@ impl Replica {
 
     /// Returns the former term and role, if either has changed since the last call.
     pub(super) fn take_role_change(&mut self, out: &mut Outbox) -> Option<(Term, Role)> {
-        let (term, role) = (self.raft.term(), self.raft.role());
+        let term = self.raft.term();
+        let role = self.raft.role();
         if (term, role) == self.last_role {
             return None;
         }
@@ -282,10 +324,15 @@ impl Replica {
     /// records of the old log, the last one first. The caller must then process Raft's pending
     /// output, as after any Raft step.
     pub(super) fn restore(&mut self, log: Log, known_in: Term) -> Vec<LogRecord> {
-        let (commit, base) = (self.raft.commit(), log.last());
-        assert!(self.raft.log().term_at(base) != log.term_at(base), "a log that continues a snapshot is kept");
+        let commit = self.raft.commit();
+        let base = log.last();
+        assert!(
+            self.raft.log().term_at(base) != log.term_at(base),
+            "a log that continues a snapshot is kept"
+        );
         let replaced = self.raft.log_mut().truncate(commit + 1);
-        self.raft.restore(log.with_journal(self.config.durable), known_in);
+        self.raft
+            .restore(log.with_journal(self.config.durable), known_in);
         self.persistence.log_replaced();
         self.has_new_membership = true;
         replaced
@@ -350,16 +397,33 @@ impl Replica {
     /// index. Higher limits then apply to these entries, unless the node is durable and can read
     /// them from disk.
     pub(super) fn compact(&mut self, applied: LogIndex, held: Option<LogIndex>) {
-        let (limits, log) = (&self.config.limits, self.raft.log_mut());
+        let limits = &self.config.limits;
+        let log = self.raft.log_mut();
         let held = held.filter(|_| !self.config.durable);
         if !log.may_compact(applied) {
             return;
         }
-        log.compact(held.map_or(applied, |held| held.min(applied)), &limits.retention);
+        log.compact(
+            held.map_or(applied, |held| held.min(applied)),
+            &limits.retention,
+        );
         if held.is_some() {
-            let entries_max = limits.snapshots.hold_entries_max.max(limits.retention.entries_max);
-            let bytes_max = limits.snapshots.hold_bytes_max.max(limits.retention.bytes_max);
-            log.compact(applied, &Retention { entries_max, bytes_max, ..limits.retention });
+            let entries_max = limits
+                .snapshots
+                .hold_entries_max
+                .max(limits.retention.entries_max);
+            let bytes_max = limits
+                .snapshots
+                .hold_bytes_max
+                .max(limits.retention.bytes_max);
+            log.compact(
+                applied,
+                &Retention {
+                    entries_max,
+                    bytes_max,
+                    ..limits.retention
+                },
+            );
         }
     }
 }
@@ -372,8 +436,15 @@ impl Replica {
         // The journal must keep the entries that are neither executed nor in memory.
         let log = self.raft.log();
         let is_replaying = applied + 1 < log.first();
-        let limit = if is_replaying { applied.max(log.oldest() - 1) } else { LogIndex::MAX };
-        guard!("compact-journal-during-replay", self.raft.applicable() > limit);
+        let limit = if is_replaying {
+            applied.max(log.oldest() - 1)
+        } else {
+            LogIndex::MAX
+        };
+        guard!(
+            "compact-journal-during-replay",
+            self.raft.applicable() > limit
+        );
         self.raft.applicable().min(limit)
     }
 
@@ -382,7 +453,12 @@ impl Replica {
     ///
     /// The batch drops the entries up to `compacted`, which must not exceed
     /// [`Self::compaction_limit`].
-    pub(super) fn persist(&mut self, compacted: Option<(LogIndex, Term)>, wal: &mut Wal, out: &mut Outbox) {
+    pub(super) fn persist(
+        &mut self,
+        compacted: Option<(LogIndex, Term)>,
+        wal: &mut Wal,
+        out: &mut Outbox,
+    ) {
         if let Some((index, _)) = compacted {
             self.forget_journal_up_to(index);
         }
@@ -431,7 +507,11 @@ impl Replica {
 
     /// Records that the journal batches up to `number` are persisted. Returns index and term of the
     /// last entry that is newly persisted, which the caller must report to Raft.
-    pub(super) fn persisted_up_to(&mut self, number: u64, out: &mut Outbox) -> Option<(LogIndex, Term)> {
+    pub(super) fn persisted_up_to(
+        &mut self,
+        number: u64,
+        out: &mut Outbox,
+    ) -> Option<(LogIndex, Term)> {
         let reached = self.persistence.persisted_up_to(number);
         out.set_stored(self.persistence.promised());
         let (index, term) = reached?;
@@ -515,19 +595,30 @@ impl Replica {
     /// been handled, and the commit and persisted indexes must lie within the log.
     pub(super) fn check(&self) -> Result<(), String> {
         let raft = &self.raft;
-        invariant!(!raft.has_output(), "entries or messages of a step of Raft were left behind");
+        invariant!(
+            !raft.has_output(),
+            "entries or messages of a step of Raft were left behind"
+        );
         invariant!(
             self.last_role == (raft.term(), raft.role()),
             "the change from {:?} was not followed",
             self.last_role
         );
-        invariant!(raft.membership() == raft.log().membership(), "Raft counts by another membership than the log's");
-        let (commit, persisted, last) = (raft.commit(), raft.persisted(), raft.log().last());
+        invariant!(
+            raft.membership() == raft.log().membership(),
+            "Raft counts by another membership than the log's"
+        );
+        let commit = raft.commit();
+        let persisted = raft.persisted();
+        let last = raft.log().last();
         invariant!(
             commit.max(persisted) <= last,
             "commit {commit} or persisted {persisted} is beyond the log ({last})"
         );
-        invariant!(raft.has_unapplied_entries(), "the log lacks entries that Raft reads before an election");
+        invariant!(
+            raft.has_unapplied_entries(),
+            "the log lacks entries that Raft reads before an election"
+        );
         raft.log().check()?;
         self.persistence.check()
     }
@@ -544,16 +635,27 @@ mod tests {
     fn a_vote_waits_for_the_disk() {
         let mut parts = Parts::new(|config| config.durable = true);
         parts.step(|raft| raft.step_vote(member(2), 1, &vote(false)));
-        assert_eq!((parts.sent(), parts.replica.is_term_safe()), (vec![], false));
+        assert_eq!(
+            (parts.sent(), parts.replica.is_term_safe()),
+            (vec![], false)
+        );
         parts.persist();
-        assert_eq!(parts.sent(), [(To::Member(2), Message::VoteReply(granted()))]);
+        assert_eq!(
+            parts.sent(),
+            [(To::Member(2), Message::VoteReply(granted()))]
+        );
     }
 
     #[test]
     fn a_sole_voter_starts_no_election_until_its_log_is_persisted() {
         let mut parts = Parts::new(|config| config.durable = true);
         let AppendEntry { entry, body } = membership_entry(&group().alone(member(1), []).unwrap());
-        parts.replica.append_alone(LogRecord { term: 1, entry, body: body.unwrap(), at: START });
+        parts.replica.append_alone(LogRecord {
+            term: 1,
+            entry,
+            body: body.unwrap(),
+            at: START,
+        });
         let role_after_timeout = |parts: &mut Parts| {
             for _ in 0..2 * Timing::ELECTION_TICKS {
                 parts.step(Consensus::tick);
@@ -577,8 +679,14 @@ mod tests {
 
     #[test]
     fn only_a_node_without_a_disk_acknowledges_entries_at_once() {
-        assert_eq!(Parts::following(|_| {}).extend(blanks(1)), [Duty::Acknowledge]);
-        assert_eq!(Parts::following(|config| config.durable = true).extend(blanks(1)), []);
+        assert_eq!(
+            Parts::following(|_| {}).extend(blanks(1)),
+            [Duty::Acknowledge]
+        );
+        assert_eq!(
+            Parts::following(|config| config.durable = true).extend(blanks(1)),
+            []
+        );
     }
 
     #[test]
@@ -586,7 +694,16 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         parts.log_request(1, 2);
         assert!(parts.bodies.unordered().is_empty());
-        parts.step(|raft| raft.step_append(member(3), 2, Append { entries_term: 2, ..append(0, blanks(1)) }));
+        parts.step(|raft| {
+            raft.step_append(
+                member(3),
+                2,
+                Append {
+                    entries_term: 2,
+                    ..append(0, blanks(1))
+                },
+            )
+        });
         assert!(parts.bodies.unordered().contains(&request(1).0.identity));
     }
 
@@ -596,22 +713,42 @@ mod tests {
             let mut parts = Parts::following(|config| config.limits.retention.entries_max = 2);
             parts.extend(blanks(6));
             parts.replica.compact(applied, held);
-            assert_eq!(parts.replica.raft().log().first(), first, "{applied} {held:?}");
+            assert_eq!(
+                parts.replica.raft().log().first(),
+                first,
+                "{applied} {held:?}"
+            );
         }
     }
 
     #[test]
     fn a_replay_keeps_the_journal_although_a_received_snapshot_contains_it() {
-        let mut parts = Parts::following(|config| (config.durable, config.limits.retention.entries_max) = (true, 2));
+        let mut parts = Parts::following(|config| {
+            (config.durable, config.limits.retention.entries_max) = (true, 2)
+        });
         parts.extend(blanks(6));
         parts.persist();
         parts.commit();
         parts.replica.compact(6, None);
-        parts.snapshots.keep(START, crate::snapshot::SnapshotInfo { id: 9, index: 6, term: 1, len: 9 });
+        parts.snapshots.keep(
+            START,
+            crate::snapshot::SnapshotInfo {
+                id: 9,
+                index: 6,
+                term: 1,
+                len: 9,
+            },
+        );
         for (applied, oldest) in [(3, 1), (4, 5)] {
             parts.execution.handle_applied(START, applied);
             parts.write_batch();
-            assert_eq!((parts.replica.raft().log().oldest(), parts.outputs().is_empty()), (oldest, oldest == 1));
+            assert_eq!(
+                (
+                    parts.replica.raft().log().oldest(),
+                    parts.outputs().is_empty()
+                ),
+                (oldest, oldest == 1)
+            );
         }
     }
 

@@ -135,7 +135,11 @@ impl Persistence {
     /// Returns the length and the limit of the queue of messages that wait until term and vote are
     /// persisted.
     pub(super) fn queue(&self) -> Queue {
-        Queue::new("messages that wait for the disk", self.promises.len(), PROMISES_MAX)
+        Queue::new(
+            "messages that wait for the disk",
+            self.promises.len(),
+            PROMISES_MAX,
+        )
     }
 
     /// Notes that the records from `index` on have changed.
@@ -182,7 +186,11 @@ impl Persistence {
     /// Queues two things for the write-ahead log: `hash`, a state hash that a quorum has confirmed,
     /// and `news`, the other members' reports of how much they have stored. Both are persisted with
     /// the next write, but do not trigger one.
-    pub(super) fn note_hash(&mut self, (hash, outcome): (StateHash, Outcome), news: &[PeerStorage]) {
+    pub(super) fn note_hash(
+        &mut self,
+        (hash, outcome): (StateHash, Outcome),
+        news: &[PeerStorage],
+    ) {
         if self.durable {
             PeerStorage::update(&mut self.peers, news);
             self.hashes.push(hash, outcome);
@@ -205,7 +213,10 @@ impl Persistence {
     /// Adds `records`, which replace log entries that the disk has lost from the index `first` on,
     /// to the next batch of journal writes. Returns the number of that batch.
     pub(super) fn repair(&mut self, first: LogIndex, records: Vec<StoredRecord>) -> u64 {
-        verify!(self.repaired.is_none() && self.changed.is_none(), "a batch has one run of records");
+        verify!(
+            self.repaired.is_none() && self.changed.is_none(),
+            "a batch has one run of records"
+        );
         self.repaired = Some((first, records));
         self.number + 1
     }
@@ -236,7 +247,11 @@ impl Persistence {
         if self.hard_state != hard_state {
             let HardState { term, vote } = self.hard_state;
             let is_later = hard_state.term > term || hard_state.term == term && vote.is_none();
-            assert!(is_later, "a node keeps its term and its vote: {hard_state:?} follows {:?}", self.hard_state);
+            assert!(
+                is_later,
+                "a node keeps its term and its vote: {hard_state:?} follows {:?}",
+                self.hard_state
+            );
             self.hard_state = hard_state;
             self.hard_state_in = self.number + 1;
         }
@@ -275,7 +290,12 @@ impl Persistence {
             out.send(to, term, &message);
         } else if self.promises.len() < PROMISES_MAX {
             guard!("promise-before-disk");
-            self.promises.push_back(Promise { after: self.hard_state_in, to, term, message });
+            self.promises.push_back(Promise {
+                after: self.hard_state_in,
+                to,
+                term,
+                message,
+            });
         } else {
             out.counters_mut().votes_dropped += 1;
         }
@@ -284,9 +304,17 @@ impl Persistence {
     /// Sends the queued votes and vote requests for which this node's term and vote have now been
     /// persisted. If `may_promise` is false, drops those messages instead.
     pub(super) fn release_promises(&mut self, may_promise: bool, out: &mut Outbox) {
-        while self.promises.front().is_some_and(|promise| promise.after <= self.persisted) {
-            if let Some(Promise { to, term, message, .. }) =
-                self.promises.pop_front().filter(|_| !guard!("promise-by-stale-store", !may_promise))
+        while self
+            .promises
+            .front()
+            .is_some_and(|promise| promise.after <= self.persisted)
+        {
+            if let Some(Promise {
+                to, term, message, ..
+            }) = self
+                .promises
+                .pop_front()
+                .filter(|_| !guard!("promise-by-stale-store", !may_promise))
             {
                 out.send(to, term, &message);
             }
@@ -310,7 +338,10 @@ impl Persistence {
         });
         let changed = self.changed.take();
         let boot_ids = std::mem::take(&mut self.boot_ids);
-        let is_promise = hard_state.is_some() || changed.is_some() || !boot_ids.is_empty() || self.start_in == number;
+        let is_promise = hard_state.is_some()
+            || changed.is_some()
+            || !boot_ids.is_empty()
+            || self.start_in == number;
         let is_repair = self.repaired.is_some();
         let follows_checkpoint = wal.take_new_checkpoint();
         let is_due = self.is_overdue || self.starts_afresh || follows_checkpoint;
@@ -337,11 +368,26 @@ impl Persistence {
             records.is_empty() || compacted.is_none_or(|(index, _)| index < first),
             "a batch never compacts its own records"
         );
-        assert_eq!(records.len() as u64, last + 1 - first, "the log keeps records until they are persisted");
-        verify!(log.last_term() <= self.hard_state.term, "no entry is stored before its term");
-        verify!(compacted.is_none_or(|(index, _)| index <= raft.commit()), "the journal drops only committed entries");
+        assert_eq!(
+            records.len() as u64,
+            last + 1 - first,
+            "the log keeps records until they are persisted"
+        );
+        verify!(
+            log.last_term() <= self.hard_state.term,
+            "no entry is stored before its term"
+        );
+        verify!(
+            compacted.is_none_or(|(index, _)| index <= raft.commit()),
+            "the journal drops only committed entries"
+        );
         if let Some(term) = log.term_at(last).filter(|_| first <= last) {
-            self.in_flight.push_back(Written { number, first, last, term });
+            self.in_flight.push_back(Written {
+                number,
+                first,
+                last,
+                term,
+            });
         }
         out.counters_mut().batches_persisted += 1;
         let starts_afresh = std::mem::take(&mut self.starts_afresh);
@@ -369,21 +415,38 @@ impl Persistence {
     pub(super) fn persisted_up_to(&mut self, number: u64) -> Option<(LogIndex, Option<Term>)> {
         assert!(number <= self.number, "only existing batches are persisted");
         self.persisted = self.persisted.max(number);
-        while let Some(promised) = self.promising.front().copied().filter(|batch| *batch <= number) {
+        while let Some(promised) = self
+            .promising
+            .front()
+            .copied()
+            .filter(|batch| *batch <= number)
+        {
             self.promising.pop_front();
             self.promised = promised;
         }
         let mut reached = None;
-        while let Some(written) = self.in_flight.front().copied().filter(|written| written.number <= number) {
+        while let Some(written) = self
+            .in_flight
+            .front()
+            .copied()
+            .filter(|written| written.number <= number)
+        {
             self.in_flight.pop_front();
             reached = Some(written);
         }
         let Written { last, term, .. } = reached?;
         // A later batch may replace some of these records. They disappear from the disk before the
         // new ones are persisted.
-        let replaced = self.in_flight.iter().map(|written| written.first).chain(self.changed).min();
+        let replaced = self
+            .in_flight
+            .iter()
+            .map(|written| written.first)
+            .chain(self.changed)
+            .min();
         match replaced {
-            Some(first) if guard!("persisted-but-replaced", first <= last) => Some((first - 1, None)),
+            Some(first) if guard!("persisted-but-replaced", first <= last) => {
+                Some((first - 1, None))
+            }
             _ => Some((last, Some(term))),
         }
     }
@@ -392,7 +455,12 @@ impl Persistence {
     /// must be persisted in order. A batch that is already persisted must not count as in flight,
     /// and no message may still be waiting for it.
     pub(super) fn check(&self) -> Result<(), String> {
-        let Self { promised, persisted, number, .. } = *self;
+        let Self {
+            promised,
+            persisted,
+            number,
+            ..
+        } = *self;
         invariant!(
             promised <= persisted && persisted <= number,
             "batches {promised}, {persisted}, {number} are not in order"
@@ -402,8 +470,16 @@ impl Persistence {
             in_flight().is_sorted() && in_flight().all(|at| at > persisted),
             "a persisted batch counts as in flight"
         );
-        invariant!(self.promises.iter().all(|promise| promise.after > persisted), "a vote waits for a persisted batch");
-        invariant!(self.durable || number == 0, "a node without a disk has written batch {number}");
+        invariant!(
+            self.promises
+                .iter()
+                .all(|promise| promise.after > persisted),
+            "a vote waits for a persisted batch"
+        );
+        invariant!(
+            self.durable || number == 0,
+            "a node without a disk has written batch {number}"
+        );
         Ok(())
     }
 }
@@ -416,14 +492,22 @@ mod tests {
     /// A node that has entered term 1, and written that as batch 1.
     fn in_new_term(parts: &mut Parts) -> Persistence {
         let mut persistence = Persistence::new(true, HardState::default(), 0, Starts::default());
-        persistence.hard_state_is(HardState { term: 1, vote: None });
+        persistence.hard_state_is(HardState {
+            term: 1,
+            vote: None,
+        });
         write(&mut persistence, parts);
         persistence
     }
 
     /// Returns whether a batch was written.
     fn write(persistence: &mut Persistence, parts: &mut Parts) -> bool {
-        persistence.persist(parts.replica.raft(), None, &mut Wal::default(), &mut parts.out);
+        persistence.persist(
+            parts.replica.raft(),
+            None,
+            &mut Wal::default(),
+            &mut parts.out,
+        );
         !parts.outputs().is_empty()
     }
 
@@ -437,7 +521,10 @@ mod tests {
             }
             persistence.persisted_up_to(1);
             persistence.release_promises(may_promise, &mut parts.out);
-            assert_eq!((parts.sent().len(), parts.out.counters().votes_dropped), (sent, 1));
+            assert_eq!(
+                (parts.sent().len(), parts.out.counters().votes_dropped),
+                (sent, 1)
+            );
         }
     }
 
@@ -480,7 +567,11 @@ mod tests {
     fn news_about_other_members_wait_one_round_and_promise_nothing() {
         let mut parts = Parts::new(|_| {});
         let mut persistence = in_new_term(&mut parts);
-        persistence.note_peers(&[PeerStorage { member: member(2), process: 1, stored: 9 }]);
+        persistence.note_peers(&[PeerStorage {
+            member: member(2),
+            process: 1,
+            stored: 9,
+        }]);
         assert!(!write(&mut persistence, &mut parts));
         persistence.note_peers(&[]);
         assert!(write(&mut persistence, &mut parts));
@@ -493,9 +584,21 @@ mod tests {
         for is_busy in [false, true] {
             let mut parts = Parts::new(|_| {});
             let mut persistence = in_new_term(&mut parts);
-            persistence.note_hash((StateHash { index: 1, ..StateHash::default() }, Outcome::Confirmed), &[]);
+            persistence.note_hash(
+                (
+                    StateHash {
+                        index: 1,
+                        ..StateHash::default()
+                    },
+                    Outcome::Confirmed,
+                ),
+                &[],
+            );
             if is_busy {
-                persistence.hard_state_is(HardState { term: 2, vote: None });
+                persistence.hard_state_is(HardState {
+                    term: 2,
+                    vote: None,
+                });
             }
             assert_eq!(write(&mut persistence, &mut parts), is_busy);
             for writes in [!is_busy, false] {

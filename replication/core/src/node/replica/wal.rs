@@ -69,7 +69,10 @@ impl Wal {
     /// Creates the account of a WAL with these `terms`, for a node that starts from the state
     /// `saved`.
     pub(crate) fn new(terms: &Terms, saved: Option<SnapshotInfo>) -> Self {
-        let mut wal = Self { compacted: terms.base().0, ..Self::default() };
+        let mut wal = Self {
+            compacted: terms.base().0,
+            ..Self::default()
+        };
         if let Some(info) = saved {
             wal.add_point(info);
             if terms.is_replaced_by((info.index, info.term)) {
@@ -82,7 +85,11 @@ impl Wal {
     /// Adds compaction points among the entries that earlier processes have retained, so that these
     /// age as if the node had kept running. Otherwise the WAL would grow with every restart.
     pub(crate) fn measure_retained(&mut self, terms: &Terms, journal: &dyn Journal) {
-        let Some(&Point { index: saved, .. }) = self.points.front().filter(|point| point.index > self.released) else {
+        let Some(&Point { index: saved, .. }) = self
+            .points
+            .front()
+            .filter(|point| point.index > self.released)
+        else {
             return;
         };
         let unsaved_bytes = journal.size_after(saved);
@@ -91,14 +98,21 @@ impl Wal {
             let index = saved - entries;
             let bytes = journal.size_after(index).saturating_sub(unsaved_bytes);
             if let Some(term) = terms.term_at(index) {
-                self.points.push_front(Point { index, term, later: Growth { bytes, entries } });
+                self.points.push_front(Point {
+                    index,
+                    term,
+                    later: Growth { bytes, entries },
+                });
             }
         }
     }
 
     #[inline]
     pub(crate) fn append(&mut self, record: &LogRecord) {
-        self.unsaved.add(Growth { bytes: (ENTRY_LEN + record.body.len()) as u64, entries: 1 });
+        self.unsaved.add(Growth {
+            bytes: (ENTRY_LEN + record.body.len()) as u64,
+            entries: 1,
+        });
     }
 
     pub(crate) fn unsaved(&self) -> Growth {
@@ -123,7 +137,9 @@ impl Wal {
 
         for point in &mut self.points {
             point.later.add(covered);
-            if point.later.reaches(limits, RETAINED) && point.later.bytes >= limits.journal_kept_min as u64 {
+            if point.later.reaches(limits, RETAINED)
+                && point.later.bytes >= limits.journal_kept_min as u64
+            {
                 self.released = self.released.max(point.index);
             }
         }
@@ -138,8 +154,17 @@ impl Wal {
             self.points = self.points.iter().copied().skip(1).step_by(2).collect();
         }
 
-        let at = self.points.partition_point(|point| point.index < info.index);
-        self.points.insert(at, Point { index: info.index, term: info.term, later: Growth::default() });
+        let at = self
+            .points
+            .partition_point(|point| point.index < info.index);
+        self.points.insert(
+            at,
+            Point {
+                index: info.index,
+                term: info.term,
+                later: Growth::default(),
+            },
+        );
         if !info.is_checkpoint() || self.is_damaged() {
             self.released = self.released.max(info.index);
         }
@@ -156,7 +181,9 @@ impl Wal {
 
     /// Stops retaining the entries that are covered so far.
     pub(crate) fn release(&mut self) {
-        self.released = self.released.max(self.points.back().map_or(0, |point| point.index));
+        self.released = self
+            .released
+            .max(self.points.back().map_or(0, |point| point.index));
     }
 
     /// Whether [`Self::compact`] may find anything.
@@ -167,7 +194,9 @@ impl Wal {
 
     /// Returns the last entry to drop, if there is a new one at or before `limit`.
     pub(crate) fn compact(&mut self, limit: LogIndex) -> Option<(LogIndex, Term)> {
-        let count = self.points.partition_point(|point| point.index <= limit.min(self.released));
+        let count = self
+            .points
+            .partition_point(|point| point.index <= limit.min(self.released));
         let point = self.points.drain(..count).next_back()?;
         self.compacted = point.index;
         Some((point.index, point.term))
@@ -202,14 +231,29 @@ mod tests {
     use crate::storage::MemoryJournal;
 
     fn checkpoint(index: LogIndex) -> SnapshotInfo {
-        SnapshotInfo { id: 0, index, term: 1, len: 0 }
+        SnapshotInfo {
+            id: 0,
+            index,
+            term: 1,
+            len: 0,
+        }
     }
 
     /// Saves a checkpoint of 10 more entries without bytes, and returns the index of the
     /// compaction.
     fn save(wal: &mut Wal, index: LogIndex, journal_kept_min: usize) -> Option<LogIndex> {
-        let limits = SnapshotLimits { after_entries: 10, journal_kept_min, ..SnapshotLimits::default() };
-        wal.cover(Growth { bytes: 0, entries: 10 }, &limits);
+        let limits = SnapshotLimits {
+            after_entries: 10,
+            journal_kept_min,
+            ..SnapshotLimits::default()
+        };
+        wal.cover(
+            Growth {
+                bytes: 0,
+                entries: 10,
+            },
+            &limits,
+        );
         wal.add_point(checkpoint(index));
         wal.compact(LogIndex::MAX).map(|(index, _)| index)
     }
@@ -231,7 +275,12 @@ mod tests {
         let mut journal = MemoryJournal::default();
         for index in 1..=800 {
             let body = Bytes::from(vec![0; if index <= 200 { 10_000 } else { 0 }]);
-            let record = LogRecord { term: 1, entry: Entry::term_start(), body, at: Instant::ZERO };
+            let record = LogRecord {
+                term: 1,
+                entry: Entry::term_start(),
+                body,
+                at: Instant::ZERO,
+            };
             journal.put_record(index, (&record).into());
         }
 
@@ -244,7 +293,10 @@ mod tests {
     #[test]
     fn a_received_snapshot_releases_the_entries_of_earlier_checkpoints() {
         let mut wal = Wal::default();
-        wal.add_point(SnapshotInfo { id: 7, ..checkpoint(50) });
+        wal.add_point(SnapshotInfo {
+            id: 7,
+            ..checkpoint(50)
+        });
         assert_eq!(save(&mut wal, 10, 0), Some(50));
         assert_eq!(save(&mut wal, 50, 0), None);
     }

@@ -152,7 +152,10 @@ impl Load {
     /// Creates the load measurement for a node that has seen no request yet.
     pub(crate) fn new(now: Instant) -> Self {
         Self {
-            period: Period { end: now + PERIOD, ..Period::default() },
+            period: Period {
+                end: now + PERIOD,
+                ..Period::default()
+            },
             disk: Stage::default(),
             service: Stage::default(),
             service_wait: Duration::ZERO,
@@ -205,7 +208,13 @@ impl Load {
     /// Measures how long entries take to be persisted and executed, and checks for overload when a
     /// period has ended. The node calls this after each batch of inputs.
     #[inline]
-    pub(crate) fn observe(&mut self, now: Instant, at: Progress, raft: &Consensus, counters: &Counters) {
+    pub(crate) fn observe(
+        &mut self,
+        now: Instant,
+        at: Progress,
+        raft: &Consensus,
+        counters: &Counters,
+    ) {
         self.disk.observe(now, raft.log().last(), raft.persisted());
         self.service.observe(now, at.dispatched, at.applied);
 
@@ -223,7 +232,8 @@ impl Load {
 
     /// Returns how long work has been waiting without any being executed. Zero on an idle node.
     pub(crate) fn stalled_for(&self, now: Instant) -> Duration {
-        self.stalled_since.map_or(Duration::ZERO, |since| now.since(since))
+        self.stalled_since
+            .map_or(Duration::ZERO, |since| now.since(since))
     }
 
     pub(crate) fn is_overloaded(&self, now: Instant) -> bool {
@@ -231,7 +241,11 @@ impl Load {
     }
 
     pub(crate) fn waits(&self, now: Instant) -> Waits {
-        if self.is_recent(now) { self.waits } else { Waits::default() }
+        if self.is_recent(now) {
+            self.waits
+        } else {
+            Waits::default()
+        }
     }
 
     /// Whether the past periods still count. An unreplicated node ends none while it is idle.
@@ -244,23 +258,44 @@ impl Load {
         if at.pending.is_none() || !self.is_recent(now) {
             self.past.clear();
         }
-        let next = Period { end: now + PERIOD, applied: at.applied, counts, ..Period::default() };
+        let next = Period {
+            end: now + PERIOD,
+            applied: at.applied,
+            counts,
+            ..Period::default()
+        };
         let period = std::mem::replace(&mut self.period, next);
         // The many short waits after a stall of the disk would hide it in the mean. A stall of the
         // whole process shows in the socket too.
-        let (longest, mean) = (self.disk.longest(now), self.disk.take(now));
+        let longest = self.disk.longest(now);
+        let mean = self.disk.take(now);
         let has_stalled = longest >= STALL.max(period.socket.longest * 2);
         let disk = if has_stalled { longest } else { mean };
         let service = self.service.take(now);
-        self.waits =
-            Waits { socket_us: micros(period.socket.get()), disk_us: micros(disk), service_us: micros(service) };
-        self.service_wait = if service.is_zero() && at.applied == period.applied { self.service_wait } else { service };
+        self.waits = Waits {
+            socket_us: micros(period.socket.get()),
+            disk_us: micros(disk),
+            service_us: micros(service),
+        };
+        self.service_wait = if service.is_zero() && at.applied == period.applied {
+            self.service_wait
+        } else {
+            service
+        };
 
         let received = counts.received - period.counts.received;
         let frequent = |count: u64, least, percent| {
-            if count >= least && count * 100 >= received * percent { count } else { 0 }
+            if count >= least && count * 100 >= received * percent {
+                count
+            } else {
+                0
+            }
         };
-        let slowed = frequent(counts.slowed - period.counts.slowed, REQUESTS_MIN, SLOWED_PERCENT);
+        let slowed = frequent(
+            counts.slowed - period.counts.slowed,
+            REQUESTS_MIN,
+            SLOWED_PERCENT,
+        );
         let over_full_link = counts.over_full_link - period.counts.over_full_link;
         // A long wait in a client is no chance, and a narrow link passes few long requests.
         let held = frequent(counts.held - period.counts.held, 1, REPORTS_PERCENT);
@@ -271,9 +306,13 @@ impl Load {
         } else if slowed + held > 0 {
             WEIGHT_OF_MARKS
         } else {
-            WEIGHT_OF_REPORTS * u32::from(frequent(over_full_link, REQUESTS_MIN, REPORTS_PERCENT) > 0)
+            WEIGHT_OF_REPORTS
+                * u32::from(frequent(over_full_link, REQUESTS_MIN, REPORTS_PERCENT) > 0)
         };
-        self.keep(Evidence { weight, is_stall: !executes && self.stalled_for(now) >= STALL });
+        self.keep(Evidence {
+            weight,
+            is_stall: !executes && self.stalled_for(now) >= STALL,
+        });
     }
 
     /// Adds a finished period to the recent ones, and decides again whether the group is
@@ -287,7 +326,11 @@ impl Load {
         }
 
         let weight: u32 = self.past.iter().map(|period| period.weight).sum();
-        let needed = if self.is_overloaded { WEIGHT_MIN / 2 } else { WEIGHT_MIN };
+        let needed = if self.is_overloaded {
+            WEIGHT_MIN / 2
+        } else {
+            WEIGHT_MIN
+        };
         self.is_overloaded = weight >= needed;
     }
 }
@@ -331,7 +374,9 @@ impl Stage {
     /// executing) since the last [`take`](Self::take). An entry that is still in the stage counts
     /// too.
     fn longest(&self, now: Instant) -> Duration {
-        self.timed.map_or(Duration::ZERO, |(_, since)| now.since(since)).max(self.waits.longest)
+        self.timed
+            .map_or(Duration::ZERO, |(_, since)| now.since(since))
+            .max(self.waits.longest)
     }
 
     /// Returns the mean time that log entries have spent in this stage (persisting or executing)
@@ -375,13 +420,20 @@ mod tests {
     /// Lets a leader receive 1000 requests in each of some periods, of which `count` counts some.
     /// Returns the verdict after each period.
     fn verdicts(periods: u64, executes: bool, count: impl Fn(u64, &mut Counters)) -> Vec<bool> {
-        let ((parts, _), mut counters) = (Parts::leading(|_| {}), Counters::default());
+        let (parts, _) = Parts::leading(|_| {});
+        let mut counters = Counters::default();
         let mut load = Load::new(START);
         let verdict = |period| {
-            let (now, applied) = (at(250 * period), if executes { period } else { 0 });
+            let now = at(250 * period);
+            let applied = if executes { period } else { 0 };
             counters.requests_received += 1000;
             count(period, &mut counters);
-            let progress = Progress { last: applied, dispatched: applied, applied, pending: Some(0) };
+            let progress = Progress {
+                last: applied,
+                dispatched: applied,
+                applied,
+                pending: Some(0),
+            };
             load.observe(now, progress, parts.replica.raft(), &counters);
             load.is_overloaded(now)
         };
@@ -391,9 +443,13 @@ mod tests {
     #[test]
     fn three_periods_with_marks_in_two_seconds_are_an_overload() {
         let overloaded_after = |marked: &[u64]| {
-            let all =
-                verdicts(14, true, |period, counters| counters.requests_marked += 10 * marked.contains(&period) as u64);
-            (1..).zip(all).filter_map(|(period, verdict)| verdict.then_some(period)).collect::<Vec<u64>>()
+            let all = verdicts(14, true, |period, counters| {
+                counters.requests_marked += 10 * marked.contains(&period) as u64
+            });
+            (1..)
+                .zip(all)
+                .filter_map(|(period, verdict)| verdict.then_some(period))
+                .collect::<Vec<u64>>()
         };
         assert_eq!(overloaded_after(&[1, 2, 9]), [0; 0]);
         assert_eq!(overloaded_after(&[2, 4, 7]), [7, 8, 9, 10, 11]);
@@ -403,7 +459,11 @@ mod tests {
     fn rare_marks_and_a_few_full_links_are_no_overload() {
         let marked = |count| verdicts(3, true, |_, counters| counters.requests_marked += count)[2];
         assert_eq!([9, 10].map(marked), [false, true]);
-        let reported = |count| verdicts(6, true, |_, counters| counters.requests_over_full_link += count);
+        let reported = |count| {
+            verdicts(6, true, |_, counters| {
+                counters.requests_over_full_link += count
+            })
+        };
         assert_eq!(reported(99), [false; 6]);
         assert_eq!(reported(100)[4..], [false, true]);
     }
@@ -418,9 +478,16 @@ mod tests {
     fn short_waits_do_not_hide_a_stall_of_the_disk_unless_the_whole_process_has_stalled() {
         let stated = |socket| {
             let mut load = Load::new(START);
-            [200, 1, 1, 2].into_iter().for_each(|millis| load.disk.waits.add(Duration::from_millis(millis)));
+            [200, 1, 1, 2]
+                .into_iter()
+                .for_each(|millis| load.disk.waits.add(Duration::from_millis(millis)));
             load.note_socket_wait(Instant::ZERO, Duration::from_millis(socket), false);
-            let progress = Progress { last: 0, dispatched: 0, applied: 0, pending: None };
+            let progress = Progress {
+                last: 0,
+                dispatched: 0,
+                applied: 0,
+                pending: None,
+            };
             load.end_period(at(250), progress, Counts::default());
             load.waits.disk_us / 1000
         };
@@ -429,7 +496,11 @@ mod tests {
 
     #[test]
     fn a_leader_that_executes_nothing_is_not_overloaded() {
-        let refusing = |executes| verdicts(3, executes, |_, counters| counters.requests_refused_full += 500)[2];
+        let refusing = |executes| {
+            verdicts(3, executes, |_, counters| {
+                counters.requests_refused_full += 500
+            })[2]
+        };
         assert_eq!([false, true].map(refusing), [false, true]);
     }
 
@@ -438,12 +509,26 @@ mod tests {
         let (parts, _) = Parts::leading(|_| {});
         let mut load = Load::new(START);
         let stalled_ms = |load: &mut Load, millis, last, applied, pending| {
-            let progress = Progress { last, dispatched: applied, applied, pending: Some(pending) };
-            load.observe(at(millis), progress, parts.replica.raft(), &Counters::default());
+            let progress = Progress {
+                last,
+                dispatched: applied,
+                applied,
+                pending: Some(pending),
+            };
+            load.observe(
+                at(millis),
+                progress,
+                parts.replica.raft(),
+                &Counters::default(),
+            );
             load.stalled_for(at(millis)).as_millis()
         };
         assert_eq!(stalled_ms(&mut load, 1000, 5, 5, 0), 0);
-        assert_eq!(stalled_ms(&mut load, 9000, 5, 5, 1), 0, "idle time is no stall");
+        assert_eq!(
+            stalled_ms(&mut load, 9000, 5, 5, 1),
+            0,
+            "idle time is no stall"
+        );
         assert_eq!(stalled_ms(&mut load, 9400, 9, 5, 0), 400);
         load.note_applied(at(9500), 6);
         assert_eq!(stalled_ms(&mut load, 9500, 9, 6, 0), 0);

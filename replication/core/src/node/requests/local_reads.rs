@@ -103,7 +103,10 @@ impl LocalReads {
             return;
         }
 
-        self.next_deadline = Some(self.next_deadline.map_or(read.deadline, |next| next.min(read.deadline)));
+        self.next_deadline = Some(
+            self.next_deadline
+                .map_or(read.deadline, |next| next.min(read.deadline)),
+        );
         let is_ahead = read.after.index() > execution.dispatched();
         self.ahead.insert((read.after.index(), read.id), read);
 
@@ -139,7 +142,11 @@ impl LocalReads {
     /// Applies the checks that a client's request passes on its way to the service.
     fn check_request(&mut self, request: &[u8], settings: &Settings) -> Result<(), LocalReadError> {
         let is_replicated = self.config.mode != Mode::Unreplicated;
-        let limit = if is_replicated { settings.request_max } else { self.config.limits.request_max };
+        let limit = if is_replicated {
+            settings.request_max
+        } else {
+            self.config.limits.request_max
+        };
         if request.len() > limit {
             return Err(LocalReadError::TooLarge { limit });
         }
@@ -149,7 +156,11 @@ impl LocalReads {
             return Err(LocalReadError::Incompatible(version));
         }
 
-        if is_read(self.classify, version, request) { Ok(()) } else { Err(LocalReadError::NotARead) }
+        if is_read(self.classify, version, request) {
+            Ok(())
+        } else {
+            Err(LocalReadError::NotARead)
+        }
     }
 
     /// Whether the `active` version would accept a client of this build. It does not before a
@@ -160,8 +171,14 @@ impl LocalReads {
             return known.is_compatible;
         }
 
-        let is_compatible = !matches!(self.config.service.own().client_hello().fit(active), Fit::Foreign(_));
-        self.compared = Some(Comparison { version, is_compatible });
+        let is_compatible = !matches!(
+            self.config.service.own().client_hello().fit(active),
+            Fit::Foreign(_)
+        );
+        self.compared = Some(Comparison {
+            version,
+            is_compatible,
+        });
         is_compatible
     }
 
@@ -173,13 +190,24 @@ impl LocalReads {
 
     /// Fails the reads that have expired or cannot be answered, and gives the applier those that
     /// have reached their position.
-    pub(crate) fn advance(&mut self, readable: Result<(), Unavailable>, execution: &Execution, cx: &mut Context<'_>) {
-        if self.next_deadline.is_some_and(|deadline| deadline <= cx.now) {
+    pub(crate) fn advance(
+        &mut self,
+        readable: Result<(), Unavailable>,
+        execution: &Execution,
+        cx: &mut Context<'_>,
+    ) {
+        if self
+            .next_deadline
+            .is_some_and(|deadline| deadline <= cx.now)
+        {
             self.expire(cx.now, cx.out);
         }
 
         if let Err(reason) = readable {
-            for read in std::mem::take(&mut self.ahead).into_values().chain(self.ready.drain(..)) {
+            for read in std::mem::take(&mut self.ahead)
+                .into_values()
+                .chain(self.ready.drain(..))
+            {
                 fail(read.id, LocalReadError::Unavailable(reason), cx.out);
             }
         }
@@ -191,14 +219,22 @@ impl LocalReads {
         }
 
         while self.executing.len() < EXECUTING_MAX
-            && let Some(LocalRead { id, query, after, deadline }) = self.ready.pop_front()
+            && let Some(LocalRead {
+                id,
+                query,
+                after,
+                deadline,
+            }) = self.ready.pop_front()
         {
             // A recovery may have replaced the cluster while the read was waiting.
             if !cx.out.cluster().agrees_with(after.cluster()) {
                 fail(id, LocalReadError::ForeignPosition(after), cx.out);
                 continue;
             }
-            self.executing.push(Executing { id, deadline: Some(deadline) });
+            self.executing.push(Executing {
+                id,
+                deadline: Some(deadline),
+            });
             cx.out.apply(Work::LocalRead { id, query });
         }
 
@@ -218,11 +254,20 @@ impl LocalReads {
             true
         };
 
-        self.ahead.retain(|_, read| survives(read.id, read.deadline, LocalReadError::PositionNotReached(read.after)));
-        self.ready.retain(|read| survives(read.id, read.deadline, LocalReadError::Timeout));
+        self.ahead.retain(|_, read| {
+            survives(
+                read.id,
+                read.deadline,
+                LocalReadError::PositionNotReached(read.after),
+            )
+        });
+        self.ready
+            .retain(|read| survives(read.id, read.deadline, LocalReadError::Timeout));
         // The applier still has these reads, so they keep their slots.
         for read in &mut self.executing {
-            read.deadline = read.deadline.filter(|deadline| survives(read.id, *deadline, LocalReadError::Timeout));
+            read.deadline = read
+                .deadline
+                .filter(|deadline| survives(read.id, *deadline, LocalReadError::Timeout));
         }
         self.next_deadline = next_deadline;
     }
@@ -258,7 +303,9 @@ fn fail(id: LocalReadId, error: LocalReadError, out: &mut Outbox) {
     let counter = match error {
         LocalReadError::Unavailable(_) => &mut counters.local_reads_refused_unavailable,
         LocalReadError::QueueFull => &mut counters.local_reads_refused_full,
-        LocalReadError::PositionNotReached(_) | LocalReadError::Timeout => &mut counters.local_reads_refused_timeout,
+        LocalReadError::PositionNotReached(_) | LocalReadError::Timeout => {
+            &mut counters.local_reads_refused_timeout
+        }
         _ => &mut counters.local_reads_refused_invalid,
     };
     *counter += 1;

@@ -114,11 +114,28 @@ impl Reads {
     ///
     /// Reads beyond the limits are dropped and counted. `capacity` is the number of reads that the
     /// node can execute in [`WORK_MAX`].
-    pub(crate) fn admit(&mut self, request: &mut ClientRequest, mark: Mark, capacity: usize, out: &mut Outbox) {
+    pub(crate) fn admit(
+        &mut self,
+        request: &mut ClientRequest,
+        mark: Mark,
+        capacity: usize,
+        out: &mut Outbox,
+    ) {
         let received = request.arrival.began;
         let body = request.take_body();
         request.head.for_each_operation(body, |request, body| {
-            if self.add(DirectRead { request, body, received, mark, number: 0, leader_time: None }, capacity, out) {
+            if self.add(
+                DirectRead {
+                    request,
+                    body,
+                    received,
+                    mark,
+                    number: 0,
+                    leader_time: None,
+                },
+                capacity,
+                out,
+            ) {
                 out.counters_mut().direct_reads_received += 1;
             }
         });
@@ -129,7 +146,9 @@ impl Reads {
         let limits = &self.config.limits;
         let key = read.request.key;
         let bytes = read.body.len();
-        let fits = self.counts.admits(key, 1, capacity.min(limits.direct_reads_max))
+        let fits = self
+            .counts
+            .admits(key, 1, capacity.min(limits.direct_reads_max))
             && self.bytes.admits(key, bytes, limits.window_bytes_max);
         // A single read may be larger than the limit on all of them.
         if !fits && self.counts.total() > 0 {
@@ -154,12 +173,23 @@ impl Reads {
         }
 
         let before = self.last_dispatched;
-        let is_ready = |indexed: &mut Indexed| !guard!("read-before-its-index", indexed.index > last_entry);
-        for Indexed { leader_time, reads, .. } in self.indexed.extract_if(.., is_ready) {
+        let is_ready =
+            |indexed: &mut Indexed| !guard!("read-before-its-index", indexed.index > last_entry);
+        for Indexed {
+            leader_time, reads, ..
+        } in self.indexed.extract_if(.., is_ready)
+        {
             for read in reads {
                 self.last_dispatched += 1;
-                self.dispatched.push_back(Dispatched { key: read.request.key, bytes: read.body.len() });
-                out.apply(Work::Query(DirectRead { number: self.last_dispatched, leader_time, ..read }));
+                self.dispatched.push_back(Dispatched {
+                    key: read.request.key,
+                    bytes: read.body.len(),
+                });
+                out.apply(Work::Query(DirectRead {
+                    number: self.last_dispatched,
+                    leader_time,
+                    ..read
+                }));
             }
         }
         self.last_dispatched - before
@@ -186,7 +216,10 @@ impl Reads {
         if self.counts.total() > 0 {
             self.expire(now - self.config.timing.order_age_max);
         }
-        self.is_repeat_due = self.asked.back().is_some_and(|last| now.since(last.since) >= REPEAT_AFTER);
+        self.is_repeat_due = self
+            .asked
+            .back()
+            .is_some_and(|last| now.since(last.since) >= REPEAT_AFTER);
     }
 
     /// Drops all reads that the applier has not been given.
@@ -211,7 +244,11 @@ impl Reads {
             asked.reads.retain(&mut is_young);
         }
         // A query without reads of its own still asks for the earlier ones.
-        while self.asked.front().is_some_and(|asked| asked.reads.is_empty()) {
+        while self
+            .asked
+            .front()
+            .is_some_and(|asked| asked.reads.is_empty())
+        {
             self.asked.pop_front();
         }
         self.indexed.retain_mut(|indexed| {
@@ -221,19 +258,31 @@ impl Reads {
     }
 
     pub(crate) fn queue(&self) -> Queue {
-        Queue::new("direct reads", self.counts.total(), self.config.limits.direct_reads_max)
+        Queue::new(
+            "direct reads",
+            self.counts.total(),
+            self.config.limits.direct_reads_max,
+        )
     }
 
     /// Checks that the counted reads and bytes are those that the node holds.
     pub(crate) fn check(&self) -> Result<(), String> {
         let asked = self.asked.iter().flat_map(|asked| &asked.reads);
         let indexed = self.indexed.iter().flat_map(|indexed| &indexed.reads);
-        let waiting = self.fresh.iter().chain(asked).chain(indexed).map(|read| read.body.len());
+        let waiting = self
+            .fresh
+            .iter()
+            .chain(asked)
+            .chain(indexed)
+            .map(|read| read.body.len());
         let lengths = waiting.chain(self.dispatched.iter().map(|read| read.bytes));
 
         let found = (lengths.clone().count(), lengths.sum());
         let counted = (self.counts.total(), self.bytes.total());
-        invariant!(found == counted, "there are {found:?} direct reads and bytes, but {counted:?} are counted");
+        invariant!(
+            found == counted,
+            "there are {found:?} direct reads and bytes, but {counted:?} are counted"
+        );
         Ok(())
     }
 }
@@ -257,8 +306,16 @@ impl Reads {
         let needs_entry = std::mem::take(&mut self.needs_entry);
         let any_needs_entry = needs_entry || self.asked.iter().any(|asked| asked.needs_entry);
         self.last_query += 1;
-        let query = ReadQuery { number: self.last_query, needs_entry: any_needs_entry };
-        self.asked.push_back(Asked { query, needs_entry, since: cx.now, reads: std::mem::take(&mut self.fresh) });
+        let query = ReadQuery {
+            number: self.last_query,
+            needs_entry: any_needs_entry,
+        };
+        self.asked.push_back(Asked {
+            query,
+            needs_entry,
+            since: cx.now,
+            reads: std::mem::take(&mut self.fresh),
+        });
         cx.counters().read_indexes_requested += 1;
         Some(query)
     }
@@ -269,7 +326,11 @@ impl Reads {
         if !self.needs_query() || raft.other_leader().is_none() {
             return None;
         }
-        Some(self.asked.back().map_or(now, |last| last.since + QUERY_TIMEOUT))
+        Some(
+            self.asked
+                .back()
+                .map_or(now, |last| last.since + QUERY_TIMEOUT),
+        )
     }
 
     /// Records a round of the current leader, for [`Self::send_to_leader`] to confirm.
@@ -292,30 +353,57 @@ impl Reads {
             return;
         }
 
-        let is_query_due = self.next_query(cx.now, cx.raft).is_some_and(|at| at <= cx.now);
+        let is_query_due = self
+            .next_query(cx.now, cx.raft)
+            .is_some_and(|at| at <= cx.now);
         if round.is_none() && !is_query_due {
             return;
         }
-        let Some(leader) = cx.raft.other_leader() else { return };
+        let Some(leader) = cx.raft.other_leader() else {
+            return;
+        };
 
-        let query = if is_query_due { self.start_query(cx) } else { None };
+        let query = if is_query_due {
+            self.start_query(cx)
+        } else {
+            None
+        };
         cx.send(leader.node(), &Message::ReadAck(ReadAck { round, query }));
     }
 
     /// Handles the current leader's reply to a query of this node.
     pub(crate) fn handle_read_index(&mut self, reply: &ReadIndex, out: &mut Outbox) {
         // The reply to an earlier process of this node is too old for the reads of this one.
-        if guard!("read-index-of-earlier-process", reply.process != self.config.process()) {
+        if guard!(
+            "read-index-of-earlier-process",
+            reply.process != self.config.process()
+        ) {
             out.counters_mut().read_indexes_outdated += 1;
             return;
         }
 
-        let is_new_entry = self.asked.iter().any(|asked| asked.query.number == reply.query && asked.query.needs_entry);
+        let is_new_entry = self
+            .asked
+            .iter()
+            .any(|asked| asked.query.number == reply.query && asked.query.needs_entry);
         let leader_time = if is_new_entry { None } else { Some(reply.time) };
-        let is_answered = |asked: &Asked| !guard!("read-index-of-earlier-query", asked.query.number > reply.query);
-        let answered = self.asked.iter().take_while(|asked| is_answered(asked)).count();
+        let is_answered = |asked: &Asked| {
+            !guard!(
+                "read-index-of-earlier-query",
+                asked.query.number > reply.query
+            )
+        };
+        let answered = self
+            .asked
+            .iter()
+            .take_while(|asked| is_answered(asked))
+            .count();
         for Asked { reads, .. } in self.asked.drain(..answered) {
-            self.indexed.push(Indexed { index: reply.index, leader_time, reads });
+            self.indexed.push(Indexed {
+                index: reply.index,
+                leader_time,
+                reads,
+            });
         }
     }
 
@@ -324,13 +412,22 @@ impl Reads {
     /// A read index would stay valid, but the next leader may have a shorter log, and an idle
     /// cluster would never reach it.
     pub(crate) fn restart_queries(&mut self) {
-        guard!("query-outlives-term", !self.asked.is_empty() || !self.indexed.is_empty());
+        guard!(
+            "query-outlives-term",
+            !self.asked.is_empty() || !self.indexed.is_empty()
+        );
         self.unconfirmed_round = None;
-        for Indexed { leader_time, reads, .. } in self.indexed.drain(..) {
+        for Indexed {
+            leader_time, reads, ..
+        } in self.indexed.drain(..)
+        {
             self.needs_entry |= leader_time.is_none();
             self.fresh.extend(reads);
         }
-        for Asked { needs_entry, reads, .. } in self.asked.drain(..) {
+        for Asked {
+            needs_entry, reads, ..
+        } in self.asked.drain(..)
+        {
             self.needs_entry |= needs_entry;
             self.fresh.extend(reads);
         }
@@ -361,35 +458,56 @@ mod tests {
         fn new() -> Self {
             let mut parts = Parts::following(|config| config.limits.direct_reads_max = 4);
             parts.sent();
-            Self { reads: Reads::new(&parts.config), parts }
+            Self {
+                reads: Reads::new(&parts.config),
+                parts,
+            }
         }
 
         fn admit(&mut self, now: Instant) {
-            let mut request = ClientRequest::at(now, RequestHead::NONE, Bytes::from_static(b"12345678"));
-            self.reads.admit(&mut request, Mark::NONE, usize::MAX, &mut self.parts.out);
+            let mut request =
+                ClientRequest::at(now, RequestHead::NONE, Bytes::from_static(b"12345678"));
+            self.reads
+                .admit(&mut request, Mark::NONE, usize::MAX, &mut self.parts.out);
         }
 
         /// Returns the query that the follower sends at `now`.
         fn ask(&mut self, now: Instant) -> Option<ReadQuery> {
             self.reads.send_to_leader(None, context!(self.parts, now));
-            self.parts.sent().pop().and_then(|(_, message)| match message {
-                Message::ReadAck(ack) => ack.query,
-                other => panic!("unexpected {other:?}"),
-            })
+            self.parts
+                .sent()
+                .pop()
+                .and_then(|(_, message)| match message {
+                    Message::ReadAck(ack) => ack.query,
+                    other => panic!("unexpected {other:?}"),
+                })
         }
 
         fn reply(&self, query: u64, index: LogIndex) -> ReadIndex {
             let config = &self.parts.config;
-            ReadIndex { node: config.me.node(), process: config.process(), query, index, time: at(9) }
+            ReadIndex {
+                node: config.me.node(),
+                process: config.process(),
+                query,
+                index,
+                time: at(9),
+            }
         }
 
         fn answer(&mut self, query: u64, index: LogIndex) {
-            self.reads.handle_read_index(&self.reply(query, index), &mut self.parts.out);
+            self.reads
+                .handle_read_index(&self.reply(query, index), &mut self.parts.out);
         }
 
         fn dispatch(&mut self, last_entry: LogIndex) -> Vec<DirectRead> {
             self.reads.dispatch(last_entry, &mut self.parts.out);
-            let read = |work| if let Work::Query(read) = work { Some(read) } else { None };
+            let read = |work| {
+                if let Work::Query(read) = work {
+                    Some(read)
+                } else {
+                    None
+                }
+            };
             self.parts.work().into_iter().filter_map(read).collect()
         }
     }
@@ -418,10 +536,20 @@ mod tests {
         f.ask(START);
         f.admit(START);
 
-        assert_eq!(f.reads.next_query(START, f.parts.replica.raft()), Some(at(2)));
-        assert_eq!([1, 2].map(|millis| f.ask(at(millis)).map(|query| query.number)), [None, Some(2)]);
+        assert_eq!(
+            f.reads.next_query(START, f.parts.replica.raft()),
+            Some(at(2))
+        );
+        assert_eq!(
+            [1, 2].map(|millis| f.ask(at(millis)).map(|query| query.number)),
+            [None, Some(2)]
+        );
         f.answer(1, 1);
-        assert_eq!(f.dispatch(1).len(), 1, "the second read arrived after the first query");
+        assert_eq!(
+            f.dispatch(1).len(),
+            1,
+            "the second read arrived after the first query"
+        );
     }
 
     #[test]
@@ -431,9 +559,18 @@ mod tests {
         f.ask(START);
 
         let reply = f.reply(1, 1);
-        f.reads.handle_read_index(&ReadIndex { process: !reply.process, ..reply }, &mut f.parts.out);
+        f.reads.handle_read_index(
+            &ReadIndex {
+                process: !reply.process,
+                ..reply
+            },
+            &mut f.parts.out,
+        );
         f.answer(1, 2);
-        assert_eq!([1, 2].map(|last_entry| f.dispatch(last_entry).len()), [0, 1]);
+        assert_eq!(
+            [1, 2].map(|last_entry| f.dispatch(last_entry).len()),
+            [0, 1]
+        );
     }
 
     #[test]
@@ -460,11 +597,29 @@ mod tests {
 
         f.reads.handle_executed(read.number);
         f.reads.handle_postponed(read, &mut f.parts.out);
-        assert_eq!(f.ask(START), Some(ReadQuery { number: 2, needs_entry: true }));
+        assert_eq!(
+            f.ask(START),
+            Some(ReadQuery {
+                number: 2,
+                needs_entry: true
+            })
+        );
         f.admit(at(2));
-        assert_eq!(f.ask(at(2)), Some(ReadQuery { number: 3, needs_entry: true }));
+        assert_eq!(
+            f.ask(at(2)),
+            Some(ReadQuery {
+                number: 3,
+                needs_entry: true
+            })
+        );
         f.answer(3, 2);
-        assert_eq!(f.dispatch(2).iter().map(|read| read.leader_time).collect::<Vec<_>>(), [None, None]);
+        assert_eq!(
+            f.dispatch(2)
+                .iter()
+                .map(|read| read.leader_time)
+                .collect::<Vec<_>>(),
+            [None, None]
+        );
     }
 
     #[test]
@@ -478,7 +633,13 @@ mod tests {
 
         f.answer(1, 2);
         f.admit(at(4));
-        assert_eq!(f.ask(at(4)), Some(ReadQuery { number: 3, needs_entry: false }));
+        assert_eq!(
+            f.ask(at(4)),
+            Some(ReadQuery {
+                number: 3,
+                needs_entry: false
+            })
+        );
     }
 
     #[test]
@@ -500,7 +661,12 @@ mod tests {
         f.admit(START);
         f.reads.handle_round(1);
 
-        f.reads.send_to_leader(Some(StaleStore::Superseded { by: member(1).node() }), context!(f.parts, START));
+        f.reads.send_to_leader(
+            Some(StaleStore::Superseded {
+                by: member(1).node(),
+            }),
+            context!(f.parts, START),
+        );
         assert!(f.parts.sent().is_empty() && !f.reads.has_work_for_leader());
     }
 

@@ -40,18 +40,34 @@ impl OwnClock {
     /// Records `shown`, a reading of the machine's wall clock. If that clock has jumped far
     /// relative to `uptime`, the node ignores the jump and extrapolates from its previous reading.
     /// A jump is accepted if it ends close to `agreed`, the cluster's replicated wall-clock time.
-    pub(crate) fn read(&mut self, now: Instant, uptime: Duration, shown: UnixTime, agreed: Option<UnixTime>) {
-        let expected = self.last.map_or(shown, |last| last.trusted + uptime.saturating_sub(last.uptime));
+    pub(crate) fn read(
+        &mut self,
+        now: Instant,
+        uptime: Duration,
+        shown: UnixTime,
+        agreed: Option<UnixTime>,
+    ) {
+        let expected = self.last.map_or(shown, |last| {
+            last.trusted + uptime.saturating_sub(last.uptime)
+        });
         let is_repair = agreed.is_some_and(|agreed| !is_far(agreed, shown));
         let is_refused = is_far(expected, shown) && !is_repair;
-        self.keep(Sample { now, uptime, shown, trusted: if is_refused { expected } else { shown } });
+        self.keep(Sample {
+            now,
+            uptime,
+            shown,
+            trusted: if is_refused { expected } else { shown },
+        });
     }
 
     /// Trusts the latest reading of the system clock, even if the node had rejected that reading
     /// because the clock had jumped too far.
     pub(crate) fn confirm(&mut self) {
         if let Some(last) = self.last {
-            self.keep(Sample { trusted: last.shown, ..last });
+            self.keep(Sample {
+                trusted: last.shown,
+                ..last
+            });
         }
     }
 
@@ -63,7 +79,9 @@ impl OwnClock {
     /// If the system clock has jumped and the node does not trust the new time, returns the size of
     /// the jump in seconds. It is negative for a backward jump. Otherwise returns `None`.
     pub(crate) fn refused_s(&self) -> Option<i64> {
-        self.last.filter(|last| last.shown != last.trusted).map(|last| seconds_ahead(last.shown, last.trusted))
+        self.last
+            .filter(|last| last.shown != last.trusted)
+            .map(|last| seconds_ahead(last.shown, last.trusted))
     }
 
     /// Returns the time of day by this node's clock, leaving out any jumps of the system clock that
@@ -96,14 +114,20 @@ impl Reading {
     pub(crate) fn new(stated: u64, time: Instant) -> Self {
         // A tick entry has 63 bits for a time.
         let date = UnixTime::from_nanos((stated & !1).min(i64::MAX as u64));
-        Self { zero: at_zero(date, time), refuses: stated & 1 == 1 }
+        Self {
+            zero: at_zero(date, time),
+            refuses: stated & 1 == 1,
+        }
     }
 
     /// Returns this report of a member's clock, adjusted for a member that has become silent. The
     /// flag that the member refuses a jump in the time of day is cleared, because the member may
     /// have stopped.
     pub(crate) fn of_silent_member(self) -> Self {
-        Self { refuses: false, ..self }
+        Self {
+            refuses: false,
+            ..self
+        }
     }
 
     /// Whether this clock is within `CLOCK_ERROR_MAX` of the cluster's `agreed` time of day, so
@@ -152,7 +176,10 @@ impl Readings {
     /// The two median readings of the members' wall clocks, the earlier one first. They are the
     /// same if the number of readings is odd.
     fn middle(&self) -> [Reading; 2] {
-        [self.all[(self.all.len() - 1) / 2], self.all[self.all.len() / 2]]
+        [
+            self.all[(self.all.len() - 1) / 2],
+            self.all[self.all.len() / 2],
+        ]
     }
 
     fn date(&self, reading: Reading) -> UnixTime {
@@ -174,7 +201,8 @@ impl Readings {
     /// Compares the members' clocks with the `agreed` time of day, and decides whether to correct
     /// it. If an operator has confirmed the clocks (`is_confirmed`), no jump is refused.
     pub(crate) fn judge(&self, agreed: AgreedClock, is_confirmed: bool) -> Verdict {
-        let (present, [early, late]) = (agreed.at(self.time), self.middle());
+        let present = agreed.at(self.time);
+        let [early, late] = self.middle();
         if !agreed.is_set() {
             return Verdict::Correct(early.zero);
         }
@@ -186,7 +214,11 @@ impl Readings {
         let objects = |reading: &Reading| reading.refuses && !is_far(self.date(*reading), present);
         let is_disputed = is_far(self.date(median), present) && self.all.iter().any(objects);
         if is_far_behind(median) {
-            if is_confirmed { Verdict::GoBack(median.zero) } else { refusal }
+            if is_confirmed {
+                Verdict::GoBack(median.zero)
+            } else {
+                refusal
+            }
         } else if is_disputed && !is_confirmed {
             refusal
         } else if median.confirms(agreed) {
@@ -228,9 +260,19 @@ mod tests {
     }
 
     /// Reads a clock whose machine has run for `secs` and shows `shown`.
-    fn read(clock: &mut OwnClock, secs: u64, shown: i64, agreed: Option<i64>) -> (UnixTime, Option<i64>) {
+    fn read(
+        clock: &mut OwnClock,
+        secs: u64,
+        shown: i64,
+        agreed: Option<i64>,
+    ) -> (UnixTime, Option<i64>) {
         let uptime = Duration::from_secs(secs);
-        clock.read(Instant::ZERO + uptime, uptime, date(shown), agreed.map(date));
+        clock.read(
+            Instant::ZERO + uptime,
+            uptime,
+            date(shown),
+            agreed.map(date),
+        );
         (clock.time(Instant::ZERO + uptime), clock.refused_s())
     }
 
@@ -248,34 +290,63 @@ mod tests {
     fn a_refusal_ends_when_the_clock_returns_or_is_confirmed() {
         let mut clock = OwnClock::default();
         read(&mut clock, 0, 0, None);
-        assert_eq!(read(&mut clock, 1, 1 + YEAR, Some(1)), (date(1), Some(YEAR)));
-        assert_eq!(read(&mut clock, 100, 100 + YEAR, Some(100)), (date(100), Some(YEAR)));
+        assert_eq!(
+            read(&mut clock, 1, 1 + YEAR, Some(1)),
+            (date(1), Some(YEAR))
+        );
+        assert_eq!(
+            read(&mut clock, 100, 100 + YEAR, Some(100)),
+            (date(100), Some(YEAR))
+        );
         assert_eq!(read(&mut clock, 101, 101, None), (date(101), None));
         read(&mut clock, 102, 102 + YEAR, None);
         clock.confirm();
-        assert_eq!(read(&mut clock, 103, 103 + YEAR, Some(103)), (date(103 + YEAR), None));
+        assert_eq!(
+            read(&mut clock, 103, 103 + YEAR, Some(103)),
+            (date(103 + YEAR), None)
+        );
     }
 
     #[test]
     fn a_suspension_of_the_machine_is_no_jump() {
-        let (mut clock, now) = (OwnClock::default(), Instant::ZERO + Duration::from_secs(1));
+        let mut clock = OwnClock::default();
+        let now = Instant::ZERO + Duration::from_secs(1);
         read(&mut clock, 0, 0, None);
-        clock.read(now, Duration::from_secs(40_000), date(40_000), Some(date(1)));
+        clock.read(
+            now,
+            Duration::from_secs(40_000),
+            date(40_000),
+            Some(date(1)),
+        );
         assert_eq!((clock.time(now), clock.refused_s()), (date(40_000), None));
     }
 
     /// The verdict on these clocks if the agreed time is 0.
     fn judge(clocks: &[(i64, bool)], is_confirmed: bool) -> Verdict {
-        let readings = clocks.iter().map(|&(secs, refuses)| Reading { zero: date(secs), refuses });
-        let agreed = AgreedClock { zero: date(0), floor: UnixTime::EPOCH };
-        Readings::new(readings, Instant::ZERO).unwrap().judge(agreed, is_confirmed)
+        let readings = clocks.iter().map(|&(secs, refuses)| Reading {
+            zero: date(secs),
+            refuses,
+        });
+        let agreed = AgreedClock {
+            zero: date(0),
+            floor: UnixTime::EPOCH,
+        };
+        Readings::new(readings, Instant::ZERO)
+            .unwrap()
+            .judge(agreed, is_confirmed)
     }
 
     #[test]
     fn clocks_far_ahead_are_followed_unless_a_member_has_seen_the_jump() {
         let with = |third| [(YEAR, false), (YEAR, false), third];
-        assert_eq!(judge(&with((0, false)), false), Verdict::Correct(date(YEAR)));
-        assert_eq!(judge(&with((YEAR, true)), false), Verdict::Correct(date(YEAR)));
+        assert_eq!(
+            judge(&with((0, false)), false),
+            Verdict::Correct(date(YEAR))
+        );
+        assert_eq!(
+            judge(&with((YEAR, true)), false),
+            Verdict::Correct(date(YEAR))
+        );
         assert_eq!(judge(&with((0, true)), false), Verdict::Refuse(YEAR));
         assert_eq!(judge(&with((0, true)), true), Verdict::Correct(date(YEAR)));
     }

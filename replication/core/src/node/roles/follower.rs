@@ -26,7 +26,8 @@ use crate::log::entry::EntryKind;
 use crate::membership::Membership;
 use crate::message::pending_appends::PendingAppends;
 use crate::message::{
-    AggCommit, Append, AppendAck, AppendEntries, AppendEntry, ForwardIds, Heartbeat, Installed, Message, Reject,
+    AggCommit, Append, AppendAck, AppendEntries, AppendEntry, ForwardIds, Heartbeat, Installed,
+    Message, Reject,
 };
 use crate::node::context::Context;
 use crate::node::output::Outbox;
@@ -232,9 +233,14 @@ impl Follower {
             self.term.new_gaps_due = true;
             return None;
         }
-        let append = self.pending.take_overdue(now, raft.term(), raft.log().last())?;
+        let append = self
+            .pending
+            .take_overdue(now, raft.term(), raft.log().last())?;
         self.drop_pending();
-        Some(Append { entries: AppendEntries::default(), ..append })
+        Some(Append {
+            entries: AppendEntries::default(),
+            ..append
+        })
     }
 
     /// Time at which a gap before a buffered Append times out, so that the missing Append counts as
@@ -244,7 +250,11 @@ impl Follower {
             return None;
         }
         let last = raft.log().last();
-        if raft.verified() > 0 { self.pending.next_new_gap(last) } else { self.pending.next_overdue(last) }
+        if raft.verified() > 0 {
+            self.pending.next_new_gap(last)
+        } else {
+            self.pending.next_overdue(last)
+        }
     }
 
     /// Finds the request bodies that this follower lacks for its buffered Appends, so that it can
@@ -257,8 +267,13 @@ impl Follower {
     fn search_pending(&mut self, bodies: &mut Bodies, cx: &mut Context<'_>) {
         let raft = cx.raft;
         let mut searched = self.term.searched.max(raft.log().last());
-        let (term, limits) = (&mut self.term, &self.config.limits);
-        while let Some(&(_, len)) = term.searched_lens.front().filter(|(last, _)| *last <= raft.log().last()) {
+        let term = &mut self.term;
+        let limits = &self.config.limits;
+        while let Some(&(_, len)) = term
+            .searched_lens
+            .front()
+            .filter(|(last, _)| *last <= raft.log().last())
+        {
             term.searched_lens.pop_front();
             term.searched_len -= len;
         }
@@ -288,7 +303,9 @@ impl Follower {
 
     /// Whether the leader has sent entries within the last tick, so that more are likely.
     pub(crate) fn expects_append(&self, now: Instant) -> bool {
-        self.term.appended_at.is_some_and(|at| now.since(at) < self.config.timing.tick)
+        self.term
+            .appended_at
+            .is_some_and(|at| now.since(at) < self.config.timing.tick)
     }
 
     /// Returns the longest prefix of the entries in `append` for which this node has all request
@@ -304,7 +321,8 @@ impl Follower {
         bodies: &mut Bodies,
         cx: &mut Context<'_>,
     ) -> Option<(Append, PreparedAppend)> {
-        let (now, raft) = (cx.now, cx.raft);
+        let now = cx.now;
+        let raft = cx.raft;
         let term = raft.term();
         if !append.entries.0.is_empty() && is_full {
             let count = taken_when_full(&append, raft.log());
@@ -321,8 +339,12 @@ impl Follower {
             return None;
         }
         let append = self.before_own_removal(after_commit(append, raft));
-        let inline: Vec<Digest> =
-            append.entries.0.iter().filter_map(|item| take_inline_body(now, item, raft.log(), bodies)).collect();
+        let inline: Vec<Digest> = append
+            .entries
+            .0
+            .iter()
+            .filter_map(|item| take_inline_body(now, item, raft.log(), bodies))
+            .collect();
         let entries = &append.entries.0;
         let commit = raft.commit();
         // A late copy of an Append may name entries that were committed long ago and whose bodies
@@ -335,7 +357,9 @@ impl Follower {
                 || guard!("fetch-for-committed-entry", index <= commit)
         };
         let numbered = || entries.iter().zip(append.prev + 1..);
-        let taken = numbered().take_while(|(item, index)| has_body(item, *index)).count();
+        let taken = numbered()
+            .take_while(|(item, index)| has_body(item, *index))
+            .count();
         let missing: Vec<_> = numbered()
             .skip(taken)
             .filter(|(item, index)| !has_body(item, *index))
@@ -347,12 +371,18 @@ impl Follower {
             // Since the search, bodies have expired here or were given up, and probably not only
             // this one. Failure that this prevents: after an overload the follower fetches one body
             // in each round trip.
-            let is_unforeseen = missing.first().is_some_and(|first| !bodies.is_fetching(&first.identity()));
+            let is_unforeseen = missing
+                .first()
+                .is_some_and(|first| !bodies.is_fetching(&first.identity()));
             if is_unforeseen && append.prev + (taken as u64) < self.term.searched {
                 self.forget_search();
             }
-            missing.into_iter().for_each(|missing| bodies.note_missing(now, missing, cx.out));
-            entries[taken..].iter().for_each(|item| bodies.note_named(&item.entry.request.identity));
+            missing
+                .into_iter()
+                .for_each(|missing| bodies.note_missing(now, missing, cx.out));
+            entries[taken..]
+                .iter()
+                .for_each(|item| bodies.note_named(&item.entry.request.identity));
             self.hold(now, term, rest_of(&append, taken), cx.out);
             self.term.searched = self.term.searched.max(append.last());
             self.search_pending(bodies, cx);
@@ -375,7 +405,11 @@ impl Follower {
         }
         // A late copy of an armed Append does not show whether later Appends are armed too.
         let arm = (prefix.arm == 0 || reaches_end).then_some(prefix.arm);
-        let prepared_append = PreparedAppend { inline, persisted: prefix.persisted, arm };
+        let prepared_append = PreparedAppend {
+            inline,
+            persisted: prefix.persisted,
+            arm,
+        };
         Some((prefix, prepared_append))
     }
 
@@ -391,11 +425,18 @@ impl Follower {
     ) {
         // If Raft has refused the entries, their inline bodies must go: they have bypassed the
         // limits of the unordered set.
-        prepared_append.inline.iter().for_each(|identity| bodies.discard(identity));
+        prepared_append
+            .inline
+            .iter()
+            .for_each(|identity| bodies.discard(identity));
         self.term.leader_persisted = self.term.leader_persisted.max(prepared_append.persisted);
         self.term.arm = prepared_append.arm.unwrap_or(self.term.arm);
         self.commit_early(replica, peers, out);
-        let is_proved = self.term.unproved.as_ref().is_some_and(|said| self.is_proved(said, replica.raft(), peers));
+        let is_proved = self
+            .term
+            .unproved
+            .as_ref()
+            .is_some_and(|said| self.is_proved(said, replica.raft(), peers));
         let overtaking = self.term.unproved.take_if(|_| is_proved);
         self.take_notice(overtaking.map_or(0, |said| said.commit), replica);
     }
@@ -406,7 +447,11 @@ impl Follower {
     fn before_own_removal(&self, mut append: Append) -> Append {
         let removes = |item: &AppendEntry| {
             item.entry.kind == EntryKind::Membership
-                && item.body.as_deref().and_then(Membership::parse).is_some_and(|next| next.was_removed(self.config.me))
+                && item
+                    .body
+                    .as_deref()
+                    .and_then(Membership::parse)
+                    .is_some_and(|next| next.was_removed(self.config.me))
         };
         if let Some(at) = append.entries.0.iter().position(removes) {
             guard!("append-of-own-removal");
@@ -424,7 +469,8 @@ impl Follower {
     /// Only entries known to be committed count towards the limit. The leader already limits the
     /// others, and the node needs further Appends to learn that they are committed.
     pub(crate) fn is_full(&self, raft: &Consensus, execution: &Execution) -> bool {
-        let (log, limits) = (raft.log(), &self.config.limits);
+        let log = raft.log();
+        let limits = &self.config.limits;
         // Entries that a snapshot covers are never executed here.
         let covered = execution.installing().unwrap_or(0);
         let behind = raft.commit() - execution.applied().max(covered);
@@ -446,7 +492,8 @@ impl Follower {
     fn hold(&mut self, now: Instant, term: Term, append: Append, out: &mut Outbox) {
         if now >= self.term.sweep_at {
             self.term.sweep_at = now + SWEEP_EVERY;
-            self.pending.drop_without_bodies(now - self.config.bodies_kept_for());
+            self.pending
+                .drop_without_bodies(now - self.config.bodies_kept_for());
         }
         out.counters_mut().appends_deferred += 1;
         if !self.pending.hold(now, term, append) {
@@ -460,8 +507,16 @@ impl Follower {
         let limits = &self.config.limits.held;
         [
             Queue::new("pending Appends", self.pending.len(), limits.count_max),
-            Queue::new("entries in pending Appends", self.pending.entries(), limits.entries_max),
-            Queue::new("bytes of pending Appends", self.pending.bytes(), limits.bytes_max),
+            Queue::new(
+                "entries in pending Appends",
+                self.pending.entries(),
+                limits.entries_max,
+            ),
+            Queue::new(
+                "bytes of pending Appends",
+                self.pending.bytes(),
+                limits.bytes_max,
+            ),
         ]
     }
 
@@ -469,8 +524,15 @@ impl Follower {
     /// leader must have no buffered Append messages. Second, `unreported_since` must be set exactly
     /// when this follower has sent replies to clients that it has not yet reported to the leader.
     pub(crate) fn check(&self, raft: &Consensus) -> Result<(), String> {
-        invariant!(!raft.is_leader() || self.pending.is_empty(), "the leader has pending Appends");
-        let InTerm { unreported, unreported_since, .. } = self.term;
+        invariant!(
+            !raft.is_leader() || self.pending.is_empty(),
+            "the leader has pending Appends"
+        );
+        let InTerm {
+            unreported,
+            unreported_since,
+            ..
+        } = self.term;
         invariant!(
             (unreported > 0) == unreported_since.is_some(),
             "{unreported} replies wait since {unreported_since:?}"
@@ -486,13 +548,22 @@ impl Follower {
     /// heartbeat.
     pub(crate) fn must_answer(&mut self, heartbeat: &Heartbeat, raft: &Consensus) -> bool {
         let matched = raft.verified().min(raft.persisted());
-        let has_acknowledged = std::mem::replace(&mut self.term.matched_at_heartbeat, matched) < matched;
-        !(heartbeat.is_optional && has_acknowledged && raft.verified() >= heartbeat.commit && self.pending.is_empty())
+        let has_acknowledged =
+            std::mem::replace(&mut self.term.matched_at_heartbeat, matched) < matched;
+        !(heartbeat.is_optional
+            && has_acknowledged
+            && raft.verified() >= heartbeat.commit
+            && self.pending.is_empty())
     }
 
     /// Handles a heartbeat of the current leader: adopts its commit index, and schedules a new
     /// report of the gaps in the log.
-    pub(crate) fn handle_heartbeat(&mut self, now: Instant, heartbeat: &Heartbeat, replica: &mut Replica) {
+    pub(crate) fn handle_heartbeat(
+        &mut self,
+        now: Instant,
+        heartbeat: &Heartbeat,
+        replica: &mut Replica,
+    ) {
         self.term.heard_group |= !heartbeat.is_copy;
         self.take_notice(heartbeat.commit, replica);
         let raft = replica.raft();
@@ -511,8 +582,14 @@ impl Follower {
         replica: &mut Replica,
         out: &mut Outbox,
     ) {
-        guard!("notice-of-other-term", term != replica.raft().term() && replica.raft().other_leader() == Some(from));
-        guard!("notice-from-non-leader", term == replica.raft().term() && replica.raft().other_leader() != Some(from));
+        guard!(
+            "notice-of-other-term",
+            term != replica.raft().term() && replica.raft().other_leader() == Some(from)
+        );
+        guard!(
+            "notice-from-non-leader",
+            term == replica.raft().term() && replica.raft().other_leader() != Some(from)
+        );
         // A notice is about the log of its own term. If it is dropped, the next Append or heartbeat
         // retransmits it.
         if term == replica.raft().term() && replica.raft().other_leader() == Some(from) {
@@ -542,13 +619,22 @@ impl Follower {
             return;
         }
         if !peers.is_accepted_by_leader(raft) {
-            guard!("early-commit-unaccepted", self.term.leader_persisted.min(raft.persisted()) > raft.commit());
+            guard!(
+                "early-commit-unaccepted",
+                self.term.leader_persisted.min(raft.persisted()) > raft.commit()
+            );
             return;
         }
-        guard!("early-commit-not-of-three", !raft.membership().has_three_voters() && raft.is_voter());
-        guard!("early-commit-by-learner", !raft.is_voter() && raft.membership().has_three_voters());
-        let is_one_of_three =
-            raft.membership().has_three_voters() && (raft.is_voter() || mutated!(EarlyCommitByLearner));
+        guard!(
+            "early-commit-not-of-three",
+            !raft.membership().has_three_voters() && raft.is_voter()
+        );
+        guard!(
+            "early-commit-by-learner",
+            !raft.is_voter() && raft.membership().has_three_voters()
+        );
+        let is_one_of_three = raft.membership().has_three_voters()
+            && (raft.is_voter() || mutated!(EarlyCommitByLearner));
         if is_one_of_three || mutated!(EarlyCommitAnySize) {
             out.counters_mut().entries_committed_without_notice +=
                 replica.commit_with_leader(self.term.leader_persisted);
@@ -572,8 +658,10 @@ impl Follower {
             out.counters_mut().agg_commits_ignored_other_term += 1;
             return;
         }
-        if guard!("agg-notice-of-other-epoch", membership.epoch != commit.epoch)
-            || guard!("agg-notice-while-joint", membership.is_joint())
+        if guard!(
+            "agg-notice-of-other-epoch",
+            membership.epoch != commit.epoch
+        ) || guard!("agg-notice-while-joint", membership.is_joint())
         {
             out.counters_mut().agg_commits_ignored_other_epoch += 1;
             return;
@@ -596,18 +684,31 @@ impl Follower {
             return true;
         }
         // The leader acknowledges by its Appends, which this node has checked itself.
-        let leader = raft.leader().filter(|_| self.term.leader_persisted >= said.commit);
+        let leader = raft
+            .leader()
+            .filter(|_| self.term.leader_persisted >= said.commit);
         let has_stored = |id| {
-            let figures = said.members.iter().find(|figures| figures.id == id && figures.matched >= said.commit);
+            let figures = said
+                .members
+                .iter()
+                .find(|figures| figures.id == id && figures.matched >= said.commit);
             leader == Some(id)
                 || figures.is_some_and(|figures| {
-                    !guard!("agg-notice-forged-figures", !peers.is_genuine(said.arm, figures, raft))
+                    !guard!(
+                        "agg-notice-forged-figures",
+                        !peers.is_genuine(said.arm, figures, raft)
+                    )
                 })
         };
         // A majority commits only an entry of the present term (Raft paper, §5.4.2).
         let log = raft.log();
-        !guard!("agg-notice-of-earlier-entry", log.term_at(said.commit.min(log.last())) != Some(raft.term()))
-            && !guard!("agg-notice-without-quorum", !raft.membership().is_quorum(has_stored))
+        !guard!(
+            "agg-notice-of-earlier-entry",
+            log.term_at(said.commit.min(log.last())) != Some(raft.term())
+        ) && !guard!(
+            "agg-notice-without-quorum",
+            !raft.membership().is_quorum(has_stored)
+        )
     }
 }
 
@@ -644,14 +745,21 @@ impl Follower {
     /// replies to clients. A report is due once enough replies have been sent since the last
     /// report. The items of `further` add up to the number of additional replies.
     pub(crate) fn would_report(&self, further: impl Iterator<Item = usize>) -> bool {
-        let enough = self.config.limits.replier_queue_max.min(QUEUE_MIN).div_ceil(4);
+        let enough = self
+            .config
+            .limits
+            .replier_queue_max
+            .min(QUEUE_MIN)
+            .div_ceil(4);
         self.term.unreported + further.take(enough).sum::<usize>() >= enough
     }
 
     /// Deadline for reporting to the leader that this follower has sent replies to clients; `None`
     /// if none is unreported.
     pub(crate) fn report_at(&self) -> Option<Instant> {
-        self.term.unreported_since.map(|since| since + self.config.timing.applied_report)
+        self.term
+            .unreported_since
+            .map(|since| since + self.config.timing.applied_report)
     }
 
     /// Cancels all acknowledgements and reports of log gaps that this follower was due to send to
@@ -672,7 +780,9 @@ impl Follower {
             return None;
         }
         // A stale store may have stored entries before it was refused, and must not count for them.
-        if cx.raft.other_leader().is_none() || guard!("ack-by-stale-store", peers.stale_store().is_some()) {
+        if cx.raft.other_leader().is_none()
+            || guard!("ack-by-stale-store", peers.stale_store().is_some())
+        {
             // The next leader rebuilds the queues of the repliers from its log.
             self.forget_reports();
             return None;
@@ -682,8 +792,16 @@ impl Follower {
 
     /// Sends the acknowledgement `ack` for the leader's Appends. Also sends the leader one
     /// rejection for each of the `gaps`, the ranges of log entries that this follower lacks.
-    pub(crate) fn acknowledge(&mut self, ack: AppendAck, gaps: Vec<Reject>, peers: &Peers, cx: &mut Context<'_>) {
-        let Some(leader) = cx.raft.other_leader() else { return };
+    pub(crate) fn acknowledge(
+        &mut self,
+        ack: AppendAck,
+        gaps: Vec<Reject>,
+        peers: &Peers,
+        cx: &mut Context<'_>,
+    ) {
+        let Some(leader) = cx.raft.other_leader() else {
+            return;
+        };
         (self.term.heartbeat_ack_due, self.term.heard_group) = (false, false);
         // The reply to a heartbeat always goes to the leader too, because nothing else tells it
         // that this node lives.
@@ -692,7 +810,13 @@ impl Follower {
             cx.send(leader.node(), &Message::AppendAck(ack));
         }
         for gap in gaps {
-            let ack = AppendAck { heartbeat: false, of_copy: false, disk_size: None, reject: Some(gap), ..ack };
+            let ack = AppendAck {
+                heartbeat: false,
+                of_copy: false,
+                disk_size: None,
+                reject: Some(gap),
+                ..ack
+            };
             cx.counters().acks_sent += 1;
             cx.send(leader.node(), &Message::AppendAck(ack));
         }
@@ -709,16 +833,30 @@ impl Follower {
             self.term.stalled.1 = 0;
             return gaps;
         }
-        let (term, end) = (raft.term(), end_of(raft.log()));
+        let term = raft.term();
+        let end = end_of(raft.log());
         if are_all_due {
-            let reports = if self.term.stalled.0 == end.0 { self.term.stalled.1.saturating_add(1) } else { 1 };
+            let reports = if self.term.stalled.0 == end.0 {
+                self.term.stalled.1.saturating_add(1)
+            } else {
+                1
+            };
             self.term.stalled = (end.0, reports);
-            let count = if reports > STALLED_HEARTBEATS { 1 } else { GAPS_MAX };
+            let count = if reports > STALLED_HEARTBEATS {
+                1
+            } else {
+                GAPS_MAX
+            };
             gaps.extend(self.pending.gaps(now, term, end).take(count));
         }
         if are_new_due {
             let listed = gaps.last().map_or(0, |gap| gap.index);
-            gaps.extend(self.pending.take_new_gaps(now, term, end).into_iter().filter(|gap| gap.index > listed));
+            gaps.extend(
+                self.pending
+                    .take_new_gaps(now, term, end)
+                    .into_iter()
+                    .filter(|gap| gap.index > listed),
+            );
         }
         gaps
     }
@@ -733,17 +871,31 @@ impl Follower {
         time: &Timekeeper,
         cx: &mut Context<'_>,
     ) -> AppendAck {
-        let (now, raft) = (cx.now, cx.raft);
+        let now = cx.now;
+        let raft = cx.raft;
         cx.counters().acks_sent += 1;
         self.term.ack_due = false;
         self.term.unreported = 0;
         self.term.unreported_since = None;
-        guard!("ack-before-term-persisted", !replica.is_term_safe() && raft.verified().min(raft.persisted()) > 0);
-        guard!("ack-beyond-verified", replica.is_term_safe() && raft.persisted() > raft.verified());
-        guard!("ack-beyond-persisted", replica.is_term_safe() && raft.verified() > raft.persisted());
+        guard!(
+            "ack-before-term-persisted",
+            !replica.is_term_safe() && raft.verified().min(raft.persisted()) > 0
+        );
+        guard!(
+            "ack-beyond-verified",
+            replica.is_term_safe() && raft.persisted() > raft.verified()
+        );
+        guard!(
+            "ack-beyond-persisted",
+            replica.is_term_safe() && raft.verified() > raft.persisted()
+        );
         // Until the term is persisted, a restart could take this node back to an earlier term,
         // whose leader could then replace entries that were acknowledged.
-        let matched = if replica.is_term_safe() { raft.verified().min(raft.persisted()) } else { 0 };
+        let matched = if replica.is_term_safe() {
+            raft.verified().min(raft.persisted())
+        } else {
+            0
+        };
         AppendAck {
             matched,
             applied: execution.applied(),
@@ -754,7 +906,11 @@ impl Follower {
             clock: time.stated_clock(now),
             version: self.config.service.version(),
             format: self.config.service.own().format(),
-            fingerprint: if execution.agrees_to_upgrade() { self.fingerprint } else { 0 },
+            fingerprint: if execution.agrees_to_upgrade() {
+                self.fingerprint
+            } else {
+                0
+            },
             heartbeat: self.term.heartbeat_ack_due,
             of_copy: self.term.heartbeat_ack_due && !self.term.heard_group,
             disk_wait_us: 0,
@@ -770,11 +926,20 @@ impl Follower {
     /// through the aggregator, and the leader has accepted this process as a member. `is_direct`
     /// means that the leader also gets `ack` directly. In that case, an `ack` that repeats the
     /// previous one is not sent to the aggregator.
-    fn acknowledge_folded(&mut self, ack: &AppendAck, is_direct: bool, peers: &Peers, cx: &mut Context<'_>) -> bool {
+    fn acknowledge_folded(
+        &mut self,
+        ack: &AppendAck,
+        is_direct: bool,
+        peers: &Peers,
+        cx: &mut Context<'_>,
+    ) -> bool {
         let raft = cx.raft;
         let arm = self.term.arm;
         let membership = raft.membership();
-        if arm == 0 || cx.out.aggregator().is_none() || guard!("folded-ack-while-joint", membership.is_joint()) {
+        if arm == 0
+            || cx.out.aggregator().is_none()
+            || guard!("folded-ack-while-joint", membership.is_joint())
+        {
             return false;
         }
         // The aggregator checks only the boot id, which a stale store has too.
@@ -788,7 +953,9 @@ impl Follower {
         if std::mem::replace(&mut self.term.folded, contents) == contents && is_direct {
             return false;
         }
-        let tag = peers.ack_tag(self.config.me, arm, ack.matched, raft).unwrap_or(0);
+        let tag = peers
+            .ack_tag(self.config.me, arm, ack.matched, raft)
+            .unwrap_or(0);
         let ack = AppendAck {
             arm,
             epoch,
@@ -802,7 +969,8 @@ impl Follower {
             ..*ack
         };
         cx.counters().acks_sent_to_aggregator += 1;
-        cx.out.send_to_aggregator(raft.term(), &Message::AppendAck(ack));
+        cx.out
+            .send_to_aggregator(raft.term(), &Message::AppendAck(ack));
         true
     }
 
@@ -816,7 +984,8 @@ impl Follower {
     /// Whether this node was recently lagging: requests waited long in its socket, or its log was
     /// far behind the leader's.
     pub(crate) fn was_just_behind(&self, now: Instant) -> bool {
-        self.behind.is_some_and(|at| now < at + self.config.timing.forward_ids_after)
+        self.behind
+            .is_some_and(|at| now < at + self.config.timing.forward_ids_after)
     }
 
     /// Marks this follower as lagging if its log ends far before `theirs`, an index that the
@@ -847,8 +1016,8 @@ impl Follower {
             return false;
         }
         if raft.commit() >= min {
-            if let Some((leader, installed)) =
-                Self::installed(raft).filter(|_| !guard!("installed-before-term-persisted", !replica.is_term_safe()))
+            if let Some((leader, installed)) = Self::installed(raft)
+                .filter(|_| !guard!("installed-before-term-persisted", !replica.is_term_safe()))
             {
                 cx.send(leader, &installed);
             }
@@ -864,7 +1033,8 @@ impl Follower {
     /// persisted.
     pub(crate) fn installed(raft: &Consensus) -> Option<(NodeId, Message)> {
         let index = raft.commit();
-        let (leader, term) = (raft.other_leader()?, raft.log().term_at(index)?);
+        let leader = raft.other_leader()?;
+        let term = raft.log().term_at(index)?;
         (index > 0 && !guard!("installed-beyond-persisted", index > raft.persisted()))
             .then(|| (leader.node(), Message::Installed(Installed { index, term })))
     }
@@ -889,10 +1059,15 @@ impl Follower {
         let after = self.config.timing.forward_ids_after;
         let behind = self.behind;
         let is_after_marks = |at| self.term.marked_at.is_none_or(|marked| at > marked + after);
-        let Some(leader) = cx.raft.leader() else { return };
+        let Some(leader) = cx.raft.leader() else {
+            return;
+        };
         if !self.config.mode.is_spread()
             || !is_after_marks(now)
-            || self.term.ids_forwarded_at.is_some_and(|at| now.since(at) < after)
+            || self
+                .term
+                .ids_forwarded_at
+                .is_some_and(|at| now.since(at) < after)
         {
             return;
         }
@@ -907,7 +1082,12 @@ impl Follower {
             .filter(|waiting| !guard!("forward-id-of-ordered", waiting.is_ordered))
             .filter(|waiting| now < waiting.arrival.deadline)
             .filter(|waiting| !waiting.is_delivered(cx.raft.term()))
-            .filter(|waiting| !guard!("forward-id-from-lag", behind.is_some_and(|behind| waiting.at <= behind + after)))
+            .filter(|waiting| {
+                !guard!(
+                    "forward-id-from-lag",
+                    behind.is_some_and(|behind| waiting.at <= behind + after)
+                )
+            })
             .filter(|waiting| waiting.is_retransmitted || is_after_marks(waiting.at))
             .take(crate::message::ITEMS_MAX)
             .map(|waiting| waiting.head.identity)
@@ -915,7 +1095,10 @@ impl Follower {
         if !identities.is_empty() {
             self.term.ids_forwarded_at = Some(now);
             cx.counters().forward_ids_sent += 1;
-            cx.send(leader.node(), &Message::ForwardIds(ForwardIds { identities }));
+            cx.send(
+                leader.node(),
+                &Message::ForwardIds(ForwardIds { identities }),
+            );
         }
     }
 }
@@ -941,14 +1124,21 @@ fn taken_when_full(append: &Append, log: &Log) -> usize {
     if append.prev > log.last() {
         return 0;
     }
-    append.entries.0.iter().zip(append.prev + 1..).take_while(is_needed).count()
+    append
+        .entries
+        .0
+        .iter()
+        .zip(append.prev + 1..)
+        .take_while(is_needed)
+        .count()
 }
 
 /// Strips from an Append the entries that this node has already committed. The `raft` crate would
 /// drop the whole Append if it began before the commit index, and the leader would notice only
 /// after a timeout.
 fn after_commit(append: Append, raft: &Consensus) -> Append {
-    let (commit, log) = (raft.commit(), raft.log());
+    let commit = raft.commit();
+    let log = raft.log();
     let overlaps = append.prev < commit && commit < append.last();
     // If the terms are equal, it is the same entry, and so are all entries before it.
     if overlaps && log.term_at(commit) == Some(append.entries_term) {
@@ -960,12 +1150,20 @@ fn after_commit(append: Append, raft: &Consensus) -> Append {
 /// Stores the request body that the leader has sent inline with a log entry, as it does in mode
 /// `raft`. Returns the hash that identifies the request if the body was new to this node, otherwise
 /// `None`.
-fn take_inline_body(now: Instant, item: &AppendEntry, log: &Log, bodies: &mut Bodies) -> Option<Digest> {
+fn take_inline_body(
+    now: Instant,
+    item: &AppendEntry,
+    log: &Log,
+    bodies: &mut Bodies,
+) -> Option<Digest> {
     let head = item.entry.request;
     let body = item.body.as_ref()?;
     let is_new = item.entry.needs_body()
         && !bodies.has(&head.identity, log)
-        && !guard!("inline-body-not-genuine", bodies.identity_of(&head, body) != head.identity);
+        && !guard!(
+            "inline-body-not-genuine",
+            bodies.identity_of(&head, body) != head.identity
+        );
     if is_new {
         bodies.insert_needed(now, head, body.clone());
     }
@@ -976,7 +1174,11 @@ fn take_inline_body(now: Instant, item: &AppendEntry, log: &Log, bodies: &mut Bo
 fn rest_of(append: &Append, taken: usize) -> Append {
     Append {
         prev: append.prev + taken as u64,
-        prev_term: if taken > 0 { append.entries_term } else { append.prev_term },
+        prev_term: if taken > 0 {
+            append.entries_term
+        } else {
+            append.prev_term
+        },
         entries: AppendEntries(append.entries.0[taken..].to_vec()),
         ..append.clone()
     }
@@ -1005,10 +1207,21 @@ mod tests {
         let prepared = follower.prepare(append, is_full, &mut parts.bodies, context!(parts, START));
         if let Some((prefix, prepared_append)) = prepared {
             parts.step(|raft| raft.step_append(member(2), 1, prefix));
-            follower.appended(prepared_append, &mut parts.replica, &parts.peers, &mut parts.bodies, &mut parts.out);
+            follower.appended(
+                prepared_append,
+                &mut parts.replica,
+                &parts.peers,
+                &mut parts.bodies,
+                &mut parts.out,
+            );
         }
         follower
-            .make_ack(&parts.replica, &parts.execution, &Timekeeper::new(&parts.config), context!(parts, START))
+            .make_ack(
+                &parts.replica,
+                &parts.execution,
+                &Timekeeper::new(&parts.config),
+                context!(parts, START),
+            )
             .matched
     }
 
@@ -1017,7 +1230,14 @@ mod tests {
         let (mut parts, mut follower) = following(|_| {});
         parts.insert_request(1);
         parts.insert_request(3);
-        assert_eq!(take(&mut parts, &mut follower, append(0, vec![entry(1, 2), entry(2, 2), entry(3, 2)])), 1);
+        assert_eq!(
+            take(
+                &mut parts,
+                &mut follower,
+                append(0, vec![entry(1, 2), entry(2, 2), entry(3, 2)])
+            ),
+            1
+        );
         assert_eq!(parts.bodies.missing(), 1);
         parts.insert_request(2);
         let rest = follower.take_ready(parts.replica.raft()).unwrap();
@@ -1028,8 +1248,15 @@ mod tests {
     fn an_inline_body_is_used_only_if_it_matches_the_identity_in_its_entry() {
         for (body, acknowledged) in [("wrong", 0), ("write", 1)] {
             let (mut parts, mut follower) = following(|_| {});
-            let inline = AppendEntry { body: Some(Bytes::from(body)), ..entry(1, 2) };
-            assert_eq!(take(&mut parts, &mut follower, append(0, vec![inline])), acknowledged, "{body}");
+            let inline = AppendEntry {
+                body: Some(Bytes::from(body)),
+                ..entry(1, 2)
+            };
+            assert_eq!(
+                take(&mut parts, &mut follower, append(0, vec![inline])),
+                acknowledged,
+                "{body}"
+            );
         }
     }
 
@@ -1043,14 +1270,19 @@ mod tests {
 
     #[test]
     fn a_stale_store_sends_no_acknowledgement_that_was_due() {
-        let old: fn(&mut NodeConfig) =
-            |config| config.stale_store = Some(crate::config::StaleStore::RolledBack { by: NodeId(3), stored: 9 });
+        let old: fn(&mut NodeConfig) = |config| {
+            config.stale_store = Some(crate::config::StaleStore::RolledBack {
+                by: NodeId(3),
+                stored: 9,
+            })
+        };
         for (configure, acks) in [(old, 0), (|_| {}, 1)] {
             let (mut parts, mut follower) = following(configure);
             take(&mut parts, &mut follower, append(0, blanks(1)));
             parts.sent();
             follower.owe_ack();
-            let (time, cx) = (Timekeeper::new(&parts.config), context!(parts, START));
+            let time = Timekeeper::new(&parts.config);
+            let cx = context!(parts, START);
             if let Some(gaps) = follower.take_due(&parts.peers, cx) {
                 let ack = follower.make_ack(&parts.replica, &parts.execution, &time, cx);
                 follower.acknowledge(ack, gaps, &parts.peers, cx);
@@ -1074,63 +1306,137 @@ mod tests {
             take(&mut parts, &mut follower, append(0, blanks(1)));
             take(&mut parts, &mut follower, append(9, blanks(1)));
             if is_heartbeat {
-                let heartbeat = Heartbeat { is_copy: false, is_optional: false, last: 10, commit: 0, time: START };
+                let heartbeat = Heartbeat {
+                    is_copy: false,
+                    is_optional: false,
+                    last: 10,
+                    commit: 0,
+                    time: START,
+                };
                 follower.handle_heartbeat(at(1), &heartbeat, &mut parts.replica);
             } else {
                 follower.take_overdue(at(1), parts.replica.raft());
             }
             take(&mut parts, &mut follower, append(1, blanks(4)));
-            assert_eq!(follower.take_gaps(at(1), parts.replica.raft()), [Reject { index: 9, hint: 5, hint_term: 1 }]);
+            assert_eq!(
+                follower.take_gaps(at(1), parts.replica.raft()),
+                [Reject {
+                    index: 9,
+                    hint: 5,
+                    hint_term: 1
+                }]
+            );
         }
     }
 
     #[test]
     fn bodies_are_fetched_ahead_only_up_to_a_quarter_of_the_unordered_set() {
-        let (mut parts, mut follower) = following(|config| config.limits.unordered.bytes_max = 4 * 10);
+        let (mut parts, mut follower) =
+            following(|config| config.limits.unordered.bytes_max = 4 * 10);
         for seq in 1..=9 {
-            take(&mut parts, &mut follower, append(seq - 1, vec![entry(seq, 2)]));
+            take(
+                &mut parts,
+                &mut follower,
+                append(seq - 1, vec![entry(seq, 2)]),
+            );
         }
-        assert_eq!(parts.bodies.missing(), 3, "the first body, and two more of 5 bytes");
+        assert_eq!(
+            parts.bodies.missing(),
+            3,
+            "the first body, and two more of 5 bytes"
+        );
         (1..=2).for_each(|seq| parts.insert_request(seq));
         for _ in 0..3 {
             let ready = follower.take_ready(parts.replica.raft()).unwrap();
             take(&mut parts, &mut follower, ready);
         }
-        assert_eq!((parts.replica.raft().log().last(), follower.term.searched), (2, 4));
+        assert_eq!(
+            (parts.replica.raft().log().last(), follower.term.searched),
+            (2, 4)
+        );
     }
 
     #[test]
     fn a_log_full_of_committed_entries_takes_no_more() {
         for (commit, acknowledged) in [(2, 4), (3, 3)] {
-            let (mut parts, mut follower) =
-                following(|config| (config.limits.retention.entries_max, config.limits.window_entries_max) = (3, 3));
-            take(&mut parts, &mut follower, Append { commit, ..append(0, blanks(3)) });
-            assert_eq!(take(&mut parts, &mut follower, append(3, blanks(1))), acknowledged);
+            let (mut parts, mut follower) = following(|config| {
+                (
+                    config.limits.retention.entries_max,
+                    config.limits.window_entries_max,
+                ) = (3, 3)
+            });
+            take(
+                &mut parts,
+                &mut follower,
+                Append {
+                    commit,
+                    ..append(0, blanks(3))
+                },
+            );
+            assert_eq!(
+                take(&mut parts, &mut follower, append(3, blanks(1))),
+                acknowledged
+            );
         }
     }
 
     #[test]
     fn only_unexecuted_entries_count_against_the_backlog() {
         for (applied, acknowledged) in [(0, 3), (1, 4)] {
-            let (mut parts, mut follower) =
-                following(|config| config.limits.backlog_bytes_max = 3 * crate::log::entry::ENTRY_LEN);
-            take(&mut parts, &mut follower, Append { commit: 3, ..append(0, blanks(3)) });
+            let (mut parts, mut follower) = following(|config| {
+                config.limits.backlog_bytes_max = 3 * crate::log::entry::ENTRY_LEN
+            });
+            take(
+                &mut parts,
+                &mut follower,
+                Append {
+                    commit: 3,
+                    ..append(0, blanks(3))
+                },
+            );
             parts.commit();
             parts.execution.handle_applied(START, applied);
-            assert_eq!(take(&mut parts, &mut follower, append(3, blanks(1))), acknowledged);
+            assert_eq!(
+                take(&mut parts, &mut follower, append(3, blanks(1))),
+                acknowledged
+            );
         }
     }
 
     #[test]
     fn a_full_log_takes_a_decision_to_skip_but_no_request() {
-        let (mut parts, mut follower) =
-            following(|config| (config.limits.retention.entries_max, config.limits.window_entries_max) = (3, 3));
-        take(&mut parts, &mut follower, Append { commit: 3, ..append(0, blanks(3)) });
+        let (mut parts, mut follower) = following(|config| {
+            (
+                config.limits.retention.entries_max,
+                config.limits.window_entries_max,
+            ) = (3, 3)
+        });
+        take(
+            &mut parts,
+            &mut follower,
+            Append {
+                commit: 3,
+                ..append(0, blanks(3))
+            },
+        );
         parts.insert_request(1);
         let body = settings().skipping(1, crate::Skip::FIRST).unwrap().emit();
-        let decision = AppendEntry { entry: Entry::settings(body.len(), START), body: Some(body) };
-        assert_eq!(take(&mut parts, &mut follower, append(3, vec![decision, entry(1, 2)])), 4);
-        let next_term = Append { entries_term: 2, ..append(4, blanks(2)) };
+        let decision = AppendEntry {
+            entry: Entry::settings(body.len(), START),
+            body: Some(body),
+        };
+        assert_eq!(
+            take(
+                &mut parts,
+                &mut follower,
+                append(3, vec![decision, entry(1, 2)])
+            ),
+            4
+        );
+        let next_term = Append {
+            entries_term: 2,
+            ..append(4, blanks(2))
+        };
         assert_eq!(taken_when_full(&next_term, parts.replica.raft().log()), 1);
     }
 
@@ -1141,7 +1447,13 @@ mod tests {
             take(&mut parts, &mut follower, append(prev, blanks(1)));
         }
         let reported = |parts: &mut Parts, follower: &mut Follower| {
-            let heartbeat = Heartbeat { is_copy: false, is_optional: false, last: 6, commit: 0, time: START };
+            let heartbeat = Heartbeat {
+                is_copy: false,
+                is_optional: false,
+                last: 6,
+                commit: 0,
+                time: START,
+            };
             follower.handle_heartbeat(at(1), &heartbeat, &mut parts.replica);
             follower.take_gaps(at(1), parts.replica.raft()).len()
         };
@@ -1154,9 +1466,18 @@ mod tests {
     #[test]
     fn a_follower_commits_early_only_after_the_leader_has_accepted_its_process() {
         let (mut parts, mut follower) = following(|_| {});
-        take(&mut parts, &mut follower, Append { persisted: 1, ..append(0, blanks(2)) });
-        let peer_hello_ack =
-            Message::PeerHelloAck(PeerHelloAck { boot_id: parts.config.boot_id, process: parts.config.process() });
+        take(
+            &mut parts,
+            &mut follower,
+            Append {
+                persisted: 1,
+                ..append(0, blanks(2))
+            },
+        );
+        let peer_hello_ack = Message::PeerHelloAck(PeerHelloAck {
+            boot_id: parts.config.boot_id,
+            process: parts.config.process(),
+        });
         for (by, commit) in [(3, 0), (2, 1)] {
             parts.receive(envelope(by), &peer_hello_ack);
             follower.commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
@@ -1180,10 +1501,25 @@ mod tests {
         let settled = joint.settled().unwrap();
         for (membership, commit) in [(joint, 0), (settled, 1)] {
             let (mut parts, mut follower) = following(|_| {});
-            take(&mut parts, &mut follower, append(0, vec![membership_entry(&membership)]));
+            take(
+                &mut parts,
+                &mut follower,
+                append(0, vec![membership_entry(&membership)]),
+            );
 
-            let agg_commit = AggCommit { arm: 9, epoch: membership.epoch, commit: 1, members: Vec::new() };
-            follower.handle_agg_commit(1, &agg_commit, &mut parts.replica, &parts.peers, &mut parts.out);
+            let agg_commit = AggCommit {
+                arm: 9,
+                epoch: membership.epoch,
+                commit: 1,
+                members: Vec::new(),
+            };
+            follower.handle_agg_commit(
+                1,
+                &agg_commit,
+                &mut parts.replica,
+                &parts.peers,
+                &mut parts.out,
+            );
             assert_eq!(parts.replica.raft().commit(), commit);
         }
     }
@@ -1197,13 +1533,22 @@ mod tests {
                 config.mode = Mode::HovercraftPlusPlus;
                 config.aggregator = Some(address(6000));
             });
-            let accepted = PeerHelloAck { boot_id: parts.config.boot_id, process: parts.config.process() };
+            let accepted = PeerHelloAck {
+                boot_id: parts.config.boot_id,
+                process: parts.config.process(),
+            };
             parts.receive(envelope(2), &Message::PeerHelloAck(accepted));
-            let armed = Append { arm: 9, ..append(0, vec![membership_entry(&membership)]) };
+            let armed = Append {
+                arm: 9,
+                ..append(0, vec![membership_entry(&membership)])
+            };
             let matched = take(&mut parts, &mut follower, armed);
             parts.sent();
 
-            let ack = AppendAck { matched, ..AppendAck::default() };
+            let ack = AppendAck {
+                matched,
+                ..AppendAck::default()
+            };
             follower.acknowledge(ack, Vec::new(), &parts.peers, context!(parts, START));
             let receivers: Vec<To> = parts.sent().into_iter().map(|(to, _)| to).collect();
             assert_eq!(receivers, [receiver]);
@@ -1227,8 +1572,16 @@ mod tests {
     fn a_forward_ids_message_about_a_long_request_waits_for_the_repairs_of_its_client() {
         for (millis, forward_ids) in [(74, 0), (75, 1)] {
             let (mut parts, mut follower) = following(|_| {});
-            let head = crate::log::entry::RequestHead { body_len: 12_000, ..request(1).0 };
-            parts.bodies.insert(START, crate::requests::unordered::Arrival::at(START), &head, vec![0; 12_000].into());
+            let head = crate::log::entry::RequestHead {
+                body_len: 12_000,
+                ..request(1).0
+            };
+            parts.bodies.insert(
+                START,
+                crate::requests::unordered::Arrival::at(START),
+                &head,
+                vec![0; 12_000].into(),
+            );
             follower.send_forward_ids(&parts.bodies, context!(parts, at(millis)));
             assert_eq!(parts.sent().len(), forward_ids, "{millis}");
         }
@@ -1236,7 +1589,9 @@ mod tests {
 
     #[test]
     fn after_the_marks_have_ended_a_forward_ids_message_names_retransmitted_requests() {
-        for (millis, is_retransmitted, forward_ids) in [(25, true, 0), (26, false, 0), (26, true, 1)] {
+        for (millis, is_retransmitted, forward_ids) in
+            [(25, true, 0), (26, false, 0), (26, true, 1)]
+        {
             let (mut parts, mut follower) = following(|_| {});
             parts.insert_request(1);
             parts.insert_request(2);
@@ -1244,10 +1599,16 @@ mod tests {
             marked.entry.mark = Mark::from_bits(1);
             take(&mut parts, &mut follower, append(0, vec![marked]));
             if is_retransmitted {
-                parts.bodies.recognise(&request(1).0, context!(parts, at(10)));
+                parts
+                    .bodies
+                    .recognise(&request(1).0, context!(parts, at(10)));
             }
             follower.send_forward_ids(&parts.bodies, context!(parts, at(millis)));
-            assert_eq!(parts.out.counters().forward_ids_sent, forward_ids, "{millis} {is_retransmitted}");
+            assert_eq!(
+                parts.out.counters().forward_ids_sent,
+                forward_ids,
+                "{millis} {is_retransmitted}"
+            );
         }
     }
 
@@ -1256,6 +1617,9 @@ mod tests {
         let (mut parts, mut follower) = following(|_| {});
         take(&mut parts, &mut follower, append(1, blanks(1)));
         assert_eq!(follower.check(parts.replica.raft()), Ok(()));
-        assert_broken(follower.check(Parts::elected(|_| {}).0.replica.raft()), "pending Appends");
+        assert_broken(
+            follower.check(Parts::elected(|_| {}).0.replica.raft()),
+            "pending Appends",
+        );
     }
 }

@@ -179,12 +179,25 @@ impl Waiting {
             self.shares.add(update.key, 1);
             self.turns.push(update.key, (update.client, update.key));
         }
-        let waiting = self.updates.entry((update.client, update.key)).or_insert(update);
-        let (acknowledged, end) = (waiting.acknowledged.max(update.acknowledged), waiting.end.or(update.end));
+        let waiting = self
+            .updates
+            .entry((update.client, update.key))
+            .or_insert(update);
+        let acknowledged = waiting.acknowledged.max(update.acknowledged);
+        let end = waiting.end.or(update.end);
         // Copies that followers pass on come later. Behind NAT, this node may not reach their
         // source (docs/internals/protocol/networks.md#clients-behind-nat).
-        let address = if waiting.rid == update.rid { waiting.address } else { update.address };
-        *waiting = SessionUpdate { acknowledged, end, address, ..update };
+        let address = if waiting.rid == update.rid {
+            waiting.address
+        } else {
+            update.address
+        };
+        *waiting = SessionUpdate {
+            acknowledged,
+            end,
+            address,
+            ..update
+        };
         self.since.get_or_insert(now);
         true
     }
@@ -192,8 +205,11 @@ impl Waiting {
     /// Removes and returns as many waiting session updates, such as keep-alives, as fit into one
     /// tick entry (a log entry without a request).
     fn take(&mut self, now: Instant) -> Vec<SessionUpdate> {
-        let updates = std::iter::from_fn(|| self.updates.remove(&self.turns.pop()?)).take(UPDATES_MAX);
-        let mut updates: Vec<_> = updates.inspect(|update| self.shares.remove(update.key, 1)).collect();
+        let updates =
+            std::iter::from_fn(|| self.updates.remove(&self.turns.pop()?)).take(UPDATES_MAX);
+        let mut updates: Vec<_> = updates
+            .inspect(|update| self.shares.remove(update.key, 1))
+            .collect();
         updates.sort_unstable_by_key(|update| (update.client, update.key));
         self.since = (!self.updates.is_empty()).then_some(now - COLLECT_FOR);
         updates
@@ -244,26 +260,47 @@ impl Timekeeper {
     /// the new leader's entry timestamps continue.
     pub(crate) fn begin_to_lead(&mut self, now: Instant, log: &Log, applied: LogIndex) -> Instant {
         let last = log.last();
-        (self.is_checked, self.proposed, self.correction, self.waiting, self.wake) = Default::default();
+        (
+            self.is_checked,
+            self.proposed,
+            self.correction,
+            self.waiting,
+            self.wake,
+        ) = Default::default();
         (self.elected_at, self.probe_all_after) = (now, Some(last));
         // Only a snapshot and tick entries change the agreed time.
-        let is_tick_entry =
-            |index: &LogIndex| log.get(*index).is_some_and(|record| record.entry.kind == EntryKind::Tick);
+        let is_tick_entry = |index: &LogIndex| {
+            log.get(*index)
+                .is_some_and(|record| record.entry.kind == EntryKind::Tick)
+        };
         // The applier reports the clock with executed entries, and not when it has installed a
         // snapshot.
         let after_snapshot = if log.first() > 1 { log.first() } else { 0 };
-        self.agreed_from = (log.first().max(applied + 1)..last).rfind(is_tick_entry).unwrap_or(after_snapshot);
+        self.agreed_from = (log.first().max(applied + 1)..last)
+            .rfind(is_tick_entry)
+            .unwrap_or(after_snapshot);
         // A later leader may have continued from an earlier time than that of the heartbeat.
-        let heard = self.heard.filter(|(term, ..)| Some(*term) >= log.term_at(last - 1));
+        let heard = self
+            .heard
+            .filter(|(term, ..)| Some(*term) >= log.term_at(last - 1));
         let leaderless_max = self.config.timing.leaderless_max;
-        heard.map_or(Instant::ZERO, |(_, time, at)| time + now.since(at).min(leaderless_max)).max(log.time_at(last))
+        heard
+            .map_or(Instant::ZERO, |(_, time, at)| {
+                time + now.since(at).min(leaderless_max)
+            })
+            .max(log.time_at(last))
     }
 
     /// Notes that this node is no longer the leader. `time` is the last reading of the clock with
     /// which it has timestamped log entries.
     pub(crate) fn step_down(&mut self, now: Instant, term: Term, time: Instant) {
         self.follow(now, term, time);
-        (self.waiting, self.wake, self.refusing_since, self.refused_median_s) = Default::default();
+        (
+            self.waiting,
+            self.wake,
+            self.refusing_since,
+            self.refused_median_s,
+        ) = Default::default();
     }
 
     /// Records that a node has failed. That node may never have sent the messages that the service
@@ -283,7 +320,10 @@ impl Timekeeper {
     /// as keep-alives. The other is to ask all clients which of the service's messages they have
     /// received.
     pub(crate) fn is_steady(&self) -> bool {
-        !self.is_overdue && self.correction.is_none() && self.probe_all_after.is_none() && self.waiting.since.is_none()
+        !self.is_overdue
+            && self.correction.is_none()
+            && self.probe_all_after.is_none()
+            && self.waiting.since.is_none()
     }
 
     /// When the leader must next propose a tick entry (a log entry without a request, which carries
@@ -295,22 +335,37 @@ impl Timekeeper {
     /// Returns the length and the limit of the leader's queue of session updates, such as
     /// keep-alives, that wait for a log entry.
     pub(crate) fn queue(&self) -> Queue {
-        Queue::new("session updates", self.waiting.updates.len(), self.config.limits.session_updates_max)
+        Queue::new(
+            "session updates",
+            self.waiting.updates.len(),
+            self.config.limits.session_updates_max,
+        )
     }
 
     /// Checks the invariants of the session updates (such as keep-alives) that wait for a log
     /// entry. Each must be queued exactly once, and the start of the wait must be recorded. Only a
     /// leader may have such updates.
     pub(crate) fn check(&self, raft: &Consensus) -> Result<(), String> {
-        let Waiting { updates, turns, shares, since } = &self.waiting;
+        let Waiting {
+            updates,
+            turns,
+            shares,
+            since,
+        } = &self.waiting;
         let count = updates.len();
         invariant!(
             turns.len() == count && shares.total() == count,
             "{count} session updates have {} turns",
             turns.len()
         );
-        invariant!(since.is_some() == (count > 0), "{count} session updates wait since {since:?}");
-        invariant!(raft.is_leader() || count == 0, "a follower collects session updates");
+        invariant!(
+            since.is_some() == (count > 0),
+            "{count} session updates wait since {since:?}"
+        );
+        invariant!(
+            raft.is_leader() || count == 0,
+            "a follower collects session updates"
+        );
         Ok(())
     }
 }
@@ -329,7 +384,8 @@ impl Timekeeper {
         leader: Option<&Leader>,
         out: &mut Outbox,
     ) {
-        let (before, agreed) = (self.own.refused_s(), self.agreed_time(now, leader));
+        let before = self.own.refused_s();
+        let agreed = self.agreed_time(now, leader);
         self.own.read(now, uptime, time, agreed);
         let node = self.config.me.node();
         match (before, self.own.refused_s()) {
@@ -338,11 +394,14 @@ impl Timekeeper {
                 tracing::warn!(
                     %node,
                     seconds,
-                    "the clock of this machine has jumped; the node refuses the jump, and its time of day runs on as \
-                     before; correct the clock, or if it is right now, run `hovercraft cluster accept-time`"
+                    "the clock of this machine has jumped; the node refuses the jump, and its time \
+                     of day runs on as before; correct the clock, or if it is right now, run \
+                     `hovercraft cluster accept-time`"
                 );
             }
-            (Some(_), None) => tracing::info!(%node, "the node follows the clock of this machine again"),
+            (Some(_), None) => {
+                tracing::info!(%node, "the node follows the clock of this machine again")
+            }
             _ => {}
         }
     }
@@ -375,7 +434,10 @@ impl Timekeeper {
 
     /// Seconds by which the cluster's replicated wall-clock time is ahead of this node's clock.
     pub(crate) fn agreed_ahead_s(&self, now: Instant, leader: Option<&Leader>) -> Option<i64> {
-        Some(seconds_ahead(self.agreed_time(now, leader)?, self.own.time(now)))
+        Some(seconds_ahead(
+            self.agreed_time(now, leader)?,
+            self.own.time(now),
+        ))
     }
 
     /// Whether this leader has checked the cluster's time of day in its term, or has proposed a
@@ -413,12 +475,15 @@ impl Timekeeper {
         applied: LogIndex,
         cx: &mut Context<'_>,
     ) -> Option<Settings> {
-        let (now, raft) = (cx.now, cx.raft);
+        let now = cx.now;
+        let raft = cx.raft;
         let agreed = self.agreed();
         let Some(readings) = self.readings(now, leader, raft) else {
             // This node's own clock is enough, so that a failover need not wait for the other
             // clocks.
-            self.is_checked |= self.reading(now, self.config.me, leader).is_some_and(|own| own.confirms(agreed));
+            self.is_checked |= self
+                .reading(now, self.config.me, leader)
+                .is_some_and(|own| own.confirms(agreed));
             return None;
         };
         let is_confirmed = now < self.confirmed_until;
@@ -434,14 +499,21 @@ impl Timekeeper {
             tracing::warn!(
                 node = %self.config.me.node(),
                 seconds,
-                "the clocks of most members are far from the agreed time of day; the leader refuses the jump, and the \
-                 agreed time runs on; correct the clocks, or if they are right, run `hovercraft cluster accept-time`"
+                "the clocks of most members are far from the agreed time of day; the leader \
+                 refuses the jump, and the agreed time runs on; correct the clocks, or if they are \
+                 right, run `hovercraft cluster accept-time`"
             );
         }
         let timeline = is_confirmed.then(|| {
-            raft.settings().timeline.ahead_of(raft.log().last() + self.apply_report.token_surplus, readings.median())
+            raft.settings().timeline.ahead_of(
+                raft.log().last() + self.apply_report.token_surplus,
+                readings.median(),
+            )
         })??;
-        Some(Settings { timeline, ..raft.settings().clone() })
+        Some(Settings {
+            timeline,
+            ..raft.settings().clone()
+        })
     }
 
     /// The time of day on which the cluster has agreed, including any correction that this leader
@@ -454,10 +526,17 @@ impl Timekeeper {
     /// is `Some` if this node leads. Returns `None` until an executed entry has set that clock, and
     /// on a follower that has not yet received a timestamp from a leader.
     fn agreed_time(&self, now: Instant, leader: Option<&Leader>) -> Option<UnixTime> {
-        let Self { heard, apply_report, .. } = self;
+        let Self {
+            heard,
+            apply_report,
+            ..
+        } = self;
         let heard = heard.map(|(_, time, at)| time + now.since(at));
         let time = leader.map(|leader| leader.time(now)).or(heard)?;
-        apply_report.clock.is_set().then(|| apply_report.clock.at(time))
+        apply_report
+            .clock
+            .is_set()
+            .then(|| apply_report.clock.at(time))
     }
 
     /// Returns the leader's latest reading of the wall clock of the member `id`, if it has one.
@@ -466,16 +545,31 @@ impl Timekeeper {
             return Some(Reading::new(self.own.stated(now), leader.time(now)));
         }
         let follower = leader.followers().get(id)?;
-        let is_silent = follower.heard().is_none_or(|at| now.since(at) > READINGS_TIMEOUT);
-        follower.reported().clock().map(|clock| if is_silent { clock.of_silent_member() } else { clock })
+        let is_silent = follower
+            .heard()
+            .is_none_or(|at| now.since(at) > READINGS_TIMEOUT);
+        follower.reported().clock().map(|clock| {
+            if is_silent {
+                clock.of_silent_member()
+            } else {
+                clock
+            }
+        })
     }
 
     /// As the leader, returns the wall-clock readings of the voters; `None` unless those of a
     /// quorum are known.
     fn readings(&self, now: Instant, leader: &Leader, raft: &Consensus) -> Option<Readings> {
-        let (membership, time) = (raft.membership(), leader.time(now));
+        let membership = raft.membership();
+        let time = leader.time(now);
         let is_quorum = membership.is_quorum(|id| self.reading(now, id, leader).is_some());
-        Readings::new(membership.voters().filter_map(|id| self.reading(now, id, leader)), time).filter(|_| is_quorum)
+        Readings::new(
+            membership
+                .voters()
+                .filter_map(|id| self.reading(now, id, leader)),
+            time,
+        )
+        .filter(|_| is_quorum)
     }
 
     /// Acts on `verdict`, the result of comparing the members' clocks. If the cluster's agreed time
@@ -506,15 +600,42 @@ impl Timekeeper {
     /// selective acknowledgement (SACK). Returns the session id, the serial number of the update or
     /// SACK, and the parsed contents. For a malformed request, increments a counter and returns
     /// `None`.
-    fn parse(now: Instant, head: &RequestHead, body: &[u8], out: &mut Outbox) -> Option<((u64, u32), SessionRequest)> {
-        let RequestHead { client: address, rid, key, session: Some(session), .. } = *head else { return None };
-        let (client, number) = (session.client, session.first_unacked as u32 & Session::UPDATE_NUMBER_MAX);
+    fn parse(
+        now: Instant,
+        head: &RequestHead,
+        body: &[u8],
+        out: &mut Outbox,
+    ) -> Option<((u64, u32), SessionRequest)> {
+        let RequestHead {
+            client: address,
+            rid,
+            key,
+            session: Some(session),
+            ..
+        } = *head
+        else {
+            return None;
+        };
+        let client = session.client;
+        let number = session.first_unacked as u32 & Session::UPDATE_NUMBER_MAX;
         let request = match parse_update_body(body) {
-            Some((acknowledged, end)) => {
-                Some(SessionRequest::Update(SessionUpdate { client, key, acknowledged, end, address, rid, number }))
-            }
-            None => Sack::parse(body)
-                .map(|sack| SessionRequest::Sack(Work::Retransmit { now, client: (client, key), number, sack })),
+            Some((acknowledged, end)) => Some(SessionRequest::Update(SessionUpdate {
+                client,
+                key,
+                acknowledged,
+                end,
+                address,
+                rid,
+                number,
+            })),
+            None => Sack::parse(body).map(|sack| {
+                SessionRequest::Sack(Work::Retransmit {
+                    now,
+                    client: (client, key),
+                    number,
+                    sack,
+                })
+            }),
         };
         let request = request.filter(|_| client < NUMBER_MAX);
         out.counters_mut().requests_refused_invalid_session += u64::from(request.is_none());
@@ -536,14 +657,25 @@ impl Timekeeper {
     ///
     /// A follower forwards the request to the leader if it is a retransmission or came by unicast.
     /// The reason is that the clients' multicast may not be reaching the leader.
-    pub(crate) fn take_update(&mut self, via: Via, head: RequestHead, body: Bytes, cx: &mut Context<'_>) {
-        let Some((name, request)) = Self::parse(cx.now, &head, &body, cx.out) else { return };
+    pub(crate) fn take_update(
+        &mut self,
+        via: Via,
+        head: RequestHead,
+        body: Bytes,
+        cx: &mut Context<'_>,
+    ) {
+        let Some((name, request)) = Self::parse(cx.now, &head, &body, cx.out) else {
+            return;
+        };
         if !cx.raft.is_leader() {
             let is_retransmitted = self.is_retransmitted(name);
             let is_overdue = via == Via::Unicast || is_retransmitted;
             match cx.raft.leader().filter(|_| is_overdue) {
                 Some(leader) => {
-                    let bodies = Bodies { found: vec![Piece::of(head, &body, 0)], missing: Vec::new() };
+                    let bodies = Bodies {
+                        found: vec![Piece::of(head, &body, 0)],
+                        missing: Vec::new(),
+                    };
                     cx.send(leader.node(), &Message::Bodies(bodies));
                 }
                 None => cx.counters().session_updates_ignored_not_leader += 1,
@@ -553,7 +685,9 @@ impl Timekeeper {
         match request {
             SessionRequest::Sack(work) => Self::retransmit(work, cx.out),
             SessionRequest::Update(update)
-                if self.waiting.add(cx.now, update, self.config.limits.session_updates_max) =>
+                if self
+                    .waiting
+                    .add(cx.now, update, self.config.limits.session_updates_max) =>
             {
                 cx.counters().session_updates_received += 1;
             }
@@ -574,7 +708,10 @@ impl Timekeeper {
     /// Tells the applier to probe the clients that have not acknowledged the service's messages to
     /// them, if that is due. A probe makes a client report which messages it lacks.
     pub(crate) fn probe_clients(&mut self, now: Instant, applied: LogIndex, out: &mut Outbox) {
-        let all = self.probe_all_after.take_if(|last| applied >= *last).is_some();
+        let all = self
+            .probe_all_after
+            .take_if(|last| applied >= *last)
+            .is_some();
         if !self.apply_report.has_messages || !all && now < self.probe_at {
             return;
         }
@@ -592,18 +729,29 @@ impl Timekeeper {
         raft: &Consensus,
         execution: &Execution,
     ) -> Option<bool> {
-        let (time, has_requests) = (leader.time(now), leader.pending() > 0);
+        let time = leader.time(now);
+        let has_requests = leader.pending() > 0;
         let due = self.apply_report.due;
         let collected = self.waiting.since.map(|at| at + COLLECT_FOR);
         let expires_in = (due > time && due != Instant::FAR_FUTURE).then(|| now + due.since(time));
-        let is_collected = collected.is_some_and(|at| at <= now) || self.waiting.updates.len() >= UPDATES_MAX;
+        let is_collected =
+            collected.is_some_and(|at| at <= now) || self.waiting.updates.len() >= UPDATES_MAX;
         let corrects = self.correction.is_some() && (has_requests || now < self.confirmed_until);
         let log = raft.log();
         // No tick entry is needed if the last entry is late enough to fire the timer.
-        let fires = due <= time && log.get(log.last()).is_none_or(|record| record.entry.time < due);
-        let records_in = self.records_in(time.since(log.time_at(log.last()))).filter(|_| execution.halted().is_none());
-        let (records, later) = (records_in == Some(Duration::ZERO), [collected, records_in.map(|wait| now + wait)]);
-        self.wake = expires_in.into_iter().chain(later.into_iter().flatten().filter(|at| *at > now)).min();
+        let fires = due <= time
+            && log
+                .get(log.last())
+                .is_none_or(|record| record.entry.time < due);
+        let records_in = self
+            .records_in(time.since(log.time_at(log.last())))
+            .filter(|_| execution.halted().is_none());
+        let records = records_in == Some(Duration::ZERO);
+        let later = [collected, records_in.map(|wait| now + wait)];
+        self.wake = expires_in
+            .into_iter()
+            .chain(later.into_iter().flatten().filter(|at| *at > now))
+            .min();
         self.is_overdue = due <= time || records;
         (fires || is_collected || corrects || records).then_some(fires || is_collected)
     }
@@ -622,7 +770,9 @@ impl Timekeeper {
         peers: &Peers,
         execution: &Execution,
     ) -> Option<AppendEntry> {
-        let (me, raft, applied) = (self.config.me.node(), replica.raft(), execution.applied());
+        let me = self.config.me.node();
+        let raft = replica.raft();
+        let applied = execution.applied();
         let is_answered = self.tick_entry_due(now, leader, raft, execution)?;
         if !leader.may_order(replica, peers)
             || raft.is_transferring()
@@ -630,13 +780,24 @@ impl Timekeeper {
         {
             return None;
         }
-        let replier = if is_answered { leader.announce_replier(now, raft, applied) } else { Some(me) };
+        let replier = if is_answered {
+            leader.announce_replier(now, raft, applied)
+        } else {
+            Some(me)
+        };
         // Log time runs on while the service pauses, so a keep-alive cannot wait for the end of the
         // pause.
-        let is_overdue = self.waiting.since.is_some_and(|at| now.since(at) >= OVERDUE_AFTER);
-        let (replier, time) = (replier.or(is_overdue.then_some(me))?, leader.time(now));
+        let is_overdue = self
+            .waiting
+            .since
+            .is_some_and(|at| now.since(at) >= OVERDUE_AFTER);
+        let replier = replier.or(is_overdue.then_some(me))?;
+        let time = leader.time(now);
         let body = self.take(now, time).emit();
-        Some(AppendEntry { entry: Entry::tick(replier, body.len(), time), body: Some(body) })
+        Some(AppendEntry {
+            entry: Entry::tick(replier, body.len(), time),
+            body: Some(body),
+        })
     }
 
     /// Removes the waiting session updates and any correction of the time of day, and returns them
@@ -648,16 +809,26 @@ impl Timekeeper {
             agreed.correct(time, zero, goes_back);
             self.proposed = Some(agreed);
         }
-        let (clock, goes_back) = (correction.map(|(zero, _)| zero), correction.is_some_and(|(_, back)| back));
-        TickEntry { clock, goes_back, updates: self.waiting.take(now) }
+        let clock = correction.map(|(zero, _)| zero);
+        let goes_back = correction.is_some_and(|(_, back)| back);
+        TickEntry {
+            clock,
+            goes_back,
+            updates: self.waiting.take(now),
+        }
     }
 
     /// Returns how long until the leader must append an entry without a request, just to persist
     /// the cluster's current time. `age` is the age of the last log entry. Returns `None` if the
     /// cluster keeps no data on disk, or if no timer or session can expire.
     fn records_in(&self, age: Duration) -> Option<Duration> {
-        let age_max = if self.apply_report.has_timers { UNRECORDED_WITH_TIMERS } else { UNRECORDED_WITH_SESSIONS };
-        (self.config.durable && self.apply_report.due != Instant::FAR_FUTURE).then(|| age_max.saturating_sub(age))
+        let age_max = if self.apply_report.has_timers {
+            UNRECORDED_WITH_TIMERS
+        } else {
+            UNRECORDED_WITH_SESSIONS
+        };
+        (self.config.durable && self.apply_report.due != Instant::FAR_FUTURE)
+            .then(|| age_max.saturating_sub(age))
     }
 }
 
@@ -666,8 +837,14 @@ impl Timekeeper {
 impl Timekeeper {
     /// In mode `unreplicated`, fires the service's timers that are due, and probes the clients that
     /// have not acknowledged messages from the service.
-    pub(crate) fn keep_up_alone(&mut self, now: Instant, execution: &mut Execution, out: &mut Outbox) {
-        let (due, has_messages) = (self.apply_report.due, self.apply_report.has_messages);
+    pub(crate) fn keep_up_alone(
+        &mut self,
+        now: Instant,
+        execution: &mut Execution,
+        out: &mut Outbox,
+    ) {
+        let due = self.apply_report.due;
+        let has_messages = self.apply_report.has_messages;
         self.probe_clients(now, execution.applied(), out);
         // While a request or a tick entry is on its way, the next report of the applier decides.
         if due <= now && execution.dispatched() == execution.applied() {
@@ -681,7 +858,12 @@ impl Timekeeper {
     /// Corrects the time of day that the service sees, if it differs from this node's wall clock.
     /// This is for the mode `unreplicated`, in which no other node has to agree.
     #[inline]
-    pub(crate) fn set_time_alone(&mut self, now: Instant, execution: &mut Execution, out: &mut Outbox) {
+    pub(crate) fn set_time_alone(
+        &mut self,
+        now: Instant,
+        execution: &mut Execution,
+        out: &mut Outbox,
+    ) {
         let own = Reading::new(self.own.stated(now), now);
         if !own.confirms(self.agreed()) {
             self.correct_time_alone(now, own, execution, out);
@@ -689,9 +871,20 @@ impl Timekeeper {
     }
 
     #[cold]
-    fn correct_time_alone(&mut self, now: Instant, own: Reading, execution: &mut Execution, out: &mut Outbox) {
-        let Some(readings) = Readings::new([own].into_iter(), now) else { return };
-        self.obey(now, readings.judge(self.agreed(), now < self.confirmed_until));
+    fn correct_time_alone(
+        &mut self,
+        now: Instant,
+        own: Reading,
+        execution: &mut Execution,
+        out: &mut Outbox,
+    ) {
+        let Some(readings) = Readings::new([own].into_iter(), now) else {
+            return;
+        };
+        self.obey(
+            now,
+            readings.judge(self.agreed(), now < self.confirmed_until),
+        );
         if self.correction.is_some() {
             let tick_entry = self.take(now, now);
             self.execute_alone(now, &tick_entry, execution, out);
@@ -711,16 +904,36 @@ impl Timekeeper {
     ) {
         match Self::parse(now, head, body, out) {
             Some((_, SessionRequest::Update(update))) => {
-                self.execute_alone(now, &TickEntry { updates: vec![update], ..TickEntry::default() }, execution, out);
+                self.execute_alone(
+                    now,
+                    &TickEntry {
+                        updates: vec![update],
+                        ..TickEntry::default()
+                    },
+                    execution,
+                    out,
+                );
             }
             Some((_, SessionRequest::Sack(work))) => Self::retransmit(work, out),
             None => {}
         }
     }
 
-    fn execute_alone(&self, now: Instant, tick_entry: &TickEntry, execution: &mut Execution, out: &mut Outbox) {
+    fn execute_alone(
+        &self,
+        now: Instant,
+        tick_entry: &TickEntry,
+        execution: &mut Execution,
+        out: &mut Outbox,
+    ) {
         let body = tick_entry.emit();
-        execution.dispatch_alone(now, Arrival::at(now), Entry::tick(self.config.me.node(), body.len(), now), body, out);
+        execution.dispatch_alone(
+            now,
+            Arrival::at(now),
+            Entry::tick(self.config.me.node(), body.len(), now),
+            body,
+            out,
+        );
     }
 }
 
@@ -742,13 +955,27 @@ mod tests {
 
     /// Lets a keep-alive of session 7 arrive.
     fn keep_alive(parts: &mut Parts, time: &mut Timekeeper, via: Via) {
-        let head = RequestHead { body_len: 9, ..request(0).0 };
+        let head = RequestHead {
+            body_len: 9,
+            ..request(0).0
+        };
         time.take_update(via, head, vec![0; 9].into(), context!(parts, START));
     }
 
     /// The tick entry that a leader makes at this time.
-    fn tick_entry(parts: &Parts, leader: &mut Leader, time: &mut Timekeeper, millis: u64) -> Option<TickEntry> {
-        let entry = time.next_entry(at(millis), leader, &parts.replica, &parts.peers, &parts.execution)?;
+    fn tick_entry(
+        parts: &Parts,
+        leader: &mut Leader,
+        time: &mut Timekeeper,
+        millis: u64,
+    ) -> Option<TickEntry> {
+        let entry = time.next_entry(
+            at(millis),
+            leader,
+            &parts.replica,
+            &parts.peers,
+            &parts.execution,
+        )?;
         TickEntry::parse(&entry.body?)
     }
 
@@ -764,9 +991,15 @@ mod tests {
     #[test]
     fn a_follower_passes_on_only_an_update_that_is_retransmitted_or_for_itself_alone() {
         let mut parts = Parts::following(|_| {});
-        for (copies, passed) in [(&[Via::Group][..], 0), (&[Via::Group, Via::Group], 1), (&[Via::Unicast], 1)] {
+        for (copies, passed) in [
+            (&[Via::Group][..], 0),
+            (&[Via::Group, Via::Group], 1),
+            (&[Via::Unicast], 1),
+        ] {
             let mut time = Timekeeper::new(&parts.config);
-            copies.iter().for_each(|via| keep_alive(&mut parts, &mut time, *via));
+            copies
+                .iter()
+                .for_each(|via| keep_alive(&mut parts, &mut time, *via));
             assert_eq!(parts.sent().len(), passed, "{copies:?}");
         }
     }
@@ -776,8 +1009,10 @@ mod tests {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         let mut time = Timekeeper::new(&parts.config);
         (0..2).for_each(|_| keep_alive(&mut parts, &mut time, Via::Group));
-        let updates =
-            |millis| tick_entry(&parts, &mut leader, &mut time, millis).map(|tick_entry| tick_entry.updates.len());
+        let updates = |millis| {
+            tick_entry(&parts, &mut leader, &mut time, millis)
+                .map(|tick_entry| tick_entry.updates.len())
+        };
         assert_eq!([9, 10, 11].map(updates), [None, Some(1), None]);
     }
 
@@ -785,24 +1020,45 @@ mod tests {
     fn a_timer_gets_an_entry_when_it_is_due_if_the_leader_has_a_quorum() {
         let (parts, mut leader) = Parts::leading(|_| {});
         let mut time = Timekeeper::new(&parts.config);
-        time.set_apply_report(ApplyReport { due: at(20), has_timers: true, ..ApplyReport::default() });
-        assert!(tick_entry(&parts, &mut leader, &mut time, 19).is_none() && time.wake_at() == Some(at(20)));
-        assert_eq!([101, 20].map(|millis| tick_entry(&parts, &mut leader, &mut time, millis).is_some()), [false, true]);
+        time.set_apply_report(ApplyReport {
+            due: at(20),
+            has_timers: true,
+            ..ApplyReport::default()
+        });
+        assert!(
+            tick_entry(&parts, &mut leader, &mut time, 19).is_none()
+                && time.wake_at() == Some(at(20))
+        );
+        assert_eq!(
+            [101, 20].map(|millis| tick_entry(&parts, &mut leader, &mut time, millis).is_some()),
+            [false, true]
+        );
     }
 
     #[test]
     fn waiting_updates_at_the_limit_and_one_past_it() {
         let mut waiting = Waiting::default();
-        let update =
-            |client| SessionUpdate { client, key: 0, acknowledged: 0, end: None, address: CLIENT, rid: 0, number: 0 };
+        let update = |client| SessionUpdate {
+            client,
+            key: 0,
+            acknowledged: 0,
+            end: None,
+            address: CLIENT,
+            rid: 0,
+            number: 0,
+        };
         assert!((1..=3).all(|client| waiting.add(START, update(client), 3)));
         assert!(!waiting.add(START, update(u64::MAX), 3));
-        assert!(waiting.add(START, update(1), 3), "it is merged with the first one");
+        assert!(
+            waiting.add(START, update(1), 3),
+            "it is merged with the first one"
+        );
     }
 
     #[test]
     fn check_finds_updates_that_outlast_the_leadership() {
-        let (mut parts, follower) = (Parts::leading(|_| {}).0, Parts::following(|_| {}).replica);
+        let mut parts = Parts::leading(|_| {}).0;
+        let follower = Parts::following(|_| {}).replica;
         let mut time = Timekeeper::new(&parts.config);
         keep_alive(&mut parts, &mut time, Via::Group);
         assert_broken(time.check(follower.raft()), "a follower collects");

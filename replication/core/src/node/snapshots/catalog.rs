@@ -48,7 +48,12 @@ impl Snapshot {
 
 impl Catalog {
     pub(super) fn new(is_durable: bool) -> Self {
-        Self { is_durable, checkpoint: None, snapshots: Vec::new(), damaged: Vec::new() }
+        Self {
+            is_durable,
+            checkpoint: None,
+            snapshots: Vec::new(),
+            damaged: Vec::new(),
+        }
     }
 
     pub(super) fn checkpoint(&self) -> Option<SnapshotInfo> {
@@ -56,7 +61,9 @@ impl Catalog {
     }
 
     /// The states that others can fetch, sorted by index.
-    pub(super) fn snapshots(&self) -> impl DoubleEndedIterator<Item = SnapshotInfo> + ExactSizeIterator {
+    pub(super) fn snapshots(
+        &self,
+    ) -> impl DoubleEndedIterator<Item = SnapshotInfo> + ExactSizeIterator {
         self.snapshots.iter().map(|snapshot| snapshot.info)
     }
 
@@ -67,7 +74,9 @@ impl Catalog {
     /// The states that the applier can load, sorted by index. It cannot go back before the
     /// checkpoint.
     pub(super) fn restorable(&self) -> impl Iterator<Item = SnapshotInfo> {
-        let later = self.snapshots().filter(|info| self.is_after_checkpoint(info));
+        let later = self
+            .snapshots()
+            .filter(|info| self.is_after_checkpoint(info));
         self.checkpoint.into_iter().chain(later)
     }
 
@@ -78,7 +87,9 @@ impl Catalog {
 
     /// Index of the newest state that others can fetch, or 0.
     pub(super) fn snapshot_index(&self) -> LogIndex {
-        self.snapshots.last().map_or(0, |snapshot| snapshot.info.index)
+        self.snapshots
+            .last()
+            .map_or(0, |snapshot| snapshot.info.index)
     }
 
     /// Index of the newest intact state, or 0.
@@ -97,7 +108,10 @@ impl Catalog {
         if info.is_checkpoint() {
             self.checkpoint = Some(info);
         } else if self.snapshots().all(|other| other != info) {
-            self.snapshots.push(Snapshot { info, pins: [Instant::ZERO; 2] });
+            self.snapshots.push(Snapshot {
+                info,
+                pins: [Instant::ZERO; 2],
+            });
             self.snapshots.sort_by_key(|snapshot| snapshot.info.index);
         }
     }
@@ -108,7 +122,11 @@ impl Catalog {
     }
 
     pub(super) fn pin(&mut self, id: u64, owner: Pin, until: Instant) {
-        if let Some(snapshot) = self.snapshots.iter_mut().find(|snapshot| snapshot.info.id == id) {
+        if let Some(snapshot) = self
+            .snapshots
+            .iter_mut()
+            .find(|snapshot| snapshot.info.id == id)
+        {
             snapshot.pins[owner as usize] = until;
         }
     }
@@ -116,8 +134,14 @@ impl Catalog {
     /// Releases the pins of peers and backups on the snapshots before `index`. Returns whether one
     /// of them was keeping its snapshot.
     pub(super) fn unpin_before(&mut self, now: Instant, index: LogIndex) -> bool {
-        let count = self.snapshots.partition_point(|snapshot| snapshot.info.index < index);
-        let was_keeping = self.replaced().iter().take(count).any(|snapshot| now < snapshot.pinned_until());
+        let count = self
+            .snapshots
+            .partition_point(|snapshot| snapshot.info.index < index);
+        let was_keeping = self
+            .replaced()
+            .iter()
+            .take(count)
+            .any(|snapshot| now < snapshot.pinned_until());
         for snapshot in &mut self.snapshots[..count] {
             snapshot.pins = [Instant::ZERO; 2];
         }
@@ -126,22 +150,33 @@ impl Catalog {
 
     /// Removes the states that nobody needs. `is_in_use` tells which indexes this node itself has
     /// pinned.
-    pub(super) fn remove_unused(&mut self, now: Instant, is_in_use: impl Fn(LogIndex) -> bool, out: &mut Outbox) {
+    pub(super) fn remove_unused(
+        &mut self,
+        now: Instant,
+        is_in_use: impl Fn(LogIndex) -> bool,
+        out: &mut Outbox,
+    ) {
         let newest = self.newest_index();
-        for info in self.damaged.extract_if(.., |info| info.index <= newest && !is_in_use(info.index)) {
+        for info in self
+            .damaged
+            .extract_if(.., |info| info.index <= newest && !is_in_use(info.index))
+        {
             out.snapshot_store(SnapshotStoreWork::Remove(info.id));
         }
 
         loop {
             // A full catalog breaks a pin, because a peer may need a state newer than all of these.
-            let is_crowded_out = |snapshot: &Snapshot| self.is_full() && snapshot.info.index < self.snapshot_index();
+            let is_crowded_out =
+                |snapshot: &Snapshot| self.is_full() && snapshot.info.index < self.snapshot_index();
             let unused = self
                 .replaced()
                 .iter()
                 .filter(|snapshot| !is_in_use(snapshot.info.index))
                 .filter(|snapshot| now >= snapshot.pinned_until() || is_crowded_out(snapshot))
                 .min_by_key(|snapshot| snapshot.pinned_until());
-            let Some(&Snapshot { info, .. }) = unused else { return };
+            let Some(&Snapshot { info, .. }) = unused else {
+                return;
+            };
 
             self.snapshots.retain(|snapshot| snapshot.info != info);
             out.snapshot_store(SnapshotStoreWork::Remove(info.id));
@@ -150,20 +185,24 @@ impl Catalog {
 
     /// Removes all snapshots before `index`, including the unlisted ones of earlier processes.
     pub(super) fn remove_before(&mut self, index: LogIndex, out: &mut Outbox) {
-        self.snapshots.retain(|snapshot| snapshot.info.index >= index);
+        self.snapshots
+            .retain(|snapshot| snapshot.info.index >= index);
         out.snapshot_store(SnapshotStoreWork::RemoveBefore(index));
     }
 
     /// The snapshots that a restart would not need.
     fn replaced(&self) -> &[Snapshot] {
         match self.snapshots.split_last() {
-            Some((newest, older)) if self.is_durable && self.is_after_checkpoint(&newest.info) => older,
+            Some((newest, older)) if self.is_durable && self.is_after_checkpoint(&newest.info) => {
+                older
+            }
             _ => &self.snapshots,
         }
     }
 
     fn is_after_checkpoint(&self, info: &SnapshotInfo) -> bool {
-        self.checkpoint.is_none_or(|checkpoint| info.index > checkpoint.index)
+        self.checkpoint
+            .is_none_or(|checkpoint| info.index > checkpoint.index)
     }
 }
 
@@ -174,7 +213,12 @@ mod tests {
     use crate::node::output::Output;
 
     fn info(index: LogIndex) -> SnapshotInfo {
-        SnapshotInfo { id: index, index, term: 1, len: 9 }
+        SnapshotInfo {
+            id: index,
+            index,
+            term: 1,
+            len: 9,
+        }
     }
 
     fn catalog(count: u64) -> Catalog {

@@ -45,7 +45,8 @@ impl Disk {
 
     /// Returns how many bytes are missing to write `bytes` and stay above the reserve.
     pub(super) fn missing_above_reserve(&self, bytes: u64) -> u64 {
-        self.space.map_or(0, |space| space.missing_above_reserve(bytes))
+        self.space
+            .map_or(0, |space| space.missing_above_reserve(bytes))
     }
 
     /// Returns how many bytes are missing to keep anything for other members or backups.
@@ -56,7 +57,10 @@ impl Disk {
 
     /// Stops granting holds and pins until the given time.
     pub(super) fn refuse(&mut self, missing_bytes: u64, until: Instant) {
-        self.refusal = Some(Refusal { missing_bytes, until });
+        self.refusal = Some(Refusal {
+            missing_bytes,
+            until,
+        });
         self.held = None;
     }
 
@@ -68,7 +72,9 @@ impl Disk {
 
     /// The requested holds, whether or not they are granted.
     pub(crate) fn holds(&self) -> impl Iterator<Item = (MemberId, LogIndex)> {
-        self.holds.iter().map(|(member, hold)| (*member, hold.after))
+        self.holds
+            .iter()
+            .map(|(member, hold)| (*member, hold.after))
     }
 
     /// Replaces the hold of `member`, or releases it if `after` is `None`.
@@ -116,7 +122,10 @@ mod tests {
 
     #[test]
     fn no_hold_is_granted_below_the_reserve() {
-        let empty = DiskSpace { available: 0, size: DiskSpace::SIZE_MIN };
+        let empty = DiskSpace {
+            available: 0,
+            size: DiskSpace::SIZE_MIN,
+        };
         for (available, held) in [(empty.reserve(), Some(7)), (empty.reserve() - 1, None)] {
             let mut disk = Disk::default();
             disk.set_space(DiskSpace { available, ..empty });

@@ -76,17 +76,29 @@ impl Meta {
     /// is missing, is malformed, or belongs to another snapshot.
     pub(crate) fn of(info: &SnapshotInfo, meta: Option<&[u8]>) -> Result<Self, StorageError> {
         if let Some(found) = meta.and_then(version_of).filter(|found| *found != VERSION) {
-            return Err(StorageError::Version { found, known: VERSION });
+            return Err(StorageError::Version {
+                found,
+                known: VERSION,
+            });
         }
-        meta.and_then(Self::parse).filter(|meta| (meta.index, meta.term) == (info.index, info.term)).ok_or_else(|| {
-            StorageError::Damaged(format!("the metadata of the snapshot of entry {} cannot be read", info.index))
-        })
+        meta.and_then(Self::parse)
+            .filter(|meta| (meta.index, meta.term) == (info.index, info.term))
+            .ok_or_else(|| {
+                StorageError::Damaged(format!(
+                    "the metadata of the snapshot of entry {} cannot be read",
+                    info.index
+                ))
+            })
     }
 
     /// Rebuilds the deduplication table of sessionless requests as it was when the snapshot was
     /// taken. The requests stay in it a little longer than necessary, because the age of the
     /// snapshot is not known.
-    pub(crate) fn remembered(&self, now: Instant, limits: SessionlessDedupLimits) -> SessionlessDedup {
+    pub(crate) fn remembered(
+        &self,
+        now: Instant,
+        limits: SessionlessDedupLimits,
+    ) -> SessionlessDedup {
         let mut dedup = SessionlessDedup::new(limits);
         let mut last = Instant::ZERO;
         for (client, identity, age) in &self.sessionless {
@@ -108,7 +120,11 @@ impl Meta {
     /// records that membership, and its addresses may have changed since the snapshot.
     pub(crate) fn log_after(&self, configured: &Membership) -> Log {
         let is_first = self.membership.epoch == 1 && configured.epoch == 1;
-        let membership = if is_first { configured } else { &self.membership };
+        let membership = if is_first {
+            configured
+        } else {
+            &self.membership
+        };
         Log::after((self.index, self.term), membership.clone())
             .with_settings(self.settings.clone())
             .with_time(self.log_time)
@@ -116,12 +132,22 @@ impl Meta {
 
     /// Encodes the metadata as a snapshot stores it.
     pub fn emit(&self) -> Bytes {
-        let (membership, settings) = (self.membership.emit(), self.settings.emit());
+        let membership = self.membership.emit();
+        let settings = self.settings.emit();
         let mut to = Vec::with_capacity(
-            HEAD_LEN + 12 + membership.len() + settings.len() + REQUEST_LEN * self.sessionless.len(),
+            HEAD_LEN
+                + 12
+                + membership.len()
+                + settings.len()
+                + REQUEST_LEN * self.sessionless.len(),
         );
         to.put_u16(VERSION);
-        for number in [self.index, self.term, self.known_in, self.log_time.as_nanos()] {
+        for number in [
+            self.index,
+            self.term,
+            self.known_in,
+            self.log_time.as_nanos(),
+        ] {
             to.put_u64(number);
         }
         to.put_u32(membership.len() as u32);
@@ -144,7 +170,10 @@ impl Meta {
         }
         from.advance(2);
         let mut number = || from.try_get_u64().ok();
-        let (index, term, known_in, log_time) = (number()?, number()?, number()?, number()?);
+        let index = number()?;
+        let term = number()?;
+        let known_in = number()?;
+        let log_time = number()?;
         let membership_len = from.try_get_u32().ok()? as usize;
         let (membership, mut from) = from.split_at_checked(membership_len)?;
         let membership = Membership::parse(membership)?;
@@ -162,7 +191,15 @@ impl Meta {
         });
         let sessionless = sessionless.collect::<Option<_>>()?;
         let log_time = Instant::from_nanos(log_time);
-        Some(Self { index, term, known_in, log_time, membership, settings, sessionless })
+        Some(Self {
+            index,
+            term,
+            known_in,
+            log_time,
+            membership,
+            settings,
+            sessionless,
+        })
     }
 }
 
@@ -175,14 +212,25 @@ impl Meta {
 ///
 /// Returns the new metadata, the new membership and the members' initial term; `None` if `meta`
 /// cannot be parsed.
-pub fn for_new_group(meta: &[u8], membership: &dyn Fn(&Membership) -> Membership) -> Option<(Bytes, Membership, Term)> {
+pub fn for_new_group(
+    meta: &[u8],
+    membership: &dyn Fn(&Membership) -> Membership,
+) -> Option<(Bytes, Membership, Term)> {
     let meta = Meta::parse(meta)?;
     let membership = membership(&meta.membership);
     let known_in = meta.known_in;
     let hash = mix(&[mix_bytes(&meta.emit()), mix_bytes(&membership.emit())]);
     let cluster = ClusterId::of_origin((hash >> 32) as u32);
-    let settings = Settings { cluster, ..meta.settings };
-    let founded = Meta { membership: membership.clone(), settings, sessionless: Vec::new(), ..meta };
+    let settings = Settings {
+        cluster,
+        ..meta.settings
+    };
+    let founded = Meta {
+        membership: membership.clone(),
+        settings,
+        sessionless: Vec::new(),
+        ..meta
+    };
     Some((founded.emit(), membership, known_in))
 }
 
@@ -224,7 +272,11 @@ mod tests {
     fn sample() -> Meta {
         let at = |port| Address::v4(Ipv4Addr::LOCALHOST, port);
         let member = MemberId::new(NodeId(1), Incarnation(2));
-        let addresses = Addresses { peers: at(1), requests: at(2), group_requests: None };
+        let addresses = Addresses {
+            peers: at(1),
+            requests: at(2),
+            group_requests: None,
+        };
         Meta {
             index: 7,
             term: 3,
@@ -232,7 +284,10 @@ mod tests {
             log_time: Instant::from_nanos(99),
             membership: Membership::of_voters([(member, addresses)]),
             settings: Settings::default().with_service_version(2),
-            sessionless: vec![(at(9), Digest(5), Duration::from_nanos(3)), (at(8), Digest(6), Duration::ZERO)],
+            sessionless: vec![
+                (at(9), Digest(5), Duration::from_nanos(3)),
+                (at(8), Digest(6), Duration::ZERO),
+            ],
         }
     }
 
@@ -252,17 +307,32 @@ mod tests {
         assert!(is_readable(&bytes));
         bytes[1] += 1;
         assert!(!is_readable(&bytes) && Meta::parse(&bytes).is_none());
-        let info = SnapshotInfo { id: 1, index: sample().index, term: sample().term, len: 9 };
-        let newer = Err(StorageError::Version { found: VERSION + 1, known: VERSION });
+        let info = SnapshotInfo {
+            id: 1,
+            index: sample().index,
+            term: sample().term,
+            len: 9,
+        };
+        let newer = Err(StorageError::Version {
+            found: VERSION + 1,
+            known: VERSION,
+        });
         assert_eq!(Meta::of(&info, Some(&bytes)), newer);
         assert_eq!(Meta::of(&info, Some(&sample().emit())), Ok(sample()));
-        assert!(matches!(Meta::of(&info, Some(&[])), Err(StorageError::Damaged(_))));
+        assert!(matches!(
+            Meta::of(&info, Some(&[])),
+            Err(StorageError::Damaged(_))
+        ));
     }
 
     #[test]
     fn only_the_first_membership_gets_the_addresses_of_the_start() {
-        let (mut meta, mut started) = (sample(), sample().membership);
-        started.members.values_mut().for_each(|member| member.addresses.peers = member.addresses.requests);
+        let mut meta = sample();
+        let mut started = sample().membership;
+        started
+            .members
+            .values_mut()
+            .for_each(|member| member.addresses.peers = member.addresses.requests);
         assert_eq!(meta.log_after(&started).membership(), &started);
         (meta.membership.epoch, started.epoch) = (5, 5);
         assert_eq!(meta.log_after(&started).membership(), &meta.membership);
@@ -270,14 +340,22 @@ mod tests {
 
     #[test]
     fn an_entry_known_in_a_term_before_its_own_is_refused() {
-        let wrong = Meta { known_in: 2, ..sample() };
+        let wrong = Meta {
+            known_in: 2,
+            ..sample()
+        };
         assert_eq!(Meta::parse(&wrong.emit()), None);
     }
 
     #[test]
     fn a_restored_node_starts_in_the_term_in_which_the_entry_was_known() {
         let meta = sample();
-        let info = SnapshotInfo { id: 1, index: meta.index, term: meta.term, len: 9 };
+        let info = SnapshotInfo {
+            id: 1,
+            index: meta.index,
+            term: meta.term,
+            len: 9,
+        };
         let restored = Restored::new(NodeId(1), &meta.membership, &info, &meta.emit()).unwrap();
         assert_eq!((info.term, restored.term), (3, 4));
     }

@@ -140,7 +140,8 @@ impl Snapshots {
         // A checkpoint also supersedes a snapshot of its own index. A listed one may be pinned, and
         // is removed in the usual way.
         let is_listed = self.kept().any(|info| info.index == started_from.index);
-        let first_needed = started_from.index + LogIndex::from(started_from.is_checkpoint() && !is_listed);
+        let first_needed =
+            started_from.index + LogIndex::from(started_from.is_checkpoint() && !is_listed);
         let exported = self.export.map_or(LogIndex::MAX, |export| export.index);
         self.catalog.remove_before(first_needed.min(exported), out);
     }
@@ -159,7 +160,9 @@ impl Snapshots {
     pub(super) fn newest_begun(&self) -> LogIndex {
         let damaged = self.catalog.damaged().iter().map(|info| info.index);
         let saving = self.saving().map(|progress| progress.index);
-        damaged.chain(saving).fold(self.catalog.newest_index(), LogIndex::max)
+        damaged
+            .chain(saving)
+            .fold(self.catalog.newest_index(), LogIndex::max)
     }
 
     /// Adds a state that the store has saved or received.
@@ -180,28 +183,36 @@ impl Snapshots {
         }
         self.pacer.tick(now);
         self.disk.tick(now);
-        self.catalog.unpin_before(now, execution.divergence().trusted_from());
+        self.catalog
+            .unpin_before(now, execution.divergence().trusted_from());
         self.remove_unused(now, execution, out);
     }
 
     /// Removes the saved states that nobody needs.
     pub(super) fn remove_unused(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         let is_in_use = |index| {
-            let is_installed = execution.installs().is_some_and(|installs| installs.contains(&index));
+            let is_installed = execution
+                .installs()
+                .is_some_and(|installs| installs.contains(&index));
             // An export reads the store's newest state, which may be a snapshot received meanwhile.
             is_installed || self.export.is_some_and(|export| index >= export.index)
         };
         self.catalog.remove_unused(now, is_in_use, out);
-        verify!(self.covers_compacted(), "the snapshot before the journal is never removed");
+        verify!(
+            self.covers_compacted(),
+            "the snapshot before the journal is never removed"
+        );
     }
 
     /// Stops offering a snapshot that cannot be read, and saves another one in its place.
     pub(super) fn handle_damaged(&mut self, id: u64, error: &StorageError, out: &mut Outbox) {
-        let Some(info) = self.kept().find(|info| info.id == id) else { return };
+        let Some(info) = self.kept().find(|info| info.id == id) else {
+            return;
+        };
         tracing::warn!(
             node = %self.config.me.node(), index = info.index, reason = error.detail(),
-            "a snapshot on the disk cannot be read. The state in memory is intact, and a new snapshot replaces the \
-             file. Check the disk"
+            "a snapshot on the disk cannot be read. The state in memory is intact, and a new \
+             snapshot replaces the file. Check the disk"
         );
         self.replace(info, out);
     }
@@ -216,17 +227,33 @@ impl Snapshots {
     pub(super) fn queues(&self) -> [Queue; 2] {
         [
             Queue::new("snapshots", self.catalog.snapshots().len(), SNAPSHOTS_MAX),
-            Queue::new("snapshot chunks read for others", self.reads, self.config.limits.snapshots.reads_in_flight_max),
+            Queue::new(
+                "snapshot chunks read for others",
+                self.reads,
+                self.config.limits.snapshots.reads_in_flight_max,
+            ),
         ]
     }
 
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         let saving = self.saving().map_or(0, |progress| progress.index);
         let compacted = self.wal.compacted();
-        invariant!(self.kept().is_sorted_by_key(|info| info.index), "the snapshots are not in order");
-        invariant!(saving <= raft.commit(), "a snapshot is taken at entry {saving}, which is not committed");
-        invariant!(self.covers_compacted(), "no snapshot has the entries up to {compacted}");
-        invariant!(self.config.durable || compacted == 0, "a node without a disk has compacted its journal");
+        invariant!(
+            self.kept().is_sorted_by_key(|info| info.index),
+            "the snapshots are not in order"
+        );
+        invariant!(
+            saving <= raft.commit(),
+            "a snapshot is taken at entry {saving}, which is not committed"
+        );
+        invariant!(
+            self.covers_compacted(),
+            "no snapshot has the entries up to {compacted}"
+        );
+        invariant!(
+            self.config.durable || compacted == 0,
+            "a node without a disk has compacted its journal"
+        );
         Ok(())
     }
 
@@ -238,7 +265,11 @@ impl Snapshots {
     /// Pins a snapshot for `periods` times `keep_after_use`, unless disk space is short.
     fn pin(&mut self, now: Instant, id: u64, owner: Pin, periods: u32) {
         if self.disk.missing_for_others() == 0 {
-            self.catalog.pin(id, owner, now + self.config.limits.snapshots.keep_after_use * periods);
+            self.catalog.pin(
+                id,
+                owner,
+                now + self.config.limits.snapshots.keep_after_use * periods,
+            );
         }
     }
 }
@@ -285,7 +316,11 @@ impl Snapshots {
     /// Whether the state at `index` should be saved.
     fn is_due(&self, now: Instant, index: LogIndex, log: &Log) -> bool {
         let has_tables = self.has_tables();
-        let saved = if has_tables { self.catalog.checkpoint_index() } else { self.catalog.snapshot_index() };
+        let saved = if has_tables {
+            self.catalog.checkpoint_index()
+        } else {
+            self.catalog.snapshot_index()
+        };
         let unsaved = saved + 1..=index;
         if unsaved.is_empty() {
             return false;
@@ -296,7 +331,8 @@ impl Snapshots {
 
         let has_grown = self.is_wal_due() || has_tables && self.pacer.is_checkpoint_due(now);
         // After an upgrade, a restart must not need the previous version.
-        let is_upgraded = unsaved.contains(&log.settings().version_since) && !mutated!(NoSnapshotAtChange);
+        let is_upgraded =
+            unsaved.contains(&log.settings().version_since) && !mutated!(NoSnapshotAtChange);
         // A received snapshot keeps the space of all its rows until a checkpoint replaces it.
         let is_received = unsaved.contains(&self.catalog.snapshot_index());
         let is_damaged = unsaved.contains(&self.wal.damaged_up_to());
@@ -310,14 +346,20 @@ impl Snapshots {
 
     /// The limits for the kind of state that the store saves.
     fn limits(&self) -> &SnapshotLimits {
-        if self.has_tables() { &self.checkpoint_limits } else { &self.config.limits.snapshots }
+        if self.has_tables() {
+            &self.checkpoint_limits
+        } else {
+            &self.config.limits.snapshots
+        }
     }
 
     /// Asks the applier to freeze its state, if that state is sound and its file would fit.
     #[cold]
     fn save(&mut self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
         let index = execution.dispatched();
-        let Some(term) = cx.raft.log().term_at(index) else { return };
+        let Some(term) = cx.raft.log().term_at(index) else {
+            return;
+        };
         if !may_freeze(cx.raft.log(), execution) {
             return;
         }
@@ -330,10 +372,14 @@ impl Snapshots {
             }
         }
 
-        self.state = State::Saving { progress: Progress { index, bytes: 0 }, covered: self.wal.unsaved() };
+        self.state = State::Saving {
+            progress: Progress { index, bytes: 0 },
+            covered: self.wal.unsaved(),
+        };
         self.pacer.start(cx.now);
         let meta = meta_at(cx.now, (index, term), cx.raft, bodies).emit();
-        cx.out.apply(Work::Snapshot(SnapshotWanted { index, term, meta }));
+        cx.out
+            .apply(Work::Snapshot(SnapshotWanted { index, term, meta }));
     }
 
     /// Handles [`SnapshotStoreEvent::Saving`](crate::snapshot::SnapshotStoreEvent::Saving).
@@ -344,7 +390,13 @@ impl Snapshots {
     }
 
     /// Handles [`SnapshotStoreEvent::Saved`](crate::snapshot::SnapshotStoreEvent::Saved).
-    pub(super) fn handle_saved(&mut self, now: Instant, info: SnapshotInfo, growth: u64, out: &mut Outbox) {
+    pub(super) fn handle_saved(
+        &mut self,
+        now: Instant,
+        info: SnapshotInfo,
+        growth: u64,
+        out: &mut Outbox,
+    ) {
         if let State::Saving { covered, .. } = self.state {
             self.wal.cover(covered, &self.checkpoint_limits);
             self.state = State::Idle;
@@ -360,28 +412,38 @@ impl Snapshots {
     }
 
     /// Handles [`SnapshotStoreEvent::NotSaved`](crate::snapshot::SnapshotStoreEvent::NotSaved).
-    pub(super) fn handle_not_saved(&mut self, now: Instant, error: Option<StorageError>, out: &mut Outbox) {
-        let Some(Progress { index, .. }) = self.saving() else { return };
+    pub(super) fn handle_not_saved(
+        &mut self,
+        now: Instant,
+        error: Option<StorageError>,
+        out: &mut Outbox,
+    ) {
+        let Some(Progress { index, .. }) = self.saving() else {
+            return;
+        };
         let Some(error) = error else {
             self.state = State::Idle;
             return;
         };
-        self.state = State::Backoff { until: now + self.config.limits.snapshots.retry_after };
+        self.state = State::Backoff {
+            until: now + self.config.limits.snapshots.retry_after,
+        };
 
         let node = self.config.me.node();
         if let StorageError::State(reason) = error {
             out.counters_mut().snapshots_failed += 1;
             tracing::error!(
                 %node, index, reason,
-                "the service cannot write its state. The node retries, but meanwhile its WAL grows, backups fail, and \
-                 other nodes cannot fetch its state. If an upgrade is under way, complete it or roll it back"
+                "the service cannot write its state. The node retries, but meanwhile its WAL \
+                 grows, backups fail, and other nodes cannot fetch its state. If an upgrade is \
+                 under way, complete it or roll it back"
             );
         } else {
             out.counters_mut().snapshots_out_of_space += 1;
             tracing::warn!(
                 %node, index, reason = error.detail(),
-                "not enough disk space to save the state. The node retries, but meanwhile its WAL grows. Free some \
-                 space or enlarge the disk"
+                "not enough disk space to save the state. The node retries, but meanwhile its WAL \
+                 grows. Free some space or enlarge the disk"
             );
         }
     }
@@ -401,7 +463,9 @@ impl Snapshots {
         let is_paused = match self.state {
             State::Idle | State::Suspended => false,
             State::Saving { .. } => {
-                execution.halted().is_some() || self.pacer.is_at_limit() || self.wal.is_at_limit(self.limits())
+                execution.halted().is_some()
+                    || self.pacer.is_at_limit()
+                    || self.wal.is_at_limit(self.limits())
             }
             State::Backoff { .. } => execution.halted().is_none() && self.pacer.is_at_limit(),
         };
@@ -416,7 +480,11 @@ impl Snapshots {
     /// before it has reported the changes of earlier ones.
     #[inline]
     pub(super) fn update_execution_limit(&mut self, applied: LogIndex) -> LogIndex {
-        if self.config.durable { applied.saturating_add(self.pacer.adapt_window(applied)) } else { LogIndex::MAX }
+        if self.config.durable {
+            applied.saturating_add(self.pacer.adapt_window(applied))
+        } else {
+            LogIndex::MAX
+        }
     }
 
     fn saving(&self) -> Option<Progress> {
@@ -437,10 +505,17 @@ impl Snapshots {
     /// Exports the checkpoint if it covers a wanted index. This needs neither the applier nor the
     /// log.
     fn export_if_wanted(&mut self, execution: &Execution, out: &mut Outbox) {
-        self.wanted.retain(|wanted| *wanted > self.catalog.snapshot_index());
-        let is_wanted = self.wanted.first().is_some_and(|wanted| self.can_export(*wanted, execution));
+        self.wanted
+            .retain(|wanted| *wanted > self.catalog.snapshot_index());
+        let is_wanted = self
+            .wanted
+            .first()
+            .is_some_and(|wanted| self.can_export(*wanted, execution));
         if is_wanted && self.export.is_none() && !self.catalog.is_full() {
-            self.export = Some(Progress { index: self.catalog.checkpoint_index(), bytes: 0 });
+            self.export = Some(Progress {
+                index: self.catalog.checkpoint_index(),
+                bytes: 0,
+            });
             out.snapshot_store(SnapshotStoreWork::Export);
         }
     }
@@ -500,10 +575,13 @@ impl Snapshots {
             self.catalog
                 .damaged()
                 .iter()
-                .any(|info| self.catalog.newest_index() < info.index && info.index <= limit.min(held))
+                .any(|info| self.catalog.newest_index() < info.index
+                    && info.index <= limit.min(held))
         );
 
-        let compacted = self.wal.compact(limit.min(held).min(self.catalog.newest_index()));
+        let compacted = self
+            .wal
+            .compact(limit.min(held).min(self.catalog.newest_index()));
         verify!(
             compacted.is_none_or(|(index, _)| self.restorable().any(|it| it.index >= index)),
             "the journal drops only entries that a snapshot has"
@@ -518,14 +596,19 @@ impl Snapshots {
 
     /// Arranges for a saved state to replace a damaged WAL that ends at `last`. Returns true if the
     /// caller must start a new segment, and false if a replacement is already under way.
-    pub(super) fn handle_damaged_journal(&mut self, last: LogIndex, error: &StorageError, out: &mut Outbox) -> bool {
+    pub(super) fn handle_damaged_journal(
+        &mut self,
+        last: LogIndex,
+        error: &StorageError,
+        out: &mut Outbox,
+    ) -> bool {
         if self.wal.is_damaged() {
             return false;
         }
         tracing::warn!(
             node = %self.config.me.node(), reason = error.detail(),
-            "a part of the journal cannot be read. The state in memory is intact, and a new snapshot replaces that \
-             part. Check the disk"
+            "a part of the journal cannot be read. The state in memory is intact, and a new \
+             snapshot replaces that part. Check the disk"
         );
         out.counters_mut().journal_damaged += 1;
         self.wal.mark_damaged(last);
@@ -542,7 +625,11 @@ impl Snapshots {
     /// Acts on a measurement: frees space below the reserve, and stops the node below the floor.
     pub(super) fn handle_disk_space(&mut self, now: Instant, space: DiskSpace, out: &mut Outbox) {
         if space.available < space.floor() {
-            let detail = format!("{} bytes are free, which is below the floor of {}", space.available, space.floor());
+            let detail = format!(
+                "{} bytes are free, which is below the floor of {}",
+                space.available,
+                space.floor()
+            );
             out.stop(StorageError::Full(detail.into()).into());
             return;
         }
@@ -553,14 +640,19 @@ impl Snapshots {
         if did_fit && self.missing_for_file() > 0 {
             tracing::warn!(
                 node = %self.config.me.node(), missing_bytes = self.missing_for_file(),
-                "not enough disk space for the next snapshot, so the WAL cannot be compacted. Free some space or \
-                 enlarge the disk"
+                "not enough disk space for the next snapshot, so the WAL cannot be compacted. Free \
+                 some space or enlarge the disk"
             );
         }
     }
 
     pub(super) fn handle_hold(&mut self, now: Instant, from: MemberId, hold: Hold) {
-        let lifetime = self.config.limits.snapshots.keep_after_use.max(transfer::HOLD_LIFETIME_MIN);
+        let lifetime = self
+            .config
+            .limits
+            .snapshots
+            .keep_after_use
+            .max(transfer::HOLD_LIFETIME_MIN);
         self.disk.set_hold(from, hold.after, now + lifetime);
     }
 
@@ -574,12 +666,19 @@ impl Snapshots {
 
     /// Returns how many bytes are missing to give a peer or a backup a new snapshot.
     pub(super) fn missing_to_serve(&self) -> u64 {
-        if self.has_tables() { self.disk.missing_for_others() } else { self.missing_for_file() }
+        if self.has_tables() {
+            self.disk.missing_for_others()
+        } else {
+            self.missing_for_file()
+        }
     }
 
     /// The expected disk space for the next snapshot file.
     fn file_len(&self) -> u64 {
-        self.catalog.snapshots().next_back().map_or(0, transfer::room_for)
+        self.catalog
+            .snapshots()
+            .next_back()
+            .map_or(0, transfer::room_for)
     }
 
     /// Drops everything that this node keeps for others, unless `bytes` fit above the reserve.
@@ -591,18 +690,25 @@ impl Snapshots {
 
         self.wal.release();
         // A reader that still needs a view asks again.
-        let had_request = self.wanted.first().is_some_and(|wanted| *wanted <= self.catalog.checkpoint_index());
-        self.wanted.retain(|wanted| *wanted > self.catalog.checkpoint_index());
+        let had_request = self
+            .wanted
+            .first()
+            .is_some_and(|wanted| *wanted <= self.catalog.checkpoint_index());
+        self.wanted
+            .retain(|wanted| *wanted > self.catalog.checkpoint_index());
         let had_pin = self.catalog.unpin_before(now, LogIndex::MAX);
 
         if had_request || had_pin || self.disk.held().is_some() {
             tracing::warn!(
                 node = %self.config.me.node(), missing_bytes,
-                "disk space is below the reserve, so this node drops the log and the snapshots that it kept for a \
-                 transfer or a backup. Free some space or enlarge the disk"
+                "disk space is below the reserve, so this node drops the log and the snapshots \
+                 that it kept for a transfer or a backup. Free some space or enlarge the disk"
             );
             out.counters_mut().holds_given_up += 1;
-            self.disk.refuse(missing_bytes, now + self.config.limits.snapshots.retry_after);
+            self.disk.refuse(
+                missing_bytes,
+                now + self.config.limits.snapshots.retry_after,
+            );
         }
     }
 }
@@ -611,7 +717,12 @@ impl Snapshots {
 impl Snapshots {
     /// Whether the leader must propose an entry before a snapshot can satisfy `fetch`. This happens
     /// in an idle group, when a diverged node asks for a snapshot newer than its own state.
-    pub(super) fn needs_entry(&self, fetch: &SnapshotFetch, raft: &Consensus, execution: &Execution) -> bool {
+    pub(super) fn needs_entry(
+        &self,
+        fetch: &SnapshotFetch,
+        raft: &Consensus,
+        execution: &Execution,
+    ) -> bool {
         fetch.id == 0 && fetch.min == raft.log().last() + 1 && self.find(fetch, execution).is_none()
     }
 
@@ -623,14 +734,26 @@ impl Snapshots {
         execution: &Execution,
         cx: &mut Context<'_>,
     ) {
-        let SnapshotFetch { id, min, first, count } = *fetch;
+        let SnapshotFetch {
+            id,
+            min,
+            first,
+            count,
+        } = *fetch;
         let Some(info) = self.find(fetch, execution) else {
-            let soon = id == 0 && (self.can_export(min, execution) || self.can_save(min, execution, cx.raft));
+            let soon = id == 0
+                && (self.can_export(min, execution) || self.can_save(min, execution, cx.raft));
             if soon {
                 self.add_wanted(min);
             }
-            let written = self.export.or(self.saving()).map_or(0, |progress| progress.bytes);
-            cx.send(from.node(), &Message::SnapshotMissing(SnapshotMissing { id, written, soon }));
+            let written = self
+                .export
+                .or(self.saving())
+                .map_or(0, |progress| progress.bytes);
+            cx.send(
+                from.node(),
+                &Message::SnapshotMissing(SnapshotMissing { id, written, soon }),
+            );
             return;
         };
 
@@ -651,11 +774,22 @@ impl Snapshots {
         number: u64,
         out: &mut Outbox,
     ) {
-        let is_unfinished = self.kept().any(|info| info.id == id && number.saturating_add(1) < info.chunks());
-        let periods = if is_unfinished && self.has_tables() { UNFINISHED_BACKUP_PIN } else { 1 };
+        let is_unfinished = self
+            .kept()
+            .any(|info| info.id == id && number.saturating_add(1) < info.chunks());
+        let periods = if is_unfinished && self.has_tables() {
+            UNFINISHED_BACKUP_PIN
+        } else {
+            1
+        };
         self.pin(now, id, Pin::Backup, periods);
 
-        let to = Reader::Operator { from: request.from, rid: request.rid, key: request.key, nonce: request.nonce };
+        let to = Reader::Operator {
+            from: request.from,
+            rid: request.rid,
+            key: request.key,
+            nonce: request.nonce,
+        };
         self.start_read(to, id, number, out);
     }
 
@@ -691,10 +825,22 @@ impl Snapshots {
             Reader::Peer(to) => {
                 cx.send(to, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
             }
-            Reader::Operator { from, rid, key, nonce } => {
+            Reader::Operator {
+                from,
+                rid,
+                key,
+                nonce,
+            } => {
                 let reply = ChunkReport { info, chunk }.encode();
-                let request = AdminRequest { from, rid, key, nonce, body: Bytes::new() };
-                cx.out.respond_to_admin(&request, cx.raft.committed_membership().epoch, &reply);
+                let request = AdminRequest {
+                    from,
+                    rid,
+                    key,
+                    nonce,
+                    body: Bytes::new(),
+                };
+                cx.out
+                    .respond_to_admin(&request, cx.raft.committed_membership().epoch, &reply);
             }
         }
     }
@@ -706,16 +852,35 @@ impl Snapshots {
         self.reads = self.reads.saturating_sub(1);
         match to {
             Reader::Peer(to) => {
-                let missing = SnapshotMissing { id, written: 0, soon: false };
+                let missing = SnapshotMissing {
+                    id,
+                    written: 0,
+                    soon: false,
+                };
                 cx.send(to, &Message::SnapshotMissing(missing));
             }
-            Reader::Operator { from, rid, key, nonce } => {
+            Reader::Operator {
+                from,
+                rid,
+                key,
+                nonce,
+            } => {
                 let refused = AdminReply::refused(
                     RefusalReason::Other,
                     "the snapshot was removed or is damaged; start the backup again",
                 );
-                let request = AdminRequest { from, rid, key, nonce, body: Bytes::new() };
-                cx.out.respond_to_admin(&request, cx.raft.committed_membership().epoch, &refused.encode());
+                let request = AdminRequest {
+                    from,
+                    rid,
+                    key,
+                    nonce,
+                    body: Bytes::new(),
+                };
+                cx.out.respond_to_admin(
+                    &request,
+                    cx.raft.committed_membership().epoch,
+                    &refused.encode(),
+                );
             }
         }
     }
@@ -725,9 +890,21 @@ impl Snapshots {
     /// A node that cannot save a new one also offers a damaged snapshot, whose intact chunks may
     /// fill the gaps in another member's copy.
     fn find(&self, fetch: &SnapshotFetch, execution: &Execution) -> Option<SnapshotInfo> {
-        let damaged = if matches!(self.state, State::Suspended) { self.catalog.damaged() } else { &[] };
-        let mut offered = execution.trusted(self.catalog.snapshots().rev()).chain(damaged.iter().copied());
-        offered.find(|info| if fetch.id == 0 { info.index >= fetch.min } else { info.id == fetch.id })
+        let damaged = if matches!(self.state, State::Suspended) {
+            self.catalog.damaged()
+        } else {
+            &[]
+        };
+        let mut offered = execution
+            .trusted(self.catalog.snapshots().rev())
+            .chain(damaged.iter().copied());
+        offered.find(|info| {
+            if fetch.id == 0 {
+                info.index >= fetch.min
+            } else {
+                info.id == fetch.id
+            }
+        })
     }
 
     /// Whether a peer can expect this node to save and offer a state that covers `min`.
@@ -750,15 +927,29 @@ fn may_freeze(log: &Log, execution: &Execution) -> bool {
         && !guard!("snapshot-of-unsound-state", !execution.is_sound())
         && !guard!("snapshot-of-unverified-replay", !execution.is_verified())
         && !guard!("snapshot-before-skip-decision", !knows_skips)
-        && !guard!("snapshot-before-version-change", log.precedes_version(index))
+        && !guard!(
+            "snapshot-before-version-change",
+            log.precedes_version(index)
+        )
 }
 
 /// Builds the metadata for a snapshot at the log index `index`. A node needs this metadata to
 /// resume from the snapshot.
-fn meta_at(now: Instant, (index, term): (LogIndex, Term), raft: &Consensus, bodies: &Bodies) -> Meta {
+fn meta_at(
+    now: Instant,
+    (index, term): (LogIndex, Term),
+    raft: &Consensus,
+    bodies: &Bodies,
+) -> Meta {
     let log = raft.log();
-    assert!(index <= raft.applicable(), "a snapshot has only committed and persisted entries");
-    verify!(!log.precedes_version(index), "no snapshot is taken before the first settings");
+    assert!(
+        index <= raft.applicable(),
+        "a snapshot has only committed and persisted entries"
+    );
+    verify!(
+        !log.precedes_version(index),
+        "no snapshot is taken before the first settings"
+    );
     // Later entries may still be replaced. Their requests would then count as ordered although they
     // are not.
     let later: BTreeSet<_> = (index + 1..=log.last())
@@ -768,7 +959,8 @@ fn meta_at(now: Instant, (index, term): (LogIndex, Term), raft: &Consensus, bodi
         .collect();
     let ordered = bodies.sessionless().newest(now, SESSIONLESS_MAX);
     let is_later = |identity: &_| {
-        guard!("snapshot-remembers-later-request", later.contains(identity)) && !mutated!(SnapshotRemembersLater)
+        guard!("snapshot-remembers-later-request", later.contains(identity))
+            && !mutated!(SnapshotRemembersLater)
     };
     Meta {
         index,
@@ -777,6 +969,8 @@ fn meta_at(now: Instant, (index, term): (LogIndex, Term), raft: &Consensus, bodi
         log_time: log.time_at(index),
         membership: log.membership_at(index).clone(),
         settings: log.settings_at(index).clone(),
-        sessionless: ordered.filter(|(_, identity, _)| !is_later(identity)).collect(),
+        sessionless: ordered
+            .filter(|(_, identity, _)| !is_later(identity))
+            .collect(),
     }
 }

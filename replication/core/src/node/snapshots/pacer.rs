@@ -95,7 +95,10 @@ impl Pacer {
             self.window = self.window.saturating_add(entries.min(self.window));
             if self.growth > 0 {
                 let per_entry = ((self.growth - growth) / entries).max(1);
-                self.window = self.window.min(self.threshold / per_entry).clamp(WINDOW_MIN, WINDOW_MAX);
+                self.window = self
+                    .window
+                    .min(self.threshold / per_entry)
+                    .clamp(WINDOW_MIN, WINDOW_MAX);
             }
             self.measured = (applied, self.growth);
         }
@@ -113,7 +116,8 @@ impl Pacer {
         let unsaved_max = self.threshold.saturating_mul(UNSAVED_MAX);
         let usual = self.last_duration.as_secs_f64() + 0.01;
         let elapsed = now.since(self.started).as_secs_f64();
-        let withheld = unsaved_max.saturating_sub(self.unsaved_at_start) as f64 * 0.75 * usual / (usual + elapsed);
+        let withheld = unsaved_max.saturating_sub(self.unsaved_at_start) as f64 * 0.75 * usual
+            / (usual + elapsed);
         self.limit = unsaved_max - withheld as u64;
     }
 
@@ -156,7 +160,10 @@ mod tests {
     #[test]
     fn the_window_shrinks_at_once_and_reopens_gradually() {
         let mut pacer = Pacer::new(at(0), 10_000);
-        assert_eq!([0, 1_000_000].map(|applied| pacer.adapt_window(applied)), [32, 64]);
+        assert_eq!(
+            [0, 1_000_000].map(|applied| pacer.adapt_window(applied)),
+            [32, 64]
+        );
 
         let mut applied = 1_000_000;
         let mut growth = 0;

@@ -5,18 +5,37 @@ use crate::node::output::{Output, StopReason};
 use crate::snapshot::{MemorySnapshotStore, SnapshotStoreEvent};
 
 /// A snapshot of entry 3, with four chunks.
-const INFO: SnapshotInfo = SnapshotInfo { id: 9, index: 3, term: 1, len: 30_000 };
+const INFO: SnapshotInfo = SnapshotInfo {
+    id: 9,
+    index: 3,
+    term: 1,
+    len: 30_000,
+};
 const CHECKPOINT: SnapshotInfo = SnapshotInfo { id: 0, ..INFO };
-const DISK: DiskSpace = DiskSpace { available: 0, size: DiskSpace::SIZE_MIN };
+const DISK: DiskSpace = DiskSpace {
+    available: 0,
+    size: DiskSpace::SIZE_MIN,
+};
 
 #[test]
 fn one_save_starts_when_the_wal_has_grown_and_the_next_after_a_backoff_if_it_fails() {
     assert!(!saves(&mut executed(2), START));
-    for error in [StorageError::Full(String::new().into()), StorageError::State(String::new())] {
+    for error in [
+        StorageError::Full(String::new().into()),
+        StorageError::State(String::new()),
+    ] {
         let mut parts = executed(3);
-        assert_eq!([START, START].map(|now| saves(&mut parts, now)), [true, false]);
-        parts.snapshots.handle_not_saved(START, Some(error), &mut parts.out);
-        assert_eq!([9999, 10_000].map(|millis| saves(&mut parts, at(millis))), [false, true]);
+        assert_eq!(
+            [START, START].map(|now| saves(&mut parts, now)),
+            [true, false]
+        );
+        parts
+            .snapshots
+            .handle_not_saved(START, Some(error), &mut parts.out);
+        assert_eq!(
+            [9999, 10_000].map(|millis| saves(&mut parts, at(millis))),
+            [false, true]
+        );
     }
 }
 
@@ -24,7 +43,9 @@ fn one_save_starts_when_the_wal_has_grown_and_the_next_after_a_backoff_if_it_fai
 fn a_save_that_was_dropped_without_an_error_is_repeated_immediately() {
     let mut parts = executed(3);
     assert!(saves(&mut parts, START));
-    parts.snapshots.handle_not_saved(START, None, &mut parts.out);
+    parts
+        .snapshots
+        .handle_not_saved(START, None, &mut parts.out);
     assert!(saves(&mut parts, START));
 }
 
@@ -36,9 +57,22 @@ fn a_state_that_cannot_be_written_does_not_stop_the_node() {
             Err(std::io::Error::other("a new variant"))
         }
     }
-    let wanted = SnapshotWanted { index: 3, term: 1, meta: Bytes::new() };
-    let event = crate::snapshot::keep(&mut MemorySnapshotStore::new(), &wanted, Box::new(Unwritable));
-    assert_eq!(event, Ok(SnapshotStoreEvent::NotSaved(Some(StorageError::State("a new variant".to_owned())))));
+    let wanted = SnapshotWanted {
+        index: 3,
+        term: 1,
+        meta: Bytes::new(),
+    };
+    let event = crate::snapshot::keep(
+        &mut MemorySnapshotStore::new(),
+        &wanted,
+        Box::new(Unwritable),
+    );
+    assert_eq!(
+        event,
+        Ok(SnapshotStoreEvent::NotSaved(Some(StorageError::State(
+            "a new variant".to_owned()
+        ))))
+    );
 }
 
 #[test]
@@ -61,7 +95,10 @@ fn the_wal_is_compacted_once_and_only_after_the_store_has_the_snapshot() {
     assert!(saves(&mut parts, START));
     assert_eq!(compaction(&mut parts, 3), None);
     parts.snapshots.handle_saved(START, INFO, 0, &mut parts.out);
-    assert_eq!([2, 3, 3].map(|persisted| compaction(&mut parts, persisted)), [None, Some((3, 1)), None]);
+    assert_eq!(
+        [2, 3, 3].map(|persisted| compaction(&mut parts, persisted)),
+        [None, Some((3, 1)), None]
+    );
 }
 
 #[test]
@@ -81,8 +118,13 @@ fn the_end_of_a_repair_keeps_the_view_for_another_node() {
     assert!(promises(&mut parts, 3));
     assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::Export]);
 
-    parts.snapshots.remove_leftovers(SnapshotInfo { index: 5, ..INFO }, &mut parts.out);
-    assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::RemoveBefore(3)]);
+    parts
+        .snapshots
+        .remove_leftovers(SnapshotInfo { index: 5, ..INFO }, &mut parts.out);
+    assert_eq!(
+        store_work(&mut parts, START),
+        [SnapshotStoreWork::RemoveBefore(3)]
+    );
 }
 
 /// Seed 18442243912744855613: no process listed the file, so none ever removed it.
@@ -92,13 +134,19 @@ fn a_start_from_a_checkpoint_removes_the_snapshot_of_the_same_index() {
     parts.snapshots = Snapshots::new(START, &parts.config, Some(CHECKPOINT));
 
     parts.snapshots.remove_leftovers(CHECKPOINT, &mut parts.out);
-    assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::RemoveBefore(CHECKPOINT.index + 1)]);
+    assert_eq!(
+        store_work(&mut parts, START),
+        [SnapshotStoreWork::RemoveBefore(CHECKPOINT.index + 1)]
+    );
 
     // At the end of a repair, a peer may be fetching a view of the checkpoint.
     parts.snapshots.keep(START, INFO);
     parts.snapshots.pin(START, INFO.id, Pin::Peer, 1);
     parts.snapshots.remove_leftovers(CHECKPOINT, &mut parts.out);
-    assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::RemoveBefore(CHECKPOINT.index)]);
+    assert_eq!(
+        store_work(&mut parts, START),
+        [SnapshotStoreWork::RemoveBefore(CHECKPOINT.index)]
+    );
 }
 
 #[test]
@@ -114,13 +162,18 @@ fn a_peer_is_promised_a_snapshot_only_of_committed_entries() {
 fn below_the_reserve_a_node_drops_its_holds_and_views_and_grants_none_for_a_while() {
     let mut parts = exporting();
     parts.snapshots.handle_exported(START, INFO, &mut parts.out);
-    parts.snapshots.handle_hold(START, member(3), Hold { after: Some(1) });
+    parts
+        .snapshots
+        .handle_hold(START, member(3), Hold { after: Some(1) });
     measure(&mut parts, DISK.reserve());
     assert_eq!(store_work(&mut parts, START), []);
     assert_eq!(compaction(&mut parts, 3), None);
 
     measure(&mut parts, DISK.reserve() - 1);
-    assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::Remove(INFO.id)]);
+    assert_eq!(
+        store_work(&mut parts, START),
+        [SnapshotStoreWork::Remove(INFO.id)]
+    );
     assert_eq!(compaction(&mut parts, 3), Some((3, 1)));
 
     measure(&mut parts, DISK.size);
@@ -135,7 +188,10 @@ fn an_export_that_is_cancelled_below_the_reserve_does_not_restart_by_itself() {
     let mut parts = exporting();
     measure(&mut parts, DISK.reserve() - 1);
     parts.snapshots.handle_exporting(1, &mut parts.out);
-    assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::CancelExport]);
+    assert_eq!(
+        store_work(&mut parts, START),
+        [SnapshotStoreWork::CancelExport]
+    );
 
     measure(&mut parts, DISK.size);
     assert_eq!(store_work(&mut parts, at(10_000)), []);
@@ -148,7 +204,10 @@ fn a_snapshot_file_starts_only_if_it_fits_above_the_floor() {
     parts.snapshots.keep(START, INFO);
     parts.snapshots.want(4);
     for missing in [1, 0] {
-        measure(&mut parts, DISK.floor() + transfer::room_for(INFO) - missing);
+        measure(
+            &mut parts,
+            DISK.floor() + transfer::room_for(INFO) - missing,
+        );
         assert_eq!(parts.snapshots.missing_for_file(), missing);
         assert_eq!(saves(&mut parts, START), missing == 0);
     }
@@ -170,7 +229,10 @@ fn a_checkpoint_starts_at_the_floor_and_the_node_stops_below_it() {
     assert!(saves(&mut parts, START));
 
     measure(&mut parts, DISK.floor() - 1);
-    assert!(matches!(parts.outputs()[..], [Output::Stop(StopReason::Storage(StorageError::Full(_)))]));
+    assert!(matches!(
+        parts.outputs()[..],
+        [Output::Stop(StopReason::Storage(StorageError::Full(_)))]
+    ));
 }
 
 #[test]
@@ -185,7 +247,12 @@ fn execution_waits_for_a_running_save_at_the_limit_of_the_wal() {
         parts.persist();
         parts.commit();
         assert!(saves(&mut parts, START));
-        assert_eq!(parts.snapshots.permits_execution(&parts.execution, &mut parts.out), is_permitted);
+        assert_eq!(
+            parts
+                .snapshots
+                .permits_execution(&parts.execution, &mut parts.out),
+            is_permitted
+        );
     }
 }
 
@@ -195,7 +262,10 @@ fn chunks_that_are_read_at_the_limit_and_one_past_it() {
         let mut parts = executed(3);
         parts.snapshots.keep(START, INFO);
         fetch(&mut parts, 3, count);
-        assert!(matches!(parts.outputs()[..], [Output::SnapshotStore(_), Output::SnapshotStore(_)]));
+        assert!(matches!(
+            parts.outputs()[..],
+            [Output::SnapshotStore(_), Output::SnapshotStore(_)]
+        ));
         assert_eq!(parts.out.counters().snapshot_chunks_refused, refused);
     }
 }
@@ -205,7 +275,10 @@ fn check_finds_a_snapshot_of_uncommitted_entries() {
     let mut parts = executed(3);
     assert!(saves(&mut parts, START));
     assert_eq!(parts.snapshots.check(parts.replica.raft()), Ok(()));
-    assert_broken(parts.snapshots.check(executed(2).replica.raft()), "not committed");
+    assert_broken(
+        parts.snapshots.check(executed(2).replica.raft()),
+        "not committed",
+    );
 }
 
 /// A durable follower that has executed so many entries, and takes a snapshot after three.
@@ -232,7 +305,9 @@ fn exporting() -> Parts {
 
 fn tick(parts: &mut Parts, now: Instant) {
     parts.snapshots.tick(now, &parts.execution, &mut parts.out);
-    parts.snapshots.advance(&parts.execution, &parts.bodies, context!(parts, now));
+    parts
+        .snapshots
+        .advance(&parts.execution, &parts.bodies, context!(parts, now));
 }
 
 /// Whether a save starts at this time.
@@ -243,13 +318,26 @@ fn saves(parts: &mut Parts, now: Instant) -> bool {
 
 fn store_work(parts: &mut Parts, now: Instant) -> Vec<SnapshotStoreWork> {
     tick(parts, now);
-    let work = |output| if let Output::SnapshotStore(work) = output { Some(work) } else { None };
+    let work = |output| {
+        if let Output::SnapshotStore(work) = output {
+            Some(work)
+        } else {
+            None
+        }
+    };
     parts.outputs().into_iter().filter_map(work).collect()
 }
 
 fn fetch(parts: &mut Parts, min: LogIndex, count: u32) {
-    let fetch = SnapshotFetch { id: 0, min, first: 0, count };
-    parts.snapshots.handle_fetch(member(3), &fetch, &parts.execution, context!(parts, START));
+    let fetch = SnapshotFetch {
+        id: 0,
+        min,
+        first: 0,
+        count,
+    };
+    parts
+        .snapshots
+        .handle_fetch(member(3), &fetch, &parts.execution, context!(parts, START));
 }
 
 /// Whether the node promises a peer a snapshot that covers `min`.
@@ -262,9 +350,13 @@ fn promises(parts: &mut Parts, min: LogIndex) -> bool {
 }
 
 fn measure(parts: &mut Parts, available: u64) {
-    parts.snapshots.handle_disk_space(START, DiskSpace { available, ..DISK }, &mut parts.out);
+    parts
+        .snapshots
+        .handle_disk_space(START, DiskSpace { available, ..DISK }, &mut parts.out);
 }
 
 fn compaction(parts: &mut Parts, limit: LogIndex) -> Option<(LogIndex, Term)> {
-    parts.snapshots.compaction(limit, parts.replica.raft().log())
+    parts
+        .snapshots
+        .compaction(limit, parts.replica.raft().log())
 }

@@ -28,7 +28,9 @@ use crate::node::context::Context;
 use crate::node::output::Outbox;
 use crate::node::output::status::Queue;
 use crate::node::requests::execution::Execution;
-use crate::snapshot::{ChunkWindow, Received, Sealed, SnapshotInfo, SnapshotStoreWork, chunk_checksum};
+use crate::snapshot::{
+    ChunkWindow, Received, Sealed, SnapshotInfo, SnapshotStoreWork, chunk_checksum,
+};
 use crate::table::EARLY_CHUNKS_MAX;
 
 /// Maximum number of chunks in flight from a source that has missed its last deadline.
@@ -122,8 +124,19 @@ impl Transfer {
         // The next transfer waits until the last snapshot is installed. Otherwise the applier would
         // have to install one after the other and would never execute an entry. The leader
         // retransmits its message.
-        let Some(leader) = cx.raft.other_leader().filter(|_| execution.installing().is_none()) else { return };
-        let is_useless = |receiver: &Receiver| receiver.chunks.as_ref().is_some_and(|chunks| chunks.info.index < min);
+        let Some(leader) = cx
+            .raft
+            .other_leader()
+            .filter(|_| execution.installing().is_none())
+        else {
+            return;
+        };
+        let is_useless = |receiver: &Receiver| {
+            receiver
+                .chunks
+                .as_ref()
+                .is_some_and(|chunks| chunks.info.index < min)
+        };
         if self.receiver.as_ref().is_some_and(is_useless) {
             cx.counters().snapshot_transfers_abandoned += 1;
             self.abandon(cx.out);
@@ -144,15 +157,26 @@ impl Transfer {
                 receiver.min = min;
                 receiver.set_sources(sources);
             }
-            None => (self.receiver, self.progress_at) = (Some(Receiver::new(cx.now, min, sources)), cx.now),
+            None => {
+                (self.receiver, self.progress_at) =
+                    (Some(Receiver::new(cx.now, min, sources)), cx.now)
+            }
         }
         self.advance(execution, cx);
     }
 
     /// Starts to fetch a snapshot with an index of at least `min` from one of `members`, to replace
     /// this node's diverged state. Does nothing unless another node is known to lead.
-    pub(crate) fn fetch(&mut self, now: Instant, min: LogIndex, members: &[MemberId], raft: &Consensus) {
-        let Some(leader) = raft.other_leader() else { return };
+    pub(crate) fn fetch(
+        &mut self,
+        now: Instant,
+        min: LogIndex,
+        members: &[MemberId],
+        raft: &Consensus,
+    ) {
+        let Some(leader) = raft.other_leader() else {
+            return;
+        };
         let sources = self.sources(leader, members, raft);
         match &mut self.receiver {
             Some(receiver) => receiver.set_sources(sources),
@@ -165,7 +189,9 @@ impl Transfer {
     /// needed.
     pub(crate) fn repair(&mut self, now: Instant, min: LogIndex, members: &[MemberId]) {
         if !members.is_empty() {
-            let receiver = self.receiver.get_or_insert_with(|| Receiver::new(now, min, Vec::new()));
+            let receiver = self
+                .receiver
+                .get_or_insert_with(|| Receiver::new(now, min, Vec::new()));
             receiver.min = min;
             receiver.set_sources(members.to_vec());
         }
@@ -179,11 +205,14 @@ impl Transfer {
     /// Requests missing chunks of the snapshot from another member, as far as the limit on chunks
     /// in flight allows. Once all have arrived, has the snapshot store verify the snapshot.
     pub(crate) fn advance(&mut self, execution: &Execution, cx: &mut Context<'_>) {
-        let (now, raft) = (cx.now, cx.raft);
+        let now = cx.now;
+        let raft = cx.raft;
         if self.is_needless(raft, execution) {
             self.abandon(cx.out);
         }
-        let Some(receiver) = &mut self.receiver else { return };
+        let Some(receiver) = &mut self.receiver else {
+            return;
+        };
         if receiver.next_due().is_some_and(|at| now >= at) {
             self.attempt(now, raft.term(), cx.out);
         }
@@ -218,11 +247,15 @@ impl Transfer {
             cx.counters().snapshot_chunks_ignored_damaged += 1;
             return;
         }
-        let (is_new, is_of_source) = (receiver.chunks.is_none(), receiver.source() == Some(from));
+        let is_new = receiver.chunks.is_none();
+        let is_of_source = receiver.source() == Some(from);
         if is_new {
             if !is_of_source
                 || !is_readable
-                || guard!("offered-snapshot-too-old", info.index < receiver.min.max(useful_from))
+                || guard!(
+                    "offered-snapshot-too-old",
+                    info.index < receiver.min.max(useful_from)
+                )
             {
                 cx.counters().snapshot_chunks_ignored_unexpected += 1;
                 return;
@@ -234,10 +267,17 @@ impl Transfer {
                 return self.wait_for_room(now, info, disk, cx.out);
             }
             receiver.needed_room = None;
-            receiver.chunks = Some(Chunks::new(receiver.asked_at, receiver.has_retransmitted, info, chunks_max));
+            receiver.chunks = Some(Chunks::new(
+                receiver.asked_at,
+                receiver.has_retransmitted,
+                info,
+                chunks_max,
+            ));
             cx.out.snapshot_store(SnapshotStoreWork::Begin(info));
         }
-        let Some(chunks) = &mut receiver.chunks else { return };
+        let Some(chunks) = &mut receiver.chunks else {
+            return;
+        };
         if chunks.info == info && !is_readable {
             tracing::warn!(node = %me.node(), from = %from.node(), "the snapshot has another version of the metadata");
             receiver.chunks = None;
@@ -274,7 +314,9 @@ impl Transfer {
         execution: &Execution,
         cx: &mut Context<'_>,
     ) {
-        let Some(receiver) = &mut self.receiver else { return };
+        let Some(receiver) = &mut self.receiver else {
+            return;
+        };
         let id = receiver.chunks.as_ref().map_or(0, |chunks| chunks.info.id);
         if receiver.source() != Some(from) || missing.id != id {
             cx.counters().peer_messages_ignored_unexpected += 1;
@@ -298,7 +340,11 @@ impl Transfer {
         execution: &Execution,
         cx: &mut Context<'_>,
     ) {
-        let Some(chunks) = self.receiver.as_mut().and_then(|receiver| receiver.chunks.as_mut()) else {
+        let Some(chunks) = self
+            .receiver
+            .as_mut()
+            .and_then(|receiver| receiver.chunks.as_mut())
+        else {
             return;
         };
         if chunks.writing.remove(&number) && matches!(received, Received::Refused(_)) {
@@ -309,23 +355,38 @@ impl Transfer {
     }
 
     /// Handles the report that the snapshot store has no room for the snapshot.
-    pub(crate) fn handle_no_room(&mut self, now: Instant, info: SnapshotInfo, disk: &Disk, out: &mut Outbox) {
-        if self.receiver.as_mut().and_then(|it| it.chunks.take_if(|chunks| chunks.info == info)).is_some() {
+    pub(crate) fn handle_no_room(
+        &mut self,
+        now: Instant,
+        info: SnapshotInfo,
+        disk: &Disk,
+        out: &mut Outbox,
+    ) {
+        if self
+            .receiver
+            .as_mut()
+            .and_then(|it| it.chunks.take_if(|chunks| chunks.info == info))
+            .is_some()
+        {
             self.wait_for_room(now, info, disk, out);
             // The measurement has promised room in vain, or is out of date.
             let retry_at = now + self.config.limits.snapshots.retry_after;
-            self.receiver.iter_mut().for_each(|receiver| receiver.room_checked_from = retry_at);
+            self.receiver
+                .iter_mut()
+                .for_each(|receiver| receiver.room_checked_from = retry_at);
         }
     }
 
     fn wait_for_room(&mut self, now: Instant, info: SnapshotInfo, disk: &Disk, out: &mut Outbox) {
-        let Some(receiver) = &mut self.receiver else { return };
+        let Some(receiver) = &mut self.receiver else {
+            return;
+        };
         let SnapshotInfo { index, len, .. } = info;
         let missing_bytes = disk.missing_above_floor(room_for(info));
         tracing::warn!(
             node = %self.config.me.node(), index, len, missing_bytes,
-            "not enough disk space for a snapshot that this node needs, so it waits. Free some space or enlarge the \
-             disk.{}",
+            "not enough disk space for a snapshot that this node needs, so it waits. Free some \
+             space or enlarge the disk.{}",
             self.config.set_aside
         );
         out.counters_mut().snapshots_out_of_space += 1;
@@ -343,12 +404,22 @@ impl Transfer {
 
     /// Resumes a transfer that has waited for disk space. Returns the hold to send to all members,
     /// if one is due.
-    pub(crate) fn tick(&mut self, disk: &Disk, execution: &Execution, cx: &mut Context<'_>) -> Option<Hold> {
+    pub(crate) fn tick(
+        &mut self,
+        disk: &Disk,
+        execution: &Execution,
+        cx: &mut Context<'_>,
+    ) -> Option<Hold> {
         let now = cx.now;
         let commit = cx.raft.commit();
         let missing = self.missing_room(disk);
-        self.catching_up.take_if(|(since, _)| execution.up_to_date_at() >= Some(*since));
-        if let Some((_, before)) = self.catching_up.as_mut().filter(|(_, before)| commit > *before) {
+        self.catching_up
+            .take_if(|(since, _)| execution.up_to_date_at() >= Some(*since));
+        if let Some((_, before)) = self
+            .catching_up
+            .as_mut()
+            .filter(|(_, before)| commit > *before)
+        {
             (*before, self.progress_at) = (commit, now);
         }
         let needs_after = match &mut self.receiver {
@@ -360,11 +431,17 @@ impl Transfer {
                 None
             }
             // A diverged node has the log behind the snapshot itself.
-            Some(receiver) => Some(receiver.chunks.as_ref().map_or(receiver.min, |chunks| chunks.info.index))
-                .filter(|index| *index > commit),
+            Some(receiver) => Some(
+                receiver
+                    .chunks
+                    .as_ref()
+                    .map_or(receiver.min, |chunks| chunks.info.index),
+            )
+            .filter(|index| *index > commit),
             None => self.catching_up.map(|_| commit),
         };
-        let has_progress = now.since(self.progress_at) < self.config.limits.snapshots.keep_after_use;
+        let has_progress =
+            now.since(self.progress_at) < self.config.limits.snapshots.keep_after_use;
         if needs_after.is_none() || !has_progress {
             return self.repeat_hold_at.take().map(|_| Hold { after: None });
         }
@@ -378,8 +455,15 @@ impl Transfer {
     /// Handles a received snapshot that has failed its final check; `sealed` says why. Missing
     /// chunks are requested again. If the contents do not match the snapshot's id, the transfer
     /// restarts from another source.
-    pub(crate) fn handle_not_sealed(&mut self, sealed: Sealed, execution: &Execution, cx: &mut Context<'_>) {
-        let Some(receiver) = &mut self.receiver else { return };
+    pub(crate) fn handle_not_sealed(
+        &mut self,
+        sealed: Sealed,
+        execution: &Execution,
+        cx: &mut Context<'_>,
+    ) {
+        let Some(receiver) = &mut self.receiver else {
+            return;
+        };
         match (sealed, &mut receiver.chunks) {
             (Sealed::Missing(first), Some(chunks)) => {
                 chunks.is_sealing = false;
@@ -403,17 +487,41 @@ impl Transfer {
     /// Returns the number of snapshot chunks that this node has requested but not yet stored, and
     /// the limit on that number.
     pub(crate) fn queue(&self) -> Queue {
-        let chunks = self.receiver.as_ref().and_then(|receiver| receiver.chunks.as_ref()).map_or(0, Chunks::in_flight);
-        Queue::new("snapshot chunks in flight to this node", chunks, self.config.limits.snapshots.chunks_in_flight_max)
+        let chunks = self
+            .receiver
+            .as_ref()
+            .and_then(|receiver| receiver.chunks.as_ref())
+            .map_or(0, Chunks::in_flight);
+        Queue::new(
+            "snapshot chunks in flight to this node",
+            chunks,
+            self.config.limits.snapshots.chunks_in_flight_max,
+        )
     }
 
     /// Checks that the transfer has a source, and that all chunks in flight belong to the snapshot.
     pub(crate) fn check(&self) -> Result<(), String> {
-        let Some(receiver) = &self.receiver else { return Ok(()) };
-        invariant!(receiver.source().is_some(), "a snapshot is received from no source");
-        let Some(chunks) = &receiver.chunks else { return Ok(()) };
-        let last = chunks.again.iter().chain(&chunks.writing).copied().chain(chunks.window.highest()).max();
-        invariant!(last.is_none_or(|last| last < chunks.info.chunks()), "chunk {last:?} is beyond the snapshot");
+        let Some(receiver) = &self.receiver else {
+            return Ok(());
+        };
+        invariant!(
+            receiver.source().is_some(),
+            "a snapshot is received from no source"
+        );
+        let Some(chunks) = &receiver.chunks else {
+            return Ok(());
+        };
+        let last = chunks
+            .again
+            .iter()
+            .chain(&chunks.writing)
+            .copied()
+            .chain(chunks.window.highest())
+            .max();
+        invariant!(
+            last.is_none_or(|last| last < chunks.info.chunks()),
+            "chunk {last:?} is beyond the snapshot"
+        );
         Ok(())
     }
 
@@ -421,7 +529,11 @@ impl Transfer {
     /// it has the most work. The first member depends on this node's random seed, so that not all
     /// nodes ask the same one.
     fn sources(&self, leader: MemberId, members: &[MemberId], raft: &Consensus) -> Vec<MemberId> {
-        let mut sources: Vec<MemberId> = members.iter().copied().filter(|source| *source != leader).collect();
+        let mut sources: Vec<MemberId> = members
+            .iter()
+            .copied()
+            .filter(|source| *source != leader)
+            .collect();
         if !sources.is_empty() {
             let first = (self.config.seed ^ raft.term()) % sources.len() as u64;
             sources.rotate_left(first as usize);
@@ -432,7 +544,11 @@ impl Transfer {
 
     /// Ends the transfer, and lets the snapshot store drop the chunks so far.
     fn abandon(&mut self, out: &mut Outbox) {
-        if self.receiver.take().is_some_and(|receiver| receiver.chunks.is_some()) {
+        if self
+            .receiver
+            .take()
+            .is_some_and(|receiver| receiver.chunks.is_some())
+        {
             out.snapshot_store(SnapshotStoreWork::Abandon);
         }
     }
@@ -442,9 +558,17 @@ impl Transfer {
     /// own diverged state, which may be the correct one. False while the complete snapshot is being
     /// verified.
     fn is_needless(&self, raft: &Consensus, execution: &Execution) -> bool {
-        let Some(receiver) = &self.receiver else { return false };
-        let index = receiver.chunks.as_ref().map_or(receiver.min, |chunks| chunks.info.index);
-        let is_sealing = receiver.chunks.as_ref().is_some_and(|chunks| chunks.is_sealing);
+        let Some(receiver) = &self.receiver else {
+            return false;
+        };
+        let index = receiver
+            .chunks
+            .as_ref()
+            .map_or(receiver.min, |chunks| chunks.info.index);
+        let is_sealing = receiver
+            .chunks
+            .as_ref()
+            .is_some_and(|chunks| chunks.is_sealing);
         let is_held = execution.divergence().is_repair_held();
         let is_needless = raft.is_leader() || index < useful_from(raft, execution) || is_held;
         is_needless && !is_sealing
@@ -452,7 +576,9 @@ impl Transfer {
 
     /// Begins the next attempt to get the snapshot, after a timeout or at the end of a pause.
     fn attempt(&mut self, now: Instant, term: Term, out: &mut Outbox) {
-        let Some(receiver) = &mut self.receiver else { return };
+        let Some(receiver) = &mut self.receiver else {
+            return;
+        };
         if !std::mem::take(&mut receiver.is_resting) {
             receiver.failed();
             if let Some(chunks) = &mut receiver.chunks {
@@ -463,35 +589,60 @@ impl Transfer {
                 self.change_source(now, false, out);
             }
         }
-        let count = ChunkWindow::new(self.config.limits.snapshots.chunks_in_flight_max).room() as u32;
-        let Some(receiver) = &mut self.receiver else { return };
+        let count =
+            ChunkWindow::new(self.config.limits.snapshots.chunks_in_flight_max).room() as u32;
+        let Some(receiver) = &mut self.receiver else {
+            return;
+        };
         if receiver.is_resting && now < receiver.ask_at || receiver.chunks.is_some() {
             return;
         }
         receiver.is_resting = false;
         receiver.asked(now);
         receiver.asked_at = now;
-        let Some(source) = receiver.source() else { return };
-        let fetch = SnapshotFetch { id: 0, min: receiver.min, first: 0, count };
+        let Some(source) = receiver.source() else {
+            return;
+        };
+        let fetch = SnapshotFetch {
+            id: 0,
+            min: receiver.min,
+            first: 0,
+            count,
+        };
         out.send(source.node(), term, &Message::SnapshotFetch(fetch));
     }
 
     /// Asks the member that sends the snapshot for as many chunks as the congestion window has room
     /// for. If all chunks have arrived, lets the snapshot store verify the snapshot instead.
     fn fill_window(&mut self, now: Instant, term: Term, out: &mut Outbox) {
-        let Some(receiver) = &mut self.receiver else { return };
+        let Some(receiver) = &mut self.receiver else {
+            return;
+        };
         if receiver.is_resting && now >= receiver.ask_at {
             receiver.is_resting = false;
         }
-        let Some(source) = receiver.source().filter(|_| !receiver.is_resting) else { return };
-        let Some(chunks) = receiver.chunks.as_mut().filter(|chunks| !chunks.is_sealing) else { return };
+        let Some(source) = receiver.source().filter(|_| !receiver.is_resting) else {
+            return;
+        };
+        let Some(chunks) = receiver.chunks.as_mut().filter(|chunks| !chunks.is_sealing) else {
+            return;
+        };
         if chunks.is_complete() {
             chunks.is_sealing = true;
             out.snapshot_store(SnapshotStoreWork::Seal);
             return;
         }
-        let chunks_max = if receiver.attempts > 0 { chunks.max.min(PROBE) } else { chunks.max };
-        let numbers = chunks.take(chunks.window.room().min(chunks_max.saturating_sub(chunks.in_flight())));
+        let chunks_max = if receiver.attempts > 0 {
+            chunks.max.min(PROBE)
+        } else {
+            chunks.max
+        };
+        let numbers = chunks.take(
+            chunks
+                .window
+                .room()
+                .min(chunks_max.saturating_sub(chunks.in_flight())),
+        );
         if numbers.is_empty() {
             return;
         }
@@ -499,13 +650,19 @@ impl Transfer {
         for number in &numbers {
             chunks.window.ask(now, *number);
         }
-        let (id, min) = (chunks.info.id, receiver.min);
+        let id = chunks.info.id;
+        let min = receiver.min;
         if is_first {
             receiver.asked(now);
         }
         for (first, count) in ranges(&numbers) {
             out.counters_mut().snapshot_chunks_requested += u64::from(count);
-            let fetch = SnapshotFetch { id, min, first, count };
+            let fetch = SnapshotFetch {
+                id,
+                min,
+                first,
+                count,
+            };
             out.send(source.node(), term, &Message::SnapshotFetch(fetch));
         }
     }
@@ -514,10 +671,14 @@ impl Transfer {
     /// If no source has the snapshot any longer, the transfer starts over.
     fn change_source(&mut self, now: Instant, is_missing: bool, out: &mut Outbox) {
         out.counters_mut().snapshot_sources_changed += 1;
-        let Some(receiver) = &mut self.receiver else { return };
+        let Some(receiver) = &mut self.receiver else {
+            return;
+        };
         let source = receiver.source();
         if let Some(chunks) = &mut receiver.chunks {
-            chunks.last_received.take_if(|(from, _)| is_missing && Some(*from) == source);
+            chunks
+                .last_received
+                .take_if(|(from, _)| is_missing && Some(*from) == source);
         }
         let is_lost = receiver.next_source(now, is_missing)
             && !receiver.waits_for_silent_source(now, self.config.limits.snapshots.keep_after_use);
@@ -540,7 +701,11 @@ pub(super) fn room_for(info: SnapshotInfo) -> u64 {
 /// The lowest index of a snapshot that this node can use.
 fn useful_from(raft: &Consensus, execution: &Execution) -> LogIndex {
     let divergence = execution.divergence();
-    if divergence.diverged_at().is_some() { divergence.trusted_from() } else { raft.commit() + 1 }
+    if divergence.diverged_at().is_some() {
+        divergence.trusted_from()
+    } else {
+        raft.commit() + 1
+    }
 }
 
 /// State of a transfer: which source to ask, for which chunks, and when.
@@ -627,7 +792,11 @@ impl Receiver {
     /// When the next attempt is due, if nothing arrives before.
     fn next_due(&self) -> Option<Instant> {
         // The snapshot store answers by itself, so chunks that it is writing need no timeout.
-        let waits = self.is_resting || self.chunks.as_ref().is_none_or(|chunks| chunks.window.in_flight() > 0);
+        let waits = self.is_resting
+            || self
+                .chunks
+                .as_ref()
+                .is_none_or(|chunks| chunks.window.in_flight() > 0);
         waits.then_some(self.ask_at)
     }
 
@@ -636,7 +805,10 @@ impl Receiver {
     /// it is in the new list.
     fn set_sources(&mut self, sources: Vec<MemberId>) {
         let source = self.source();
-        self.at = sources.iter().position(|other| Some(*other) == source).unwrap_or(0);
+        self.at = sources
+            .iter()
+            .position(|other| Some(*other) == source)
+            .unwrap_or(0);
         self.sources = sources;
     }
 
@@ -684,9 +856,12 @@ impl Receiver {
     /// since. The tolerated silence grows with the time already spent on the transfer, up to
     /// `silence_max`.
     fn waits_for_silent_source(&self, now: Instant, silence_max: Duration) -> bool {
-        let Some(chunks) = &self.chunks else { return false };
+        let Some(chunks) = &self.chunks else {
+            return false;
+        };
         chunks.last_received.is_some_and(|(from, at)| {
-            self.sources.contains(&from) && now.since(at) < at.since(chunks.began).max(SILENCE_MIN).min(silence_max)
+            self.sources.contains(&from)
+                && now.since(at) < at.since(chunks.began).max(SILENCE_MIN).min(silence_max)
         })
     }
 
@@ -773,7 +948,17 @@ impl Chunks {
         }
         (0..next).for_each(|number| window.ask(asked_at, number));
         let (again, writing) = Default::default();
-        Self { info, next, max, window, again, writing, is_sealing: false, began: asked_at, last_received: None }
+        Self {
+            info,
+            next,
+            max,
+            window,
+            again,
+            writing,
+            is_sealing: false,
+            began: asked_at,
+            last_received: None,
+        }
     }
 
     fn in_flight(&self) -> usize {
@@ -790,8 +975,15 @@ impl Chunks {
     fn take(&mut self, count: usize) -> Vec<u64> {
         let mut numbers: Vec<u64> = self.again.iter().copied().take(count).collect();
         // Tables are written in order, so the chunks behind a missing one wait in memory.
-        let lacking = [self.again.first().copied(), self.window.lowest(), self.writing.first().copied()];
-        let end = self.info.chunks().min(lacking.into_iter().flatten().fold(self.next, u64::min) + EARLY_CHUNKS_MAX);
+        let lacking = [
+            self.again.first().copied(),
+            self.window.lowest(),
+            self.writing.first().copied(),
+        ];
+        let end = self
+            .info
+            .chunks()
+            .min(lacking.into_iter().flatten().fold(self.next, u64::min) + EARLY_CHUNKS_MAX);
         for number in &numbers {
             self.again.remove(number);
         }
@@ -813,7 +1005,11 @@ fn ranges(numbers: &[u64]) -> Vec<(u64, u32)> {
     let mut ranges: Vec<(u64, u32)> = Vec::new();
     for number in numbers {
         match ranges.last_mut() {
-            Some((first, count)) if *first + u64::from(*count) == *number && *count < CHUNKS_MAX => *count += 1,
+            Some((first, count))
+                if *first + u64::from(*count) == *number && *count < CHUNKS_MAX =>
+            {
+                *count += 1
+            }
             _ => ranges.push((*number, 1)),
         }
     }
@@ -841,7 +1037,8 @@ mod tests {
     #[test]
     fn a_source_keeps_its_turn_for_as_long_as_its_snapshot_grows() {
         let mut receiver = Receiver::new(Instant::ZERO, 1, [2, 3].map(member).to_vec());
-        let left_at = (0..).find(|question| !receiver.waits_for_source(Instant::ZERO, (question / 10).min(100)));
+        let left_at = (0..)
+            .find(|question| !receiver.waits_for_source(Instant::ZERO, (question / 10).min(100)));
         assert_eq!(left_at, Some(1000 + u64::from(SOONS_MAX - SOONS_MAX / 4)));
     }
 
@@ -849,13 +1046,21 @@ mod tests {
     fn a_source_that_takes_a_snapshot_is_asked_32_times_and_then_left() {
         let sources = [2, 3].map(member);
         let mut receiver = Receiver::new(Instant::ZERO, 1, sources.to_vec());
-        let questions = |receiver: &mut Receiver| (0..).find(|_| !receiver.waits_for_source(Instant::ZERO, 0));
+        let questions =
+            |receiver: &mut Receiver| (0..).find(|_| !receiver.waits_for_source(Instant::ZERO, 0));
         assert_eq!(questions(&mut receiver), Some(SOONS_MAX));
         assert!(!receiver.next_source(Instant::ZERO, false));
         assert_eq!(receiver.source(), Some(sources[1]));
         assert_eq!(questions(&mut receiver), Some(SOONS_MAX));
-        assert!(!receiver.next_source(Instant::ZERO, false), "no source has said that the snapshot is missing");
-        assert_eq!(questions(&mut receiver), Some(2 * SOONS_MAX), "all sources were slow, so each gets more time");
+        assert!(
+            !receiver.next_source(Instant::ZERO, false),
+            "no source has said that the snapshot is missing"
+        );
+        assert_eq!(
+            questions(&mut receiver),
+            Some(2 * SOONS_MAX),
+            "all sources were slow, so each gets more time"
+        );
     }
 
     #[test]
@@ -864,15 +1069,29 @@ mod tests {
         let mut receiver = Receiver::new(Instant::ZERO, 1, sources.to_vec());
         assert!(!receiver.next_source(Instant::ZERO, true));
         assert!(receiver.next_source(Instant::ZERO, false));
-        assert!(!receiver.next_source(Instant::ZERO, false) && !receiver.next_source(Instant::ZERO, false));
+        assert!(
+            !receiver.next_source(Instant::ZERO, false)
+                && !receiver.next_source(Instant::ZERO, false)
+        );
     }
 
     /// A follower of member 2 that has asked member 3 for a snapshot of at least entry 3.
     fn asking() -> (Parts, Transfer) {
         let mut parts = Parts::following(|_| {});
         let mut transfer = Transfer::new(&parts.config);
-        transfer.catch_up(3, parts.peers.sources(), &parts.execution, context!(parts, START));
-        assert!(matches!(parts.sent()[..], [(To::Member(3), Message::SnapshotFetch(_))]), "the leader is asked last");
+        transfer.catch_up(
+            3,
+            parts.peers.sources(),
+            &parts.execution,
+            context!(parts, START),
+        );
+        assert!(
+            matches!(
+                parts.sent()[..],
+                [(To::Member(3), Message::SnapshotFetch(_))]
+            ),
+            "the leader is asked last"
+        );
         (parts, transfer)
     }
 
@@ -881,9 +1100,25 @@ mod tests {
         receive_chunk(parts, transfer, from, index, 1)
     }
 
-    fn receive_chunk(parts: &mut Parts, transfer: &mut Transfer, from: u16, index: LogIndex, number: u64) -> bool {
-        let (info, bytes) = (SnapshotInfo { id: index, index, term: 1, len: 30_000 }, vec![7; CHUNK_LEN]);
-        let chunk = Chunk { number, checksum: chunk_checksum(number, &bytes), bytes: bytes.into() };
+    fn receive_chunk(
+        parts: &mut Parts,
+        transfer: &mut Transfer,
+        from: u16,
+        index: LogIndex,
+        number: u64,
+    ) -> bool {
+        let info = SnapshotInfo {
+            id: index,
+            index,
+            term: 1,
+            len: 30_000,
+        };
+        let bytes = vec![7; CHUNK_LEN];
+        let chunk = Chunk {
+            number,
+            checksum: chunk_checksum(number, &bytes),
+            bytes: bytes.into(),
+        };
         transfer.handle_chunk(
             member(from),
             SnapshotChunk { info, chunk },
@@ -891,14 +1126,17 @@ mod tests {
             &parts.execution,
             context!(parts, START),
         );
-        parts.outputs().iter().any(|output| matches!(output, Output::SnapshotStore(SnapshotStoreWork::Receive(_))))
+        parts
+            .outputs()
+            .iter()
+            .any(|output| matches!(output, Output::SnapshotStore(SnapshotStoreWork::Receive(_))))
     }
 
     #[test]
     fn a_chunk_is_taken_once_from_the_asked_source_if_its_snapshot_is_new_enough() {
         let (mut parts, mut transfer) = asking();
-        let taken =
-            [(2, 3), (3, 2), (3, 3), (3, 3)].map(|(from, index)| receive(&mut parts, &mut transfer, from, index));
+        let taken = [(2, 3), (3, 2), (3, 3), (3, 3)]
+            .map(|(from, index)| receive(&mut parts, &mut transfer, from, index));
         assert_eq!(taken, [false, false, true, false]);
     }
 
@@ -906,7 +1144,10 @@ mod tests {
     fn a_chunk_of_another_snapshot_does_not_join_the_transfer() {
         let (mut parts, mut transfer) = asking();
         assert!(receive(&mut parts, &mut transfer, 3, 3));
-        assert_eq!([4, 3].map(|index| receive_chunk(&mut parts, &mut transfer, 3, index, 2)), [false, true]);
+        assert_eq!(
+            [4, 3].map(|index| receive_chunk(&mut parts, &mut transfer, 3, index, 2)),
+            [false, true]
+        );
     }
 
     /// A snapshot would hide that the new build executes requests differently.
@@ -915,12 +1156,28 @@ mod tests {
         for (build, starts) in [(1, true), (2, false)] {
             let mut parts = Parts::following(|config| config.build = 1);
             parts.extend(blanks(2));
-            let program = Program { build, ..parts.config.program() };
-            let stored = StateHash { index: 2, program, ..StateHash::default() };
-            parts.execution.expect_hashes([stored].into_iter().collect(), parts.replica.raft().log(), &mut parts.out);
+            let program = Program {
+                build,
+                ..parts.config.program()
+            };
+            let stored = StateHash {
+                index: 2,
+                program,
+                ..StateHash::default()
+            };
+            parts.execution.expect_hashes(
+                [stored].into_iter().collect(),
+                parts.replica.raft().log(),
+                &mut parts.out,
+            );
 
             let mut transfer = Transfer::new(&parts.config);
-            transfer.catch_up(3, parts.peers.sources(), &parts.execution, context!(parts, START));
+            transfer.catch_up(
+                3,
+                parts.peers.sources(),
+                &parts.execution,
+                context!(parts, START),
+            );
             assert_eq!(transfer.next_due().is_some(), starts);
         }
     }
@@ -937,17 +1194,41 @@ mod tests {
     }
 
     #[test]
-    fn members_are_asked_again_to_keep_their_logs_if_the_log_outruns_a_source_that_takes_a_snapshot() {
-        for (is_taking, min, needs_after) in [(true, 5, Some(5)), (true, 3, None), (false, 5, None)] {
+    fn members_are_asked_again_to_keep_their_logs_if_the_log_outruns_a_source_that_takes_a_snapshot()
+     {
+        for (is_taking, min, needs_after) in [(true, 5, Some(5)), (true, 3, None), (false, 5, None)]
+        {
             let (mut parts, mut transfer) = asking();
             let later = START + parts.config.limits.snapshots.keep_after_use;
             if is_taking {
-                let missing = SnapshotMissing { id: 0, soon: true, written: 0 };
-                transfer.handle_missing(member(3), missing, &parts.execution, context!(parts, START));
+                let missing = SnapshotMissing {
+                    id: 0,
+                    soon: true,
+                    written: 0,
+                };
+                transfer.handle_missing(
+                    member(3),
+                    missing,
+                    &parts.execution,
+                    context!(parts, START),
+                );
             }
-            transfer.catch_up(min, parts.peers.sources(), &parts.execution, context!(parts, later));
-            let hold = transfer.tick(parts.snapshots.disk(), &parts.execution, context!(parts, later));
-            assert_eq!(hold.and_then(|hold| hold.after), needs_after, "{is_taking}, {min}");
+            transfer.catch_up(
+                min,
+                parts.peers.sources(),
+                &parts.execution,
+                context!(parts, later),
+            );
+            let hold = transfer.tick(
+                parts.snapshots.disk(),
+                &parts.execution,
+                context!(parts, later),
+            );
+            assert_eq!(
+                hold.and_then(|hold| hold.after),
+                needs_after,
+                "{is_taking}, {min}"
+            );
         }
     }
 
@@ -956,19 +1237,31 @@ mod tests {
         let (mut parts, mut transfer) = asking();
         receive(&mut parts, &mut transfer, 3, 3);
         transfer.handle_not_sealed(Sealed::Another, &parts.execution, context!(parts, START));
-        assert!(matches!(parts.sent()[..], [(To::Member(2), Message::SnapshotFetch(SnapshotFetch { id: 0, .. }))]));
+        assert!(matches!(
+            parts.sent()[..],
+            [(
+                To::Member(2),
+                Message::SnapshotFetch(SnapshotFetch { id: 0, .. })
+            )]
+        ));
     }
 
     #[test]
     fn a_transfer_outlasts_a_short_silence_of_the_only_source_that_has_its_snapshot() {
-        for (silence, is_missing, abandoned) in
-            [(SILENCE_MIN / 2, false, 0), (SILENCE_MIN, false, 1), (Duration::ZERO, true, 1)]
-        {
+        for (silence, is_missing, abandoned) in [
+            (SILENCE_MIN / 2, false, 0),
+            (SILENCE_MIN, false, 1),
+            (Duration::ZERO, true, 1),
+        ] {
             let (mut parts, mut transfer) = asking();
             receive(&mut parts, &mut transfer, 3, 3);
             transfer.change_source(START + silence, is_missing, &mut parts.out);
             transfer.change_source(START + silence, true, &mut parts.out);
-            assert_eq!(parts.out.counters_mut().snapshot_transfers_abandoned, abandoned, "{silence:?}, {is_missing}");
+            assert_eq!(
+                parts.out.counters_mut().snapshot_transfers_abandoned,
+                abandoned,
+                "{silence:?}, {is_missing}"
+            );
         }
     }
 
@@ -977,7 +1270,15 @@ mod tests {
         let (mut parts, mut transfer) = asking();
         receive(&mut parts, &mut transfer, 3, 3);
         assert_eq!(transfer.check(), Ok(()));
-        transfer.receiver.as_mut().unwrap().chunks.as_mut().unwrap().again.insert(4);
+        transfer
+            .receiver
+            .as_mut()
+            .unwrap()
+            .chunks
+            .as_mut()
+            .unwrap()
+            .again
+            .insert(4);
         assert_broken(transfer.check(), "beyond the snapshot");
     }
 }

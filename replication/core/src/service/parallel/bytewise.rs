@@ -12,8 +12,8 @@ use r2p2::Instant;
 
 use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing, restore_timer};
 use crate::service::{
-    BoxError, Bytewise, Class, ClientId, Context, Descriptor, Metrics, QueryContext, Reply, SessionEnd, SnapshotView,
-    StateMachine, Timers, Versions,
+    BoxError, Bytewise, Class, ClientId, Context, Descriptor, Metrics, QueryContext, Reply,
+    SessionEnd, SnapshotView, StateMachine, Timers, Versions,
 };
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
 
@@ -54,14 +54,24 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
 
     /// Executes a write that accesses several or all partitions of the service's state. The default
     /// implementation panics.
-    fn apply_across(parts: &mut Parts<Self>, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+    fn apply_across(
+        parts: &mut Parts<Self>,
+        request: &Bytes,
+        context: &mut Context<'_>,
+        reply: &mut Reply,
+    ) {
         let _ = (parts, context, request, reply);
         missing("apply_across")
     }
 
     /// Executes a read that accesses several or all partitions (shards) of the service's state. The
     /// default implementation panics.
-    fn query_across(parts: &Parts<Self>, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+    fn query_across(
+        parts: &Parts<Self>,
+        request: &Bytes,
+        context: &QueryContext,
+        reply: &mut Reply,
+    ) {
         let _ = (parts, context, request, reply);
         missing("query_across")
     }
@@ -111,11 +121,15 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        self.notify((client, None), context, |state, context| state.session_opened(client, context));
+        self.notify((client, None), context, |state, context| {
+            state.session_opened(client, context)
+        });
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        self.notify((client, Some(reason)), context, |state, context| state.session_closed(client, reason, context));
+        self.notify((client, Some(reason)), context, |state, context| {
+            state.session_closed(client, reason, context)
+        });
     }
 
     fn state_hash(&self) -> Option<u64> {
@@ -128,7 +142,9 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
 
     fn snapshot(&self) -> Vec<u8> {
         let mut to = Vec::new();
-        self.view().write(&mut to).expect("writing to a vector cannot fail");
+        self.view()
+            .write(&mut to)
+            .expect("writing to a vector cannot fail");
         to
     }
 
@@ -137,7 +153,12 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {
-        Box::new(Views(self.parts.present().map(|of| (of.timers.clone(), of.state.view())).collect()))
+        Box::new(Views(
+            self.parts
+                .present()
+                .map(|of| (of.timers.clone(), of.state.view()))
+                .collect(),
+        ))
     }
 
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
@@ -154,15 +175,26 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn engine(&self) -> String {
-        (0..M::PARTITIONS as u64).find_map(|number| self.parts.state(number)).map(M::engine).unwrap_or_default()
+        (0..M::PARTITIONS as u64)
+            .find_map(|number| self.parts.state(number))
+            .map(M::engine)
+            .unwrap_or_default()
     }
 
     fn versions(name: &str) -> Result<Versions, String> {
-        Ok(Versions::only(Descriptor::bytewise(name, M::VERSION).with_partitions(M::PARTITIONS)))
+        Ok(Versions::only(
+            Descriptor::bytewise(name, M::VERSION).with_partitions(M::PARTITIONS),
+        ))
     }
 
     fn follow(&mut self, in_force: &Descriptor) {
-        (0..M::PARTITIONS as u64).for_each(|number| self.parts.partition_mut(number).exclusive().0.follow(in_force));
+        (0..M::PARTITIONS as u64).for_each(|number| {
+            self.parts
+                .partition_mut(number)
+                .exclusive()
+                .0
+                .follow(in_force)
+        });
     }
 
     fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), BoxError> {
@@ -221,7 +253,11 @@ impl SnapshotView for Views {
         for (timers, state) in self.0 {
             to.write_all(&(timers.len() as u64).to_be_bytes())?;
             for (at, id, partitions) in timers.with_partitions() {
-                to.write_all([at.as_nanos(), id, partitions].map(u64::to_be_bytes).as_flattened())?;
+                to.write_all(
+                    [at.as_nanos(), id, partitions]
+                        .map(u64::to_be_bytes)
+                        .as_flattened(),
+                )?;
             }
             let mut blocks = BlockWriter::new(to);
             state.write(&mut blocks)?;
@@ -234,7 +270,11 @@ impl SnapshotView for Views {
 fn read_timers(from: &mut dyn Read, number: u64, count: usize) -> Result<Timers, String> {
     let mut timers = Timers::share(count);
     for _ in 0..read_number(from)? {
-        let timer = (Instant::from_nanos(read_number(from)?), read_number(from)?, read_number(from)?);
+        let timer = (
+            Instant::from_nanos(read_number(from)?),
+            read_number(from)?,
+            read_number(from)?,
+        );
         restore_timer(&mut timers, (number, count), timer)?;
     }
     Ok(timers)
@@ -242,7 +282,8 @@ fn read_timers(from: &mut dyn Read, number: u64, count: usize) -> Result<Timers,
 
 fn read_number(from: &mut dyn Read) -> Result<u64, String> {
     let mut bytes = [0; 8];
-    from.read_exact(&mut bytes).map_err(|error| format!("the snapshot is truncated: {error}"))?;
+    from.read_exact(&mut bytes)
+        .map_err(|error| format!("the snapshot is truncated: {error}"))?;
     Ok(u64::from_be_bytes(bytes))
 }
 

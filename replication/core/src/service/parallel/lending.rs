@@ -90,7 +90,10 @@ impl Filter {
     /// version of the service. `accepts` decides whether a worker may execute an encoded request.
     /// `tables` gives the table layouts in which workers must write.
     pub(in crate::service) fn new(accepts: Arc<Accepts>, tables: &Arc<InForce>) -> Self {
-        Self { accepts, tables: Arc::clone(tables) }
+        Self {
+            accepts,
+            tables: Arc::clone(tables),
+        }
     }
 }
 
@@ -119,7 +122,13 @@ pub enum Access {
 /// execute requests.
 pub trait Loan: Any + Send {
     /// Executes a request that needs only the borrowed partitions of the service's state.
-    fn execute(&mut self, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
+    fn execute(
+        &mut self,
+        class: Class,
+        context: &mut Context<'_>,
+        request: &Bytes,
+        reply: &mut Reply,
+    );
 }
 
 /// Adapter through which [`Parallel`] calls either kind of multi-threaded service. The marker type
@@ -141,7 +150,13 @@ pub trait Layer<S>: Sized + 'static {
     fn read_view(state: &S) -> Option<S>;
     /// Executes the encoded `request` on `on`, which holds the parts (partitions) of the service's
     /// state that were borrowed for it. Writes the result to `reply`.
-    fn execute(on: &mut Parallel<S, Self>, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
+    fn execute(
+        on: &mut Parallel<S, Self>,
+        class: Class,
+        context: &mut Context<'_>,
+        request: &Bytes,
+        reply: &mut Reply,
+    );
 }
 
 #[doc(hidden)]
@@ -155,8 +170,11 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
     }
 
     fn of_request(&self, request: &[u8]) -> Option<PartitionSet> {
-        let needs =
-            Kind::needs(request).filter(|_| self.filter.as_ref().is_none_or(|filter| (filter.accepts)(request)))?;
+        let needs = Kind::needs(request).filter(|_| {
+            self.filter
+                .as_ref()
+                .is_none_or(|filter| (filter.accepts)(request))
+        })?;
         Some(needs.of_request(Kind::COUNT))
     }
 
@@ -172,14 +190,23 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
         let parts = match access {
             Access::Exclusive => self.parts.split_off(set),
             Access::Shared => self.parts.share(set),
-            Access::View => self.parts.copy(set, |state| Kind::read_view(state).map(Arc::new))?,
+            Access::View => self
+                .parts
+                .copy(set, |state| Kind::read_view(state).map(Arc::new))?,
         };
-        Some(Box::new(Self { filter: self.filter.clone(), ..Self::holding(parts) }))
+        Some(Box::new(Self {
+            filter: self.filter.clone(),
+            ..Self::holding(parts)
+        }))
     }
 
     fn take_back(&mut self, loan: Box<dyn Loan>) {
         let loan: Box<dyn Any> = loan;
-        self.parts.join(loan.downcast::<Self>().expect("a loan returns to its service").parts);
+        self.parts.join(
+            loan.downcast::<Self>()
+                .expect("a loan returns to its service")
+                .parts,
+        );
     }
 
     fn follow_timers(&mut self, partition: u64, of_job: &mut Timers) {
@@ -201,7 +228,13 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
 }
 
 impl<S: Send + Sync + 'static, Kind: Layer<S>> Loan for Parallel<S, Kind> {
-    fn execute(&mut self, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn execute(
+        &mut self,
+        class: Class,
+        context: &mut Context<'_>,
+        request: &Bytes,
+        reply: &mut Reply,
+    ) {
         let _layouts = self.filter.as_ref().map(|filter| filter.tables.enter());
         Kind::execute(self, class, context, request, reply);
     }

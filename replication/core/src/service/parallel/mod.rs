@@ -56,7 +56,10 @@ pub struct Parallel<S, Kind = Valuewise> {
 
 impl<S: fmt::Debug, Kind> fmt::Debug for Parallel<S, Kind> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Parallel").field("parts", &self.parts).field("across", &self.across).finish_non_exhaustive()
+        f.debug_struct("Parallel")
+            .field("parts", &self.parts)
+            .field("across", &self.across)
+            .finish_non_exhaustive()
     }
 }
 
@@ -69,7 +72,9 @@ impl<S: Default, Kind: Layer<S>> Default for Parallel<S, Kind> {
 impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     /// Creates the initial state of each partition from its number.
     pub fn new(mut partition: impl FnMut(u64) -> S) -> Self {
-        Self::whole((0..Kind::COUNT as u64).map(|number| (partition(number), Timers::share(Kind::COUNT))))
+        Self::whole(
+            (0..Kind::COUNT as u64).map(|number| (partition(number), Timers::share(Kind::COUNT))),
+        )
     }
 
     /// Iterates over all partitions, for tests and invariants.
@@ -83,7 +88,10 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         Kind: Layer<T>,
     {
         Parallel::whole(
-            self.parts.into_states().zip(0..).map(|((state, timers), number)| (convert(state, number), timers)),
+            self.parts
+                .into_states()
+                .zip(0..)
+                .map(|((state, timers), number)| (convert(state, number), timers)),
         )
     }
 
@@ -92,7 +100,12 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
             let is_valid = Kind::COUNT.is_power_of_two() && Kind::COUNT <= PARTITIONS_MAX;
             assert!(is_valid, "PARTITIONS must be 1, 2, 4, 8, 16, 32 or 64");
         }
-        let partitions = partitions.map(|(state, timers)| Some(Partition { state: Arc::new(state), timers }));
+        let partitions = partitions.map(|(state, timers)| {
+            Some(Partition {
+                state: Arc::new(state),
+                timers,
+            })
+        });
         let all = Needs::ALL.of_callback(Kind::COUNT);
         let mut whole = Self::holding(Parts::new(Kind::COUNT, all, partitions.collect()));
         all.iter().for_each(|number| whole.follow_across(number));
@@ -100,7 +113,12 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     }
 
     fn holding(parts: Parts<S>) -> Self {
-        Self { parts, across: Timers::default(), filter: None, kind: PhantomData }
+        Self {
+            parts,
+            across: Timers::default(),
+            filter: None,
+            kind: PhantomData,
+        }
     }
 
     /// Executes a write by passing `input` to one of two functions. Calls `in_one` if `needs` was
@@ -118,7 +136,9 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         let scope = PartitionScope::new(set, context.tokens_mut().for_write(set));
         let outer = context.replace_scope(scope);
         let result = if needs.is_one {
-            self.change_one(set.first(), context, |state, context| in_one(state, input, context))
+            self.change_one(set.first(), context, |state, context| {
+                in_one(state, input, context)
+            })
         } else {
             self.change_several(set, context, |parts, context| across(parts, input, context))
         };
@@ -146,7 +166,11 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     /// Calls `each` for every partition of the service's state that `needs` names, except those
     /// that a write on a worker thread currently owns.
     fn for_present(&self, needs: Needs, each: impl Fn(&S)) {
-        needs.of_request(Kind::COUNT).iter().filter_map(|number| self.parts.state(number)).for_each(each);
+        needs
+            .of_request(Kind::COUNT)
+            .iter()
+            .filter_map(|number| self.parts.state(number))
+            .for_each(each);
     }
 
     /// Calls `callback` on each partition of the service's state that wants to be notified about
@@ -158,8 +182,13 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         context: &mut Context<'_, E>,
         callback: impl Fn(&mut S, &mut Context<'_, E>),
     ) {
-        for number in Kind::session_needs(client, end).of_callback(Kind::COUNT).iter() {
-            as_callback(PartitionSet(1 << number), context, |context| self.change_one(number, context, &callback));
+        for number in Kind::session_needs(client, end)
+            .of_callback(Kind::COUNT)
+            .iter()
+        {
+            as_callback(PartitionSet(1 << number), context, |context| {
+                self.change_one(number, context, &callback)
+            });
         }
     }
 
@@ -190,7 +219,9 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         call: impl FnOnce(&mut Parts<S>, &mut Context<'_, E>) -> R,
     ) -> R {
         let mut timers = std::mem::take(&mut self.parts.partition_mut(set.first()).timers);
-        let result = with_timers(set.first(), &mut timers, context, |context| call(self.parts.declare(set), context));
+        let result = with_timers(set.first(), &mut timers, context, |context| {
+            call(self.parts.declare(set), context)
+        });
         self.parts.partition_mut(set.first()).timers = timers;
         self.follow_across(set.first());
         result
@@ -206,9 +237,11 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         across: fn(&mut Parts<S>, u64, &mut Context<'_, E>),
     ) {
         match self.take_timer(number, context.timers_mut()) {
-            Some((id, PartitionSet(0))) => as_callback(PartitionSet(1 << number), context, |context| {
-                self.change_one(number, context, |state, context| in_one(state, id, context));
-            }),
+            Some((id, PartitionSet(0))) => {
+                as_callback(PartitionSet(1 << number), context, |context| {
+                    self.change_one(number, context, |state, context| in_one(state, id, context));
+                })
+            }
             Some((id, set)) => as_callback(set, context, |context| {
                 self.change_several(set, context, |parts, context| across(parts, id, context));
             }),
@@ -232,7 +265,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     /// Updates the recorded time of the next multi-partition timer that belongs to partition
     /// `number` of the service's state. Such a timer accesses several partitions when it fires.
     fn follow_across(&mut self, number: u64) {
-        self.across.follow(number, self.parts.partition(number).timers.next_across());
+        self.across
+            .follow(number, self.parts.partition(number).timers.next_across());
     }
 
     fn collect_metrics(&self, of_state: fn(&S, &mut Metrics), metrics: &mut Metrics) {
@@ -242,14 +276,23 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     }
 
     fn hash(&self, of_state: fn(&S) -> Option<u64>) -> Option<u64> {
-        let add =
-            |hash, partition: &Partition<S>| Some(mix(&[hash, of_state(&partition.state)?, partition.timers.hash()]));
+        let add = |hash, partition: &Partition<S>| {
+            Some(mix(&[
+                hash,
+                of_state(&partition.state)?,
+                partition.timers.hash(),
+            ]))
+        };
         self.parts.present().try_fold(0, add)
     }
 }
 
 /// Runs `call` with the token and the seed of the next callback on the partitions in `set`.
-fn as_callback<E>(set: PartitionSet, context: &mut Context<'_, E>, call: impl FnOnce(&mut Context<'_, E>)) {
+fn as_callback<E>(
+    set: PartitionSet,
+    context: &mut Context<'_, E>,
+    call: impl FnOnce(&mut Context<'_, E>),
+) {
     let scope = PartitionScope::new(set, context.tokens_mut().for_callback(set));
     let outer = context.replace_scope(scope);
     call(context);
@@ -287,8 +330,12 @@ fn restore_timer(
     if partitions == 0 {
         return Ok(());
     }
-    if PartitionSet(partitions).first() != number || partitions & !Needs::ALL.of_callback(count).0 != 0 {
-        return Err(format!("a timer of partition {number} declares invalid partitions ({partitions:#x})"));
+    if PartitionSet(partitions).first() != number
+        || partitions & !Needs::ALL.of_callback(count).0 != 0
+    {
+        return Err(format!(
+            "a timer of partition {number} declares invalid partitions ({partitions:#x})"
+        ));
     }
     timers.widen(id, partitions);
     Ok(())
@@ -298,7 +345,10 @@ fn check_count(found: usize, expected: usize) -> Result<(), String> {
     if found == expected {
         return Ok(());
     }
-    Err(format!("the snapshot has {found} partitions, and this program has {expected}; their number cannot change"))
+    Err(format!(
+        "the snapshot has {found} partitions, and this program has {expected}; their number \
+         cannot change"
+    ))
 }
 
 fn missing(method: &str) -> ! {

@@ -17,24 +17,38 @@ pub struct Needs {
 
 impl Needs {
     /// Declares that a call needs all partitions (shards) of the service's state.
-    pub const ALL: Self = Self { bits: u64::MAX, is_one: false };
+    pub const ALL: Self = Self {
+        bits: u64::MAX,
+        is_one: false,
+    };
     /// Declares that a call accesses none of the partitions into which the service's state is
     /// split. Use it for callbacks that the service ignores. If a client request declares this,
     /// `apply_across` or `query_across` executes it with partition 0.
-    pub const NONE: Self = Self { bits: 0, is_one: false };
+    pub const NONE: Self = Self {
+        bits: 0,
+        is_one: false,
+    };
 
     /// Declares that a request needs only this partition of the service's state. That partition's
     /// `apply` or `query` executes the request.
     #[inline]
     pub const fn one(partition: u64) -> Self {
-        Self { bits: 1 << (partition % PARTITIONS_MAX as u64), is_one: true }
+        Self {
+            bits: 1 << (partition % PARTITIONS_MAX as u64),
+            is_one: true,
+        }
     }
 
     /// Declares that a request accesses all the listed partitions of the service's state. The
     /// request is executed by `apply_across` or `query_across`, even if the list names only one
     /// distinct partition.
     pub fn several(partitions: impl IntoIterator<Item = u64>) -> Self {
-        Self { bits: partitions.into_iter().fold(0, |bits, partition| bits | Self::one(partition).bits), is_one: false }
+        Self {
+            bits: partitions
+                .into_iter()
+                .fold(0, |bits, partition| bits | Self::one(partition).bits),
+            is_one: false,
+        }
     }
 
     /// Returns the partitions of the service's state that a callback with these needs may access,
@@ -42,7 +56,8 @@ impl Needs {
     /// partitions, a power of two.
     #[inline]
     pub(super) const fn of_callback(self, count: usize) -> PartitionSet {
-        let (mut bits, mut width) = (self.bits, PARTITIONS_MAX);
+        let mut bits = self.bits;
+        let mut width = PARTITIONS_MAX;
         while width > count {
             width /= 2;
             bits = (bits | bits >> width) & ((1 << width) - 1);
@@ -66,8 +81,15 @@ pub fn partition_of(key: impl AsRef<[u8]>) -> u64 {
         product as u64 ^ (product >> 64) as u64
     };
     let (words, rest) = key.as_ref().as_chunks();
-    let hash = words.iter().map(|word| u64::from_be_bytes(*word)).fold(key.as_ref().len() as u64, add);
-    add(hash, rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte))) >> 32
+    let hash = words
+        .iter()
+        .map(|word| u64::from_be_bytes(*word))
+        .fold(key.as_ref().len() as u64, add);
+    add(
+        hash,
+        rest.iter()
+            .fold(0, |word, byte| word << 8 | u64::from(*byte)),
+    ) >> 32
 }
 
 /// A set of partitions of a service: bit `n` stands for partition `n`.
@@ -106,6 +128,9 @@ mod tests {
     /// Snapshots keep each key in its partition, so another function would lose the keys.
     #[test]
     fn the_partition_of_a_key_never_changes() {
-        assert_eq!(["", "a", "user000000000001"].map(partition_of), [0, 1_422_763_407, 3_864_163_419]);
+        assert_eq!(
+            ["", "a", "user000000000001"].map(partition_of),
+            [0, 1_422_763_407, 3_864_163_419]
+        );
     }
 }

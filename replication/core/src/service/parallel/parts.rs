@@ -36,7 +36,11 @@ pub(super) struct Partition<S> {
 
 impl<S> Partition<S> {
     pub(super) fn exclusive(&mut self) -> (&mut S, &mut Timers) {
-        (Arc::get_mut(&mut self.state).expect("a write waits for the reads that share its partition"), &mut self.timers)
+        (
+            Arc::get_mut(&mut self.state)
+                .expect("a write waits for the reads that share its partition"),
+            &mut self.timers,
+        )
     }
 }
 
@@ -51,16 +55,27 @@ impl<S> Parts<S> {
     /// will access, ordered by number.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut S> {
         let declared = self.declared;
-        let places =
-            self.held.iter().zip(&mut self.partitions).filter(move |(number, _)| declared.0 >> number & 1 == 1);
+        let places = self
+            .held
+            .iter()
+            .zip(&mut self.partitions)
+            .filter(move |(number, _)| declared.0 >> number & 1 == 1);
         places.map(|(_, place)| place.as_mut().expect(PRESENT).exclusive().0)
     }
 
     /// Consumes the partitions, and yields the state and the timers of each. No request may have
     /// borrowed a partition.
     pub(super) fn into_states(self) -> impl Iterator<Item = (S, Timers)> {
-        let partitions = self.partitions.into_iter().map(|place| place.expect(PRESENT));
-        partitions.map(|of| (Arc::into_inner(of.state).expect("no read shares the partition"), of.timers))
+        let partitions = self
+            .partitions
+            .into_iter()
+            .map(|place| place.expect(PRESENT));
+        partitions.map(|of| {
+            (
+                Arc::into_inner(of.state).expect("no read shares the partition"),
+                of.timers,
+            )
+        })
     }
 
     /// Sets the timer `id` to fire at `at`. It fires by calling the service's `timer_across`, with
@@ -72,14 +87,28 @@ impl<S> Parts<S> {
     ///
     /// # Errors
     /// [`TooManyTimers`] if that partition has no room for another timer.
-    pub fn set_timer<E>(&mut self, context: &mut Context<'_, E>, id: u64, at: Instant) -> Result<(), TooManyTimers> {
+    pub fn set_timer<E>(
+        &mut self,
+        context: &mut Context<'_, E>,
+        id: u64,
+        at: Instant,
+    ) -> Result<(), TooManyTimers> {
         context.set_timer(id, at)?;
         context.timers_mut().widen(id, self.declared.0);
         Ok(())
     }
 
-    pub(super) fn new(count: usize, held: PartitionSet, partitions: Vec<Option<Partition<S>>>) -> Self {
-        Self { count, held, declared: held, partitions }
+    pub(super) fn new(
+        count: usize,
+        held: PartitionSet,
+        partitions: Vec<Option<Partition<S>>>,
+    ) -> Self {
+        Self {
+            count,
+            held,
+            declared: held,
+            partitions,
+        }
     }
 
     pub(super) fn declare(&mut self, set: PartitionSet) -> &mut Self {
@@ -89,18 +118,35 @@ impl<S> Parts<S> {
 
     /// Returns the state partitions in `set` for use by a read request, each duplicated by the
     /// function `copy`. `None` if `copy` returns `None` for any of them.
-    pub(super) fn copy(&self, set: PartitionSet, copy: impl Fn(&Arc<S>) -> Option<Arc<S>>) -> Option<Self> {
-        let of =
-            |number| Some(Some(Partition { state: copy(&self.partition(number).state)?, timers: Timers::default() }));
-        Some(Self::new(self.count, set, set.iter().map(of).collect::<Option<_>>()?))
+    pub(super) fn copy(
+        &self,
+        set: PartitionSet,
+        copy: impl Fn(&Arc<S>) -> Option<Arc<S>>,
+    ) -> Option<Self> {
+        let of = |number| {
+            Some(Some(Partition {
+                state: copy(&self.partition(number).state)?,
+                timers: Timers::default(),
+            }))
+        };
+        Some(Self::new(
+            self.count,
+            set,
+            set.iter().map(of).collect::<Option<_>>()?,
+        ))
     }
 
     pub(super) fn share(&self, set: PartitionSet) -> Self {
-        self.copy(set, |state| Some(Arc::clone(state))).expect("sharing cannot fail")
+        self.copy(set, |state| Some(Arc::clone(state)))
+            .expect("sharing cannot fail")
     }
 
     pub(super) fn split_off(&mut self, set: PartitionSet) -> Self {
-        Self::new(self.count, set, set.iter().map(|number| self.place(number).take()).collect())
+        Self::new(
+            self.count,
+            set,
+            set.iter().map(|number| self.place(number).take()).collect(),
+        )
     }
 
     pub(super) fn join(&mut self, other: Self) {
@@ -110,16 +156,22 @@ impl<S> Parts<S> {
     }
 
     pub(super) fn present(&self) -> impl ExactSizeIterator<Item = &Partition<S>> {
-        self.partitions.iter().map(|place| place.as_ref().expect(PRESENT))
+        self.partitions
+            .iter()
+            .map(|place| place.as_ref().expect(PRESENT))
     }
 
     /// The state of a partition; `None` while a write has borrowed it.
     pub(super) fn state(&self, number: u64) -> Option<&S> {
-        self.partitions[self.position(number)].as_ref().map(|partition| &*partition.state)
+        self.partitions[self.position(number)]
+            .as_ref()
+            .map(|partition| &*partition.state)
     }
 
     pub(super) fn partition(&self, number: u64) -> &Partition<S> {
-        self.partitions[self.position(number)].as_ref().expect(PRESENT)
+        self.partitions[self.position(number)]
+            .as_ref()
+            .expect(PRESENT)
     }
 
     pub(super) fn partition_mut(&mut self, number: u64) -> &mut Partition<S> {
@@ -133,13 +185,20 @@ impl<S> Parts<S> {
 
     fn position(&self, number: u64) -> usize {
         let is_whole = self.partitions.len() == self.count;
-        if is_whole { number as usize } else { (self.held.0 & ((1 << number) - 1)).count_ones() as usize }
+        if is_whole {
+            number as usize
+        } else {
+            (self.held.0 & ((1 << number) - 1)).count_ones() as usize
+        }
     }
 
     #[track_caller]
     fn checked(&self, number: u64) -> u64 {
         let number = number % self.count as u64;
-        assert!(self.declared.0 >> number & 1 == 1, "the call uses partition {number}; declare it in `needs`");
+        assert!(
+            self.declared.0 >> number & 1 == 1,
+            "the call uses partition {number}; declare it in `needs`"
+        );
         number
     }
 }

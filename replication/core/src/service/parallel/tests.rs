@@ -7,7 +7,9 @@ use bytes::Bytes;
 use r2p2::Instant;
 
 use super::{Needs, Parallel, ParallelMachine, ParallelService, Partitions, Parts};
-use crate::service::{BoxError, Bytewise, Class, Context, Effects, QueryContext, Reply, Service, StateMachine, Typed};
+use crate::service::{
+    BoxError, Bytewise, Class, Context, Effects, QueryContext, Reply, Service, StateMachine, Typed,
+};
 
 const DUE: Instant = Instant::from_nanos(500);
 const ID: u64 = 7;
@@ -24,19 +26,32 @@ fn a_timer_gets_the_partitions_of_its_write_also_after_a_snapshot() {
 fn a_snapshot_is_refused_if_a_timer_declares_impossible_partitions() {
     let snapshot = with_timer::<Parallel<Fired, Bytewise>>().0.snapshot();
     let timer = [DUE.as_nanos(), ID, 0b1010].map(u64::to_be_bytes).concat();
-    let last_byte = snapshot.windows(timer.len()).position(|bytes| bytes == timer).unwrap() + timer.len() - 1;
+    let last_byte = snapshot
+        .windows(timer.len())
+        .position(|bytes| bytes == timer)
+        .unwrap()
+        + timer.len()
+        - 1;
     for partitions in [0b1_0010, 0b1011, 0b1000] {
         let mut damaged = snapshot.clone();
         damaged[last_byte] = partitions;
-        let error = Parallel::<Fired, Bytewise>::default().restore(&damaged).unwrap_err().to_string();
+        let error = Parallel::<Fired, Bytewise>::default()
+            .restore(&damaged)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("invalid partitions"), "{error}");
     }
 }
 
 fn with_timer<M: StateMachine + Default>() -> (M, Effects) {
-    let (mut machine, mut effects) = (M::default(), Effects::default());
+    let mut machine = M::default();
+    let mut effects = Effects::default();
     let request = Bytes::from_static(&[0]);
-    machine.apply(&request, &mut Context::new(QueryContext::at(1), &mut effects), &mut Reply::new(8));
+    machine.apply(
+        &request,
+        &mut Context::new(QueryContext::at(1), &mut effects),
+        &mut Reply::new(8),
+    );
     (machine, effects)
 }
 
@@ -44,10 +59,17 @@ fn fire_after_a_snapshot<M: StateMachine + Default>() -> M {
     let (original, mut effects) = with_timer::<M>();
     let mut restored = M::default();
     restored.restore(&original.snapshot()).unwrap();
-    let next = |machine: &mut M| machine.partitions().and_then(|of| Partitions::next_timer_across(of));
+    let next = |machine: &mut M| {
+        machine
+            .partitions()
+            .and_then(|of| Partitions::next_timer_across(of))
+    };
     assert_eq!(next(&mut restored), Some(DUE));
     let partition = effects.timers.take_due(DUE).unwrap();
-    restored.timer(partition, &mut Context::new(QueryContext::at(2).with_time(DUE), &mut effects));
+    restored.timer(
+        partition,
+        &mut Context::new(QueryContext::at(2).with_time(DUE), &mut effects),
+    );
     assert_eq!(next(&mut restored), None);
     restored
 }
@@ -114,7 +136,10 @@ impl StateMachine for Fired {
 
 #[test]
 fn a_partitioned_machine_keeps_the_name_of_its_engine() {
-    assert_eq!(Parallel::<Fired, Bytewise>::default().engine(), "Engine 7.0");
+    assert_eq!(
+        Parallel::<Fired, Bytewise>::default().engine(),
+        "Engine 7.0"
+    );
 }
 
 impl ParallelMachine for Fired {

@@ -11,7 +11,8 @@ use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing, res
 use crate::service::adapter::{read, refuse_unknown};
 use crate::service::codec::{decode_request, encode_into};
 use crate::service::{
-    Class, ClientId, Context, Metrics, Migration, QueryContext, Reply, Service, SessionEnd, Timers, Valuewise,
+    Class, ClientId, Context, Metrics, Migration, QueryContext, Reply, Service, SessionEnd, Timers,
+    Valuewise,
 };
 
 /// A [`Service`] whose long requests run on worker threads. Start it as [`Parallel<Self>`].
@@ -79,7 +80,11 @@ pub trait ParallelService: Service + Sync {
     ///
     /// # Panics
     /// The default panics, so the client gets an error.
-    fn query_across(parts: &Parts<Self>, request: Self::Request, context: &QueryContext) -> Self::Reply {
+    fn query_across(
+        parts: &Parts<Self>,
+        request: Self::Request,
+        context: &QueryContext,
+    ) -> Self::Reply {
         let _ = (parts, request, context);
         missing("query_across")
     }
@@ -121,12 +126,21 @@ impl<S: ParallelService> Service for Parallel<S> {
     }
 
     fn apply(&mut self, request: S::Request, context: &mut Context<'_, S::Event>) -> S::Reply {
-        self.write((S::needs(&request), request), context, S::apply, S::apply_across)
+        self.write(
+            (S::needs(&request), request),
+            context,
+            S::apply,
+            S::apply_across,
+        )
     }
 
     fn query(&self, request: S::Request, context: &QueryContext) -> S::Reply {
         let across = |parts: &Parts<S>, request| S::query_across(parts, request, context);
-        self.read((S::needs(&request), request), |state, request| state.query(request, context), across)
+        self.read(
+            (S::needs(&request), request),
+            |state, request| state.query(request, context),
+            across,
+        )
     }
 
     fn prefetch(&self, request: &S::Request) {
@@ -138,11 +152,20 @@ impl<S: ParallelService> Service for Parallel<S> {
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_, S::Event>) {
-        self.notify((client, None), context, |state, context| state.session_opened(client, context));
+        self.notify((client, None), context, |state, context| {
+            state.session_opened(client, context)
+        });
     }
 
-    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_, S::Event>) {
-        self.notify((client, Some(reason)), context, |state, context| state.session_closed(client, reason, context));
+    fn session_closed(
+        &mut self,
+        client: ClientId,
+        reason: SessionEnd,
+        context: &mut Context<'_, S::Event>,
+    ) {
+        self.notify((client, Some(reason)), context, |state, context| {
+            state.session_closed(client, reason, context)
+        });
     }
 
     fn state_hash(&self) -> Option<u64> {
@@ -154,7 +177,10 @@ impl<S: ParallelService> Service for Parallel<S> {
     }
 
     fn migration() -> Option<Migration<Self>> {
-        assert!(S::migration().is_none(), "a ParallelService implements `partition_migration` instead of `migration`");
+        assert!(
+            S::migration().is_none(),
+            "a ParallelService implements `partition_migration` instead of `migration`"
+        );
         S::partition_migration()
     }
 
@@ -184,10 +210,18 @@ impl<S: ParallelService> Layer<S> for Valuewise {
         state.read_view()
     }
 
-    fn execute(on: &mut Parallel<S>, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn execute(
+        on: &mut Parallel<S>,
+        class: Class,
+        context: &mut Context<'_>,
+        request: &Bytes,
+        reply: &mut Reply,
+    ) {
         match (decode_request(request), class) {
             (Some((request, _)), Class::Read) => read(on, request, context, reply),
-            (Some((request, _)), Class::Write) => encode_into(&on.apply(request, &mut context.with_events()), reply),
+            (Some((request, _)), Class::Write) => {
+                encode_into(&on.apply(request, &mut context.with_events()), reply)
+            }
             (None, _) => refuse_unknown(context, reply),
         }
     }
@@ -198,7 +232,9 @@ impl<S: ParallelService> Serialize for Parallel<S> {
         let partitions = self.parts.present();
         // The state comes last, because the schema lacks what follows a type that validates its
         // input.
-        serializer.collect_seq(partitions.map(|of| (of.timers.with_partitions().collect::<Vec<_>>(), &*of.state)))
+        serializer.collect_seq(
+            partitions.map(|of| (of.timers.with_partitions().collect::<Vec<_>>(), &*of.state)),
+        )
     }
 }
 
@@ -210,7 +246,8 @@ impl<'de, S: ParallelService> Deserialize<'de> for Parallel<S> {
         for (number, (pending, state)) in (0..).zip(stored) {
             let mut timers = Timers::share(S::PARTITIONS);
             for timer in pending {
-                restore_timer(&mut timers, (number, S::PARTITIONS), timer).map_err(Error::custom)?;
+                restore_timer(&mut timers, (number, S::PARTITIONS), timer)
+                    .map_err(Error::custom)?;
             }
             partitions.push((state, timers));
         }

@@ -87,7 +87,10 @@ const SAME: usize = u32::MAX as usize;
 
 impl Part {
     fn at(step: usize) -> Self {
-        Self { step: Some(step), ..Self::default() }
+        Self {
+            step: Some(step),
+            ..Self::default()
+        }
     }
 
     fn is_new_field(&self) -> bool {
@@ -150,7 +153,10 @@ impl Mapping {
     /// index of the conversion rule for the enclosing type, and `position` selects the part.
     /// Returns the index of that part's rule, or `None` if the old schema lacks the part.
     pub(super) fn step_of_part(&self, step: usize, position: usize) -> Option<usize> {
-        self.steps.get(step).and_then(|step| step.parts.get(position)).map_or(Some(SAME), |part| part.step)
+        self.steps
+            .get(step)
+            .and_then(|step| step.parts.get(position))
+            .map_or(Some(SAME), |part| part.step)
     }
 
     pub(super) fn set_default(&mut self, (step, position): (usize, usize), bytes: Vec<u8>) {
@@ -161,7 +167,9 @@ impl Mapping {
     /// has no default value. Only a program that contains the new type can supply that value.
     pub(crate) fn field_without_default(&self) -> Option<&str> {
         let mut parts = self.steps.iter().flat_map(|step| &step.parts);
-        parts.find(|part| part.is_new_field() && part.default.is_none()).map(|part| part.name.as_str())
+        parts
+            .find(|part| part.is_new_field() && part.default.is_none())
+            .map(|part| part.name.as_str())
     }
 
     /// Composes two mappings: returns the mapping from the old schema of `self` to the new schema
@@ -170,7 +178,9 @@ impl Mapping {
     /// Fields are matched by position, so they may have been renamed in between. The defaults of
     /// `next` must have the layout of its new schema.
     pub(crate) fn then(&self, next: &Self) -> Self {
-        let (mut pairs, mut known, mut steps) = (vec![(0, 0)], BTreeMap::from([((0, 0), 0)]), Vec::new());
+        let mut pairs = vec![(0, 0)];
+        let mut known = BTreeMap::from([((0, 0), 0)]);
+        let mut steps = Vec::new();
         while let Some(&(first, second)) = pairs.get(steps.len()) {
             let mut step_of = |pair| {
                 *known.entry(pair).or_insert_with(|| {
@@ -178,36 +188,69 @@ impl Mapping {
                     pairs.len() - 1
                 })
             };
-            let [earlier, later] = [(self, first), (next, second)].map(|(of, step)| of.parts_of(step));
+            let [earlier, later] =
+                [(self, first), (next, second)].map(|(of, step)| of.parts_of(step));
             // Without a change, `next` has the parts of this mapping.
-            let same = Vec::from_iter(earlier.iter().map(|part| Part { name: part.name.clone(), ..Part::at(SAME) }));
+            let same = Vec::from_iter(earlier.iter().map(|part| Part {
+                name: part.name.clone(),
+                ..Part::at(SAME)
+            }));
             let mut earlier = earlier.iter();
             let join = |later: &Part| {
                 let name = later.name.clone();
                 let Some(second) = later.step else {
                     // A new variant has the layout of the version that has written it.
                     return if later.is_new_field() {
-                        Part { name, step: None, default: later.default.clone() }
+                        Part {
+                            name,
+                            step: None,
+                            default: later.default.clone(),
+                        }
                     } else {
                         Part::at(SAME)
                     };
                 };
                 match earlier.next() {
                     Some(field) if field.is_new_field() => {
-                        let default =
-                            field.default.as_ref().map(|(bytes, first)| (bytes.clone(), step_of((*first, second))));
-                        Part { name: if name.is_empty() { field.name.clone() } else { name }, step: None, default }
+                        let default = field
+                            .default
+                            .as_ref()
+                            .map(|(bytes, first)| (bytes.clone(), step_of((*first, second))));
+                        Part {
+                            name: if name.is_empty() {
+                                field.name.clone()
+                            } else {
+                                name
+                            },
+                            step: None,
+                            default,
+                        }
                     }
-                    kept => {
-                        Part { name, ..Part::at(step_of((kept.and_then(|part| part.step).unwrap_or(SAME), second))) }
-                    }
+                    kept => Part {
+                        name,
+                        ..Part::at(step_of((
+                            kept.and_then(|part| part.step).unwrap_or(SAME),
+                            second,
+                        )))
+                    },
                 }
             };
-            let parts = Vec::from_iter(if later.is_empty() { &same } else { later }.iter().map(join));
-            steps.push(Step { differs: parts.iter().any(|part| part.step.is_none()), parts });
+            let parts = Vec::from_iter(
+                if later.is_empty() { &same } else { later }
+                    .iter()
+                    .map(join),
+            );
+            steps.push(Step {
+                differs: parts.iter().any(|part| part.step.is_none()),
+                parts,
+            });
         }
         spread_differences(&mut steps);
-        Self { has_new_fields: steps[0].differs, steps, ..Self::default() }
+        Self {
+            has_new_fields: steps[0].differs,
+            steps,
+            ..Self::default()
+        }
     }
 
     fn parts_of(&self, step: usize) -> &[Part] {
@@ -215,13 +258,21 @@ impl Mapping {
     }
 
     pub(super) fn root(&self, new_variants: NewVariants) -> Cursor<'_> {
-        Cursor { steps: &self.steps, step: None, new_variants }.at(0)
+        Cursor {
+            steps: &self.steps,
+            step: None,
+            new_variants,
+        }
+        .at(0)
     }
 }
 
 impl<'a> Cursor<'a> {
     fn at(self, step: usize) -> Self {
-        Self { step: self.steps.get(step).filter(|step| step.differs), ..self }
+        Self {
+            step: self.steps.get(step).filter(|step| step.differs),
+            ..self
+        }
     }
 
     /// Whether the old and the new schema are equal for the type at this cursor, including all
@@ -250,7 +301,11 @@ impl<'a> Cursor<'a> {
     /// lacks that variant and this cursor refuses new variants.
     pub(super) fn variant(self, index: u32) -> Option<Self> {
         let position = index as usize;
-        if self.new_variants == NewVariants::Kept { Some(self.kept(position)) } else { self.part(position) }
+        if self.new_variants == NewVariants::Kept {
+            Some(self.kept(position))
+        } else {
+            self.part(position)
+        }
     }
 
     /// Name of the field at `position`; `None` after the last field.
@@ -262,13 +317,19 @@ impl<'a> Cursor<'a> {
     /// but not in the old schema. Also returns the cursor with which to decode that value. `None`
     /// if no default is recorded for the field.
     pub(super) fn default(self, position: usize) -> Option<(&'a [u8], Self)> {
-        self.parts().get(position)?.default.as_ref().map(|(bytes, step)| (&bytes[..], self.at(*step)))
+        self.parts()
+            .get(position)?
+            .default
+            .as_ref()
+            .map(|(bytes, step)| (&bytes[..], self.at(*step)))
     }
 
     /// Whether the struct at this cursor has a field that the old schema lacks, and for which the
     /// schema mapping has no default. Serde must then supply the default.
     pub(super) fn needs_defaults(self) -> bool {
-        self.parts().iter().any(|part| part.step.is_none() && part.default.is_none())
+        self.parts()
+            .iter()
+            .any(|part| part.step.is_none() && part.default.is_none())
     }
 
     fn parts(self) -> &'a [Part] {
@@ -281,16 +342,26 @@ impl<'a> Cursor<'a> {
 /// # Errors
 /// A sentence that names the first difference that changes the meaning of a value.
 pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mapping, String> {
-    let has_none = |schema: &Schema| *schema.shape(Schema::ROOT) == Shape::Primitive(Primitive::Unit);
+    let has_none =
+        |schema: &Schema| *schema.shape(Schema::ROOT) == Shape::Primitive(Primitive::Unit);
     if rules == Rules::Event && has_none(old) != has_none(new) {
         // No bytes are both an event and `()`, so neither side can misread the other.
-        let only = |schema| (!has_none(schema)).then(|| format!("the type `{}`", schema.text(Schema::ROOT)));
-        return Ok(Mapping { added: only(new), removed: only(old), ..Mapping::default() });
+        let only = |schema| {
+            (!has_none(schema)).then(|| format!("the type `{}`", schema.text(Schema::ROOT)))
+        };
+        return Ok(Mapping {
+            added: only(new),
+            removed: only(old),
+            ..Mapping::default()
+        });
     }
-    let newtypes = new
-        .shapes
-        .iter()
-        .filter_map(|shape| if let Shape::Newtype(name, _) = shape { Some(name.as_str()) } else { None });
+    let newtypes = new.shapes.iter().filter_map(|shape| {
+        if let Shape::Newtype(name, _) = shape {
+            Some(name.as_str())
+        } else {
+            None
+        }
+    });
     let newtypes = newtypes.collect();
     let mut walk = Walk {
         old,
@@ -310,7 +381,10 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
         if parts_seen > PARTS_MAX {
             return Err("the types are too large to be compared".to_owned());
         }
-        walk.mapping.steps.push(Step { differs: parts.iter().any(|part| part.step.is_none()), parts });
+        walk.mapping.steps.push(Step {
+            differs: parts.iter().any(|part| part.step.is_none()),
+            parts,
+        });
     }
     let mut mapping = walk.mapping;
     if mapping.added.is_some() {
@@ -330,9 +404,15 @@ fn spread_differences(steps: &mut [Step]) {
             .filter(|part| *part != SAME)
             .for_each(|part| holders[part].push(holder));
     }
-    let mut marked: Vec<usize> = (0..steps.len()).filter(|step| steps[*step].differs).collect();
+    let mut marked: Vec<usize> = (0..steps.len())
+        .filter(|step| steps[*step].differs)
+        .collect();
     while let Some(step) = marked.pop() {
-        marked.extend(holders[step].iter().filter(|holder| !std::mem::replace(&mut steps[**holder].differs, true)));
+        marked.extend(
+            holders[step]
+                .iter()
+                .filter(|holder| !std::mem::replace(&mut steps[**holder].differs, true)),
+        );
     }
 }
 
@@ -371,11 +451,24 @@ struct Walk<'a> {
 impl<'a> Walk<'a> {
     /// Returns the index of the step that maps the type `old` of the old schema to the type `new`
     /// of the new schema. A pair of types that was not seen before is queued for comparison.
-    fn step_of(&mut self, old: ShapeId, new: ShapeId, within: Option<(&'a str, &'a Names)>) -> usize {
-        *self.known.entry((old, new, self.is_in_key())).or_insert_with(|| {
-            self.pairs.push(Pair { old, new, within, table: self.table });
-            self.pairs.len() - 1
-        })
+    fn step_of(
+        &mut self,
+        old: ShapeId,
+        new: ShapeId,
+        within: Option<(&'a str, &'a Names)>,
+    ) -> usize {
+        *self
+            .known
+            .entry((old, new, self.is_in_key()))
+            .or_insert_with(|| {
+                self.pairs.push(Pair {
+                    old,
+                    new,
+                    within,
+                    table: self.table,
+                });
+                self.pairs.len() - 1
+            })
     }
 
     fn is_in_key(&self) -> bool {
@@ -391,22 +484,41 @@ impl<'a> Walk<'a> {
     fn note_table(&mut self, old: ShapeId, new: ShapeId) -> Result<(), String> {
         let other = *self.mapping.tables.entry(new).or_insert(old);
         let rows = |table| self.old.pair_of(table).map(|[_, row]| row);
-        let are_equal =
-            |(one, two)| compare(&one, &two, Rules::Message).is_ok_and(|it| it.added.is_none() && it.removed.is_none());
-        if self.rules == Rules::State && other != old && !rows(other).zip(rows(old)).is_none_or(are_equal) {
+        let are_equal = |(one, two)| {
+            compare(&one, &two, Rules::Message)
+                .is_ok_and(|it| it.added.is_none() && it.removed.is_none())
+        };
+        if self.rules == Rules::State
+            && other != old
+            && !rows(other).zip(rows(old)).is_none_or(are_equal)
+        {
             return Err(format!(
-                "the tables `{}` have one type, and had different types of rows; keep a type of row for each",
+                "the tables `{}` have one type, and had different types of rows; keep a type of \
+                 row for each",
                 self.new.place_of(new).replace("` or `", "` and `")
             ));
         }
         Ok(())
     }
 
-    fn parts(&mut self, Pair { old, new, within, table }: Pair<'a>) -> Result<Vec<Part>, String> {
-        let (before, after) = (self.old, self.new);
+    fn parts(
+        &mut self,
+        Pair {
+            old,
+            new,
+            within,
+            table,
+        }: Pair<'a>,
+    ) -> Result<Vec<Part>, String> {
+        let before = self.old;
+        let after = self.new;
         let changed = |old, new| {
             let table = table.map(|(id, is_key)| {
-                format!("in the {} of the table `{}`, ", if is_key { "keys" } else { "rows" }, after.place_of(id))
+                format!(
+                    "in the {} of the table `{}`, ",
+                    if is_key { "keys" } else { "rows" },
+                    after.place_of(id)
+                )
             });
             let field = within.map(|(name, part)| format!("in `{name}::{part}`, "));
             let place = table.into_iter().chain(field).collect::<String>();
@@ -414,11 +526,16 @@ impl<'a> Walk<'a> {
             if was != is {
                 return Err(format!("{place}`{was}` has become `{is}`"));
             }
-            Err(format!("{place}`{was}` was {} and is now {}", kind(before, old), kind(after, new)))
+            Err(format!(
+                "{place}`{was}` was {} and is now {}",
+                kind(before, old),
+                kind(after, new)
+            ))
         };
         // A newtype may get another name. But if both names are still in use, two ids were
         // exchanged.
-        if let (Shape::Newtype(was, _), Shape::Newtype(is, _)) = (self.old.shape(old), self.new.shape(new))
+        if let (Shape::Newtype(was, _), Shape::Newtype(is, _)) =
+            (self.old.shape(old), self.new.shape(new))
             && was != is
             && self.newtypes.contains(was.as_str())
         {
@@ -428,11 +545,15 @@ impl<'a> Walk<'a> {
             .map(|mut all| all.find(|(_, of)| of.is_table()).map(|(id, _)| id));
         let wrapped = (old, new);
         self.table = table;
-        let (old, new) = (unwrapped(self.old, old), unwrapped(self.new, new));
-        let (was, is) = (self.old.shape(old), self.new.shape(new));
+        let old = unwrapped(self.old, old);
+        let new = unwrapped(self.new, new);
+        let was = self.old.shape(old);
+        let is = self.new.shape(new);
         match (was, is) {
             (Shape::Unknown, _) | (_, Shape::Unknown) => return Ok(Vec::new()),
-            _ if tables[0].is_some() != tables[1].is_some() => return changed(wrapped.0, wrapped.1),
+            _ if tables[0].is_some() != tables[1].is_some() => {
+                return changed(wrapped.0, wrapped.1);
+            }
             (Shape::Map(old_key, old_row), Shape::Map(key, row)) if tables[1].is_some() => {
                 let [old, new] = tables.map(Option::unwrap_or_default);
                 self.note_table(old, new)?;
@@ -440,10 +561,15 @@ impl<'a> Walk<'a> {
                     self.table = Some((new, is_key));
                     Part::at(self.step_of(*old, *part, None))
                 };
-                return Ok(vec![part((old_key, key, true)), part((old_row, row, false))]);
+                return Ok(vec![
+                    part((old_key, key, true)),
+                    part((old_row, row, false)),
+                ]);
             }
             (Shape::Struct(_, was), Shape::Struct(name, is)) => return self.fields(name, was, is),
-            (Shape::Primitive(Primitive::Unit), Shape::Struct(name, is)) => return self.fields(name, &[], is),
+            (Shape::Primitive(Primitive::Unit), Shape::Struct(name, is)) => {
+                return self.fields(name, &[], is);
+            }
             (Shape::Enum(_, was), Shape::Enum(name, is)) => return self.variants(name, was, is),
             (Shape::Primitive(was), Shape::Primitive(is)) if was == is => {}
             // The elements of a tuple may get names.
@@ -457,72 +583,115 @@ impl<'a> Walk<'a> {
         Ok(was.parts().zip(is.parts()).map(part).collect())
     }
 
-    fn fields(&mut self, name: &'a str, was: &'a [Field], is: &'a [Field]) -> Result<Vec<Part>, String> {
+    fn fields(
+        &mut self,
+        name: &'a str,
+        was: &'a [Field],
+        is: &'a [Field],
+    ) -> Result<Vec<Part>, String> {
         let mut kept = Vec::new();
         for Field { names, .. } in was {
             match is.iter().position(|field| field.names.meets(names)) {
                 None => return Err(gone("field", name, names)),
                 Some(at) if kept.last().is_some_and(|last| *last >= at) => {
-                    return Err(format!("the field `{name}::{names}` has moved forward; keep the order of the fields"));
+                    return Err(format!(
+                        "the field `{name}::{names}` has moved forward; keep the order of the \
+                         fields"
+                    ));
                 }
                 Some(at) => kept.push(at),
             }
         }
         let mut was = was.iter().zip(kept).peekable();
         let part = |(at, field): (usize, &'a Field)| {
-            let Field { names, shape, has_default } = field;
+            let Field {
+                names,
+                shape,
+                has_default,
+            } = field;
             let old = was.next_if(|(_, kept_at)| *kept_at == at);
             let step = old.map(|(old, _)| self.step_of(old.shape, *shape, Some((name, names))));
             if step.is_none() {
                 if let Some((table, true)) = self.table {
                     return Err(format!(
-                        "the field `{name}::{names}` is new, and the keys of the table `{}` cannot get new fields; \
-                         move the pairs to a new table",
+                        "the field `{name}::{names}` is new, and the keys of the table `{}` \
+                         cannot get new fields; move the pairs to a new table",
                         self.new.place_of(table)
                     ));
                 }
                 if self.rules != Rules::State {
                     return Err(format!(
-                        "the field `{name}::{names}` is new, and requests, replies and events cannot get new fields; \
-                         append a new variant instead"
+                        "the field `{name}::{names}` is new, and requests, replies and events \
+                         cannot get new fields; append a new variant instead"
                     ));
                 }
                 if *has_default == Some(false) {
-                    let table = self.table.map(|(table, _)| format!(" in the table `{}`", self.new.place_of(table)));
+                    let table = self
+                        .table
+                        .map(|(table, _)| format!(" in the table `{}`", self.new.place_of(table)));
                     let table = table.unwrap_or_default();
                     return Err(format!(
-                        "the new field `{name}::{names}`{table} has no default; add `#[serde(default)]`"
+                        "the new field `{name}::{names}`{table} has no default; add \
+                         `#[serde(default)]`"
                     ));
                 }
                 if has_default.is_none() && !matches!(self.new.shape(*shape), Shape::Option(_)) {
-                    self.mapping.unproven.get_or_insert_with(|| format!("{name}::{names}"));
+                    self.mapping
+                        .unproven
+                        .get_or_insert_with(|| format!("{name}::{names}"));
                 }
-                self.mapping.added.get_or_insert_with(|| format!("the field `{name}::{names}`"));
+                self.mapping
+                    .added
+                    .get_or_insert_with(|| format!("the field `{name}::{names}`"));
                 self.mapping.has_new_fields = true;
             }
-            Ok(Part { name: names.first().to_owned(), step, default: None })
+            Ok(Part {
+                name: names.first().to_owned(),
+                step,
+                default: None,
+            })
         };
         is.iter().enumerate().map(part).collect()
     }
 
-    fn variants(&mut self, name: &'a str, was: &'a [Variant], is: &'a [Variant]) -> Result<Vec<Part>, String> {
+    fn variants(
+        &mut self,
+        name: &'a str,
+        was: &'a [Variant],
+        is: &'a [Variant],
+    ) -> Result<Vec<Part>, String> {
         let mut parts = Vec::new();
         for (at, (old, new)) in was.iter().zip(is).enumerate() {
             let names = &old.names;
             if !names.meets(&new.names) {
-                return Err(match is.iter().position(|variant| variant.names.meets(names)) {
-                    None => gone("variant", name, names),
-                    Some(now) => format!(
-                        "`{name}::{names}` was variant {at} and is now variant {now}; append new variants at the end"
-                    ),
-                });
+                return Err(
+                    match is.iter().position(|variant| variant.names.meets(names)) {
+                        None => gone("variant", name, names),
+                        Some(now) => format!(
+                            "`{name}::{names}` was variant {at} and is now variant {now}; append \
+                             new variants at the end"
+                        ),
+                    },
+                );
             }
-            let step = self.step_of(old.shape.unwrap_or(UNIT), new.shape.unwrap_or(UNIT), Some((name, &new.names)));
+            let step = self.step_of(
+                old.shape.unwrap_or(UNIT),
+                new.shape.unwrap_or(UNIT),
+                Some((name, &new.names)),
+            );
             parts.push(Part::at(step));
         }
         let named = |variant: &Variant| format!("the variant `{name}::{}`", variant.names);
-        self.mapping.added = self.mapping.added.take().or_else(|| is.get(was.len()).map(named));
-        self.mapping.removed = self.mapping.removed.take().or_else(|| was.get(is.len()).map(named));
+        self.mapping.added = self
+            .mapping
+            .added
+            .take()
+            .or_else(|| is.get(was.len()).map(named));
+        self.mapping.removed = self
+            .mapping
+            .removed
+            .take()
+            .or_else(|| was.get(is.len()).map(named));
         parts.resize(is.len(), Part::default());
         Ok(parts)
     }
@@ -534,7 +703,11 @@ fn kind(schema: &Schema, id: ShapeId) -> String {
         Shape::Enum(..) => "an enum".to_owned(),
         Shape::Struct(_, fields) => format!(
             "a struct with the fields {}",
-            fields.iter().map(|of| format!("`{}`", of.names)).collect::<Vec<_>>().join(", ")
+            fields
+                .iter()
+                .map(|of| format!("`{}`", of.names))
+                .collect::<Vec<_>>()
+                .join(", ")
         ),
         Shape::Newtype(_, inner) => format!("a name for `{}`", schema.text(*inner)),
         other => format!("a type with {} parts", other.parts().count()),
@@ -543,7 +716,8 @@ fn kind(schema: &Schema, id: ShapeId) -> String {
 
 fn gone(kind: &str, name: &str, names: &Names) -> String {
     format!(
-        "the {kind} `{name}::{names}` is gone; keep it, or if it only has another name, add `#[serde(alias = \"{}\")]`",
+        "the {kind} `{name}::{names}` is gone; keep it, or if it only has another name, add \
+         `#[serde(alias = \"{}\")]`",
         names.first()
     )
 }
@@ -558,6 +732,14 @@ fn unwrapped(schema: &Schema, id: ShapeId) -> ShapeId {
 /// type that it wraps. The outermost type comes first.
 fn newtypes(schema: &Schema, id: ShapeId) -> impl Iterator<Item = (ShapeId, &Shape)> {
     const NEWTYPES_MAX: usize = 64;
-    let inner = |id: &ShapeId| if let Shape::Newtype(_, inner) = schema.shape(*id) { Some(*inner) } else { None };
-    std::iter::successors(Some(id), inner).take(NEWTYPES_MAX).map(|id| (id, schema.shape(id)))
+    let inner = |id: &ShapeId| {
+        if let Shape::Newtype(_, inner) = schema.shape(*id) {
+            Some(*inner)
+        } else {
+            None
+        }
+    };
+    std::iter::successors(Some(id), inner)
+        .take(NEWTYPES_MAX)
+        .map(|id| (id, schema.shape(id)))
 }

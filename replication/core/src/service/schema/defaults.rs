@@ -27,8 +27,15 @@ impl Defaults {
     /// Finds the default values of the fields that the schema `after` adds to the schema `before`,
     /// by encoding generated values of `T`. `change` maps `before` to `after`. The two mappings in
     /// `to_own` map `before` and `after` to the schema of `T`.
-    pub(crate) fn of<T: Message>(change: Mapping, [before, after]: [&Schema; 2], to_own: [&Mapping; 2]) -> Self {
-        let mut defaults = Self { change, found: Found::new() };
+    pub(crate) fn of<T: Message>(
+        change: Mapping,
+        [before, after]: [&Schema; 2],
+        to_own: [&Mapping; 2],
+    ) -> Self {
+        let mut defaults = Self {
+            change,
+            found: Found::new(),
+        };
         for sample in made_up_older::<T>(before, to_own[0]) {
             encode_older(&sample, to_own[1], NewVariants::Kept, Vec::new())
                 .iter()
@@ -40,7 +47,13 @@ impl Defaults {
     /// Collects the default values of newly added fields from `row`. It is an old table row that
     /// was decoded, and then encoded again with the new schema `after`.
     pub(crate) fn add(&mut self, after: &Schema, row: &[u8]) {
-        Walk { schema: after, change: &self.change, rest: row, found: &mut self.found }.pass(Schema::ROOT, Some(0));
+        Walk {
+            schema: after,
+            change: &self.change,
+            rest: row,
+            found: &mut self.found,
+        }
+        .pass(Schema::ROOT, Some(0));
     }
 
     /// Returns the mapping from the old schema to the new one, with the default values found for
@@ -48,7 +61,9 @@ impl Defaults {
     /// computes it from other fields.
     pub(crate) fn into_mapping(mut self) -> Mapping {
         for (field, default) in self.found {
-            default.into_iter().for_each(|default| self.change.set_default(field, default));
+            default
+                .into_iter()
+                .for_each(|default| self.change.set_default(field, default));
         }
         self.change
     }
@@ -74,12 +89,15 @@ impl Walk<'_> {
     /// older schema lacks. `step` is the index of the type's entry in the mapping between the
     /// schemas, or `None` within a part that the older schema lacks.
     fn pass(&mut self, id: ShapeId, step: Option<usize>) -> Option<()> {
-        let (shape, change) = (self.schema.shape(id), self.change);
+        let shape = self.schema.shape(id);
+        let change = self.change;
         let step_of = |position| change.step_of_part(step?, position);
         let count = match shape {
             Shape::Unknown => return None,
             Shape::Primitive(Primitive::Unit) => return Some(()),
-            Shape::Primitive(Primitive::Bool | Primitive::I8 | Primitive::U8) => return self.take::<u8>().map(drop),
+            Shape::Primitive(Primitive::Bool | Primitive::I8 | Primitive::U8) => {
+                return self.take::<u8>().map(drop);
+            }
             Shape::Primitive(Primitive::F32) => return self.take::<f32>().map(drop),
             Shape::Primitive(Primitive::F64) => return self.take::<f64>().map(drop),
             Shape::Primitive(Primitive::Char | Primitive::String | Primitive::Bytes) => {
@@ -99,7 +117,10 @@ impl Walk<'_> {
             self.pass(part, step_of(position))?;
             if let (Some(step), None) = (step, step_of(position)) {
                 let bytes = &start[..start.len() - self.rest.len()];
-                self.found.entry((step, position)).or_insert(Some(bytes.to_vec())).take_if(|known| known != bytes);
+                self.found
+                    .entry((step, position))
+                    .or_insert(Some(bytes.to_vec()))
+                    .take_if(|known| known != bytes);
             }
         }
         Some(())

@@ -138,7 +138,8 @@ impl Names {
     /// Whether `self` and `other` have a name in common, and so stand for the same field or
     /// variant.
     fn meets(&self, other: &Self) -> bool {
-        self.iter().any(|name| other.iter().any(|same| name == same))
+        self.iter()
+            .any(|name| other.iter().any(|same| name == same))
     }
 }
 
@@ -181,8 +182,12 @@ impl Schema {
 
     /// The schemas of the keys and of the rows of the table with this id.
     pub(crate) fn pair_of(&self, table: ShapeId) -> Option<[Self; 2]> {
-        let Shape::Newtype(_, map) = self.shape(table) else { return None };
-        let Shape::Map(key, row) = self.shape(*map) else { return None };
+        let Shape::Newtype(_, map) = self.shape(table) else {
+            return None;
+        };
+        let Shape::Map(key, row) = self.shape(*map) else {
+            return None;
+        };
         // The root of a schema is its first shape. The shapes that it does not reach do no harm.
         let rooted = |root: &ShapeId| {
             let mut shapes = self.shapes.clone();
@@ -209,15 +214,24 @@ impl Schema {
     /// Names the fields whose type is the shape `id`, for messages to users. If there are none,
     /// names the type itself.
     pub(crate) fn place_of(&self, id: ShapeId) -> String {
-        let (mut inside, mut places) = (vec![id], Vec::new());
+        let mut inside = vec![id];
+        let mut places = Vec::new();
         let mut at = 0;
         while let Some(&part) = inside.get(at) {
-            for (holder, shape) in self.shapes.iter().enumerate().filter(|(_, of)| of.parts().any(|of| of == part)) {
+            for (holder, shape) in self
+                .shapes
+                .iter()
+                .enumerate()
+                .filter(|(_, of)| of.parts().any(|of| of == part))
+            {
                 match shape {
                     // The fields of a `MigratingTable` mean nothing to its user.
                     Shape::Struct(name, fields) if name != "MigratingTable" => {
                         places.extend(
-                            fields.iter().filter(|of| of.shape == part).map(|of| format!("{name}::{}", of.names)),
+                            fields
+                                .iter()
+                                .filter(|of| of.shape == part)
+                                .map(|of| format!("{name}::{}", of.names)),
                         );
                     }
                     Shape::Newtype(name, _) if !shape.is_table() => places.push(name.clone()),
@@ -227,7 +241,11 @@ impl Schema {
             }
             at += 1;
         }
-        if places.is_empty() { self.text(id) } else { places.join("` or `") }
+        if places.is_empty() {
+            self.text(id)
+        } else {
+            places.join("` or `")
+        }
     }
 
     /// Finds the schema of `T` in human-readable formats, such as JSON. A UUID, for example, is a
@@ -241,7 +259,11 @@ impl Schema {
     /// # Panics
     /// If the id is not one of this schema.
     pub fn shape(&self, id: ShapeId) -> &Shape {
-        if id == UNIT { &Shape::Primitive(Primitive::Unit) } else { &self.shapes[id] }
+        if id == UNIT {
+            &Shape::Primitive(Primitive::Unit)
+        } else {
+            &self.shapes[id]
+        }
     }
 
     /// Whether the type contains a [table](crate::table).
@@ -256,15 +278,27 @@ impl Schema {
     /// order. So an element cannot be reached if it follows a type that accepts no generated value,
     /// such as a product code with a check digit.
     pub fn gaps(&self) -> Vec<String> {
-        let has_gap = |id: ShapeId| self.shapes[id].parts().any(|part| self.shapes[part] == Shape::Unknown);
+        let has_gap = |id: ShapeId| {
+            self.shapes[id]
+                .parts()
+                .any(|part| self.shapes[part] == Shape::Unknown)
+        };
         let name = |id: ShapeId| {
             let variant = self.shapes.iter().find_map(|shape| {
-                let Shape::Enum(name, variants) = shape else { return None };
-                variants.iter().find(|of| of.shape == Some(id)).map(|of| format!("{name}::{}", of.names))
+                let Shape::Enum(name, variants) = shape else {
+                    return None;
+                };
+                variants
+                    .iter()
+                    .find(|of| of.shape == Some(id))
+                    .map(|of| format!("{name}::{}", of.names))
             });
             variant.unwrap_or_else(|| self.text(id))
         };
-        (0..self.shapes.len()).filter(|id| has_gap(*id)).map(name).collect()
+        (0..self.shapes.len())
+            .filter(|id| has_gap(*id))
+            .map(name)
+            .collect()
     }
 
     /// Formats the type `id` in Rust syntax. Structs and enums appear by name, without their
@@ -286,9 +320,16 @@ impl Schema {
             Shape::Option(item) => format!("Option<{}>", part(item)),
             Shape::Seq(item) => format!("Vec<{}>", part(item)),
             Shape::Map(key, value) => format!("Map<{}, {}>", part(key), part(value)),
-            Shape::Tuple(items) if items.len() > 8 => format!("[{}; {}]", part(&items[0]), items.len()),
-            Shape::Tuple(items) => format!("({})", items.iter().map(part).collect::<Vec<_>>().join(", ")),
-            table @ Shape::Newtype(_, map) if table.is_table() => part(map).replacen("Map", "Table", 1),
+            Shape::Tuple(items) if items.len() > 8 => {
+                format!("[{}; {}]", part(&items[0]), items.len())
+            }
+            Shape::Tuple(items) => format!(
+                "({})",
+                items.iter().map(part).collect::<Vec<_>>().join(", ")
+            ),
+            table @ Shape::Newtype(_, map) if table.is_table() => {
+                part(map).replacen("Map", "Table", 1)
+            }
             Shape::Newtype(name, _) | Shape::Struct(name, _) | Shape::Enum(name, _) => name.clone(),
         }
     }
@@ -302,7 +343,9 @@ impl fmt::Display for Schema {
             let field = |field: &Field| format!("{}: {}", field.names, self.text(field.shape));
             let variant = |variant: &Variant| match variant.shape.map(|id| (id, &self.shapes[id])) {
                 None => variant.names.to_string(),
-                Some((_, Shape::Struct(name, _))) if name.contains("::") => format!("{} {{ .. }}", variant.names),
+                Some((_, Shape::Struct(name, _))) if name.contains("::") => {
+                    format!("{} {{ .. }}", variant.names)
+                }
                 Some((id, Shape::Tuple(_))) => format!("{}{}", variant.names, self.text(id)),
                 Some((id, _)) => format!("{}({})", variant.names, self.text(id)),
             };
@@ -312,7 +355,9 @@ impl fmt::Display for Schema {
                     continue;
                 }
                 Shape::Struct(name, fields) => ("struct", name, fields.iter().map(field).collect()),
-                Shape::Enum(name, variants) => ("enum", name, variants.iter().map(variant).collect()),
+                Shape::Enum(name, variants) => {
+                    ("enum", name, variants.iter().map(variant).collect())
+                }
                 _ => continue,
             };
             write!(f, "\n  {kind} {name} {{ {} }}", parts.join(", "))?;
@@ -333,7 +378,10 @@ impl Shape {
             Self::Map(key, value) => vec![key, value],
             Self::Tuple(items) => items.iter_mut().collect(),
             Self::Struct(_, fields) => fields.iter_mut().map(|field| &mut field.shape).collect(),
-            Self::Enum(_, variants) => variants.iter_mut().filter_map(|variant| variant.shape.as_mut()).collect(),
+            Self::Enum(_, variants) => variants
+                .iter_mut()
+                .filter_map(|variant| variant.shape.as_mut())
+                .collect(),
         }
     }
 
@@ -342,11 +390,15 @@ impl Shape {
     fn parts(&self) -> Box<dyn Iterator<Item = ShapeId> + '_> {
         match self {
             Self::Unknown | Self::Primitive(_) => Box::new([].into_iter()),
-            Self::Option(item) | Self::Seq(item) | Self::Newtype(_, item) => Box::new([*item].into_iter()),
+            Self::Option(item) | Self::Seq(item) | Self::Newtype(_, item) => {
+                Box::new([*item].into_iter())
+            }
             Self::Map(key, value) => Box::new([*key, *value].into_iter()),
             Self::Tuple(items) => Box::new(items.iter().copied()),
             Self::Struct(_, fields) => Box::new(fields.iter().map(|field| field.shape)),
-            Self::Enum(_, variants) => Box::new(variants.iter().filter_map(|variant| variant.shape)),
+            Self::Enum(_, variants) => {
+                Box::new(variants.iter().filter_map(|variant| variant.shape))
+            }
         }
     }
 }
@@ -357,12 +409,19 @@ impl TryFrom<Vec<Shape>> for Schema {
     fn try_from(shapes: Vec<Shape>) -> Result<Self, Self::Error> {
         let has_few_names = |shape: &Shape| match shape {
             Shape::Struct(_, fields) => fields.iter().all(|field| field.names.0.len() <= NAMES_MAX),
-            Shape::Enum(_, variants) => variants.iter().all(|variant| variant.names.0.len() <= NAMES_MAX),
+            Shape::Enum(_, variants) => variants
+                .iter()
+                .all(|variant| variant.names.0.len() <= NAMES_MAX),
             _ => true,
         };
-        let is_closed = shapes.iter().flat_map(Shape::parts).all(|part| part < shapes.len());
+        let is_closed = shapes
+            .iter()
+            .flat_map(Shape::parts)
+            .all(|part| part < shapes.len());
         let is_valid = !shapes.is_empty() && is_closed && shapes.iter().all(has_few_names);
-        is_valid.then_some(Self { shapes }).ok_or("these shapes are no schema")
+        is_valid
+            .then_some(Self { shapes })
+            .ok_or("these shapes are no schema")
     }
 }
 

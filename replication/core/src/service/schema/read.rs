@@ -9,8 +9,8 @@ use std::marker::PhantomData;
 use postcard::de_flavors::Slice;
 use serde::de::value::{Error, StrDeserializer, U32Deserializer};
 use serde::de::{
-    Deserialize, DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error as _, MapAccess, SeqAccess,
-    VariantAccess, Visitor,
+    Deserialize, DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error as _,
+    MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 
 use super::compare::Cursor;
@@ -21,7 +21,10 @@ use super::{Mapping, NewVariants};
 ///
 /// # Errors
 /// A sentence that says what is wrong with the bytes.
-pub(crate) fn decode_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> Result<T, String> {
+pub(crate) fn decode_older<T: DeserializeOwned>(
+    bytes: &[u8],
+    mapping: &Mapping,
+) -> Result<T, String> {
     decode_seed(bytes, mapping, PhantomData)
 }
 
@@ -32,7 +35,8 @@ pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
     seed: T,
 ) -> Result<T::Value, String> {
     let mut from = postcard::Deserializer::from_bytes(bytes);
-    let value = read(&mut from, mapping.root(NewVariants::Kept), seed).map_err(|error| error.to_string())?;
+    let value = read(&mut from, mapping.root(NewVariants::Kept), seed)
+        .map_err(|error| error.to_string())?;
     match from.finalize().map_err(|error| error.to_string())? {
         [] => Ok(value),
         rest => Err(format!("{} bytes are left over", rest.len())),
@@ -59,8 +63,16 @@ pub(super) fn try_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) ->
 
 type Input<'de> = postcard::Deserializer<'de, Slice<'de>>;
 
-fn read<'de, T: DeserializeSeed<'de>>(from: &mut Input<'de>, at: Cursor<'de>, seed: T) -> Result<T::Value, Error> {
-    if at.is_same() { seed.deserialize(from).map_err(Error::custom) } else { seed.deserialize(Reader { from, at }) }
+fn read<'de, T: DeserializeSeed<'de>>(
+    from: &mut Input<'de>,
+    at: Cursor<'de>,
+    seed: T,
+) -> Result<T::Value, Error> {
+    if at.is_same() {
+        seed.deserialize(from).map_err(Error::custom)
+    } else {
+        seed.deserialize(Reader { from, at })
+    }
 }
 
 /// Deserializer for a value whose old and new layout differ somewhere inside.
@@ -76,7 +88,13 @@ impl<'a, 'de> Reader<'a, 'de> {
     }
 
     fn parts(self, left: usize, kind: Kind) -> Parts<'a, 'de> {
-        Parts { from: self.from, at: self.at, kind, next: 0, left }
+        Parts {
+            from: self.from,
+            at: self.at,
+            kind,
+            next: 0,
+            left,
+        }
     }
 }
 
@@ -103,16 +121,31 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         false
     }
 
-    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         visitor.visit_unit()
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         visitor.visit_newtype_struct(self)
     }
 
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
-        if self.number()? { visitor.visit_some(Reader { at: self.at.kept(0), ..self }) } else { visitor.visit_none() }
+        if self.number()? {
+            visitor.visit_some(Reader {
+                at: self.at.kept(0),
+                ..self
+            })
+        } else {
+            visitor.visit_none()
+        }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
@@ -163,8 +196,14 @@ impl<'de> EnumAccess<'de> for Reader<'_, 'de> {
 
     fn variant_seed<V: DeserializeSeed<'de>>(mut self, seed: V) -> Result<(V::Value, Self), Error> {
         let index: u32 = self.number()?;
-        let at = self.at.variant(index).ok_or_else(|| Error::custom("a new variant"))?;
-        Ok((seed.deserialize(U32Deserializer::new(index))?, Self { at, ..self }))
+        let at = self
+            .at
+            .variant(index)
+            .ok_or_else(|| Error::custom("a new variant"))?;
+        Ok((
+            seed.deserialize(U32Deserializer::new(index))?,
+            Self { at, ..self },
+        ))
     }
 }
 
@@ -183,10 +222,18 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
         self.deserialize_tuple(len, visitor)
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value, Error> {
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         let needs_defaults = self.at.needs_defaults();
         let parts = self.parts(fields.len(), Kind::Fields);
-        if needs_defaults { visitor.visit_map(parts) } else { visitor.visit_seq(parts) }
+        if needs_defaults {
+            visitor.visit_map(parts)
+        } else {
+            visitor.visit_seq(parts)
+        }
     }
 }
 
@@ -215,7 +262,11 @@ struct Parts<'a, 'de> {
 impl<'de> Parts<'_, 'de> {
     /// Decodes the field or element at `position` of a compound value from the input. If the older
     /// schema of the input lacks it, decodes its default value instead.
-    fn read<T: DeserializeSeed<'de>>(&mut self, position: usize, seed: T) -> Result<T::Value, Error> {
+    fn read<T: DeserializeSeed<'de>>(
+        &mut self,
+        position: usize,
+        seed: T,
+    ) -> Result<T::Value, Error> {
         match self.at.default(position) {
             Some((bytes, at)) => read(&mut postcard::Deserializer::from_bytes(bytes), at, seed),
             None => read(self.from, self.at.kept(position), seed),
@@ -226,8 +277,13 @@ impl<'de> Parts<'_, 'de> {
 impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
     type Error = Error;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
-        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, Error> {
+        let Some(left) = self.left.checked_sub(1) else {
+            return Ok(None);
+        };
         let position = self.next;
         (self.left, self.next) = (left, position + usize::from(self.kind == Kind::Fields));
         self.read(position, seed).map(Some)
@@ -237,14 +293,20 @@ impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
 impl<'de> MapAccess<'de> for Parts<'_, 'de> {
     type Error = Error;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Error> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, Error> {
         if self.kind == Kind::Items {
             return self.next_element_seed(seed);
         }
         while self.at.part(self.next).is_none() && self.at.default(self.next).is_none() {
             self.next += 1;
         }
-        self.at.name(self.next).map(|name| seed.deserialize(StrDeserializer::new(name))).transpose()
+        self.at
+            .name(self.next)
+            .map(|name| seed.deserialize(StrDeserializer::new(name)))
+            .transpose()
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {

@@ -20,7 +20,10 @@ pub(crate) fn encode_older<T: Serialize>(
     to: Vec<u8>,
 ) -> Result<Vec<u8>, String> {
     let refused = &Cell::new(None);
-    let at = Place { cursor: mapping.root(new_variants), refused };
+    let at = Place {
+        cursor: mapping.root(new_variants),
+        refused,
+    };
     postcard::to_extend(&Older(value, at), to).map_err(|error| match refused.get() {
         Some((name, variant)) => format!("it contains the new variant `{name}::{variant}`"),
         None => error.to_string(),
@@ -41,16 +44,26 @@ impl Place<'_> {
     /// Descends to the field or variant at `position`, in the mapping between the new and the older
     /// schema. `None` if the older schema lacks that part.
     fn part(self, position: usize) -> Option<Self> {
-        self.cursor.part(position).map(|cursor| Self { cursor, ..self })
+        self.cursor
+            .part(position)
+            .map(|cursor| Self { cursor, ..self })
     }
 
     /// Moves the encoder's cursor into the field or variant at `position`. If that part also exists
     /// in the older schema, it will be encoded in its old layout, and otherwise in its new one.
     fn kept(self, position: usize) -> Self {
-        Self { cursor: self.cursor.kept(position), ..self }
+        Self {
+            cursor: self.cursor.kept(position),
+            ..self
+        }
     }
 
-    fn variant<E: ser::Error>(self, name: &'static str, index: u32, variant: &'static str) -> Result<Self, E> {
+    fn variant<E: ser::Error>(
+        self,
+        name: &'static str,
+        index: u32,
+        variant: &'static str,
+    ) -> Result<Self, E> {
         let Some(cursor) = self.cursor.variant(index) else {
             self.refused.set(Some((name, variant)));
             return Err(E::custom("a new variant"));
@@ -65,7 +78,11 @@ struct Older<'a, T: ?Sized>(&'a T, Place<'a>);
 impl<T: Serialize + ?Sized> Serialize for Older<'_, T> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let Self(value, at) = *self;
-        if at.cursor.is_same() { value.serialize(to) } else { value.serialize(Writer::new(to, at)) }
+        if at.cursor.is_same() {
+            value.serialize(to)
+        } else {
+            value.serialize(Writer::new(to, at))
+        }
     }
 }
 
@@ -103,7 +120,10 @@ struct Collection<'a, S> {
 
 impl<'a, S> Collection<'a, S> {
     fn new(to: S, at: Place<'a>) -> Self {
-        Self { to, parts: [at.kept(0), at.kept(1)] }
+        Self {
+            to,
+            parts: [at.kept(0), at.kept(1)],
+        }
     }
 }
 
@@ -142,11 +162,21 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         self.to.serialize_some(&Older(value, self.at.kept(0)))
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &'static str, value: &T) -> Result<S::Ok, S::Error> {
-        self.to.serialize_newtype_struct(name, &Older(value, self.at))
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        name: &'static str,
+        value: &T,
+    ) -> Result<S::Ok, S::Error> {
+        self.to
+            .serialize_newtype_struct(name, &Older(value, self.at))
     }
 
-    fn serialize_unit_variant(self, name: &'static str, index: u32, variant: &'static str) -> Result<S::Ok, S::Error> {
+    fn serialize_unit_variant(
+        self,
+        name: &'static str,
+        index: u32,
+        variant: &'static str,
+    ) -> Result<S::Ok, S::Error> {
         self.at.variant(name, index, variant)?;
         self.to.serialize_unit_variant(name, index, variant)
     }
@@ -159,7 +189,8 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         value: &T,
     ) -> Result<S::Ok, S::Error> {
         let at = self.at.variant(name, index, variant)?;
-        self.to.serialize_newtype_variant(name, index, variant, &Older(value, at))
+        self.to
+            .serialize_newtype_variant(name, index, variant, &Older(value, at))
     }
 
     fn serialize_tuple_variant(
@@ -170,7 +201,10 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         len: usize,
     ) -> Result<Self::SerializeTupleVariant, S::Error> {
         let at = self.at.variant(name, index, variant)?;
-        Ok(Writer::new(self.to.serialize_tuple_variant(name, index, variant, len)?, at))
+        Ok(Writer::new(
+            self.to.serialize_tuple_variant(name, index, variant, len)?,
+            at,
+        ))
     }
 
     fn serialize_struct_variant(
@@ -181,7 +215,11 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         len: usize,
     ) -> Result<Self::SerializeStructVariant, S::Error> {
         let at = self.at.variant(name, index, variant)?;
-        Ok(Writer::new(self.to.serialize_struct_variant(name, index, variant, len)?, at))
+        Ok(Writer::new(
+            self.to
+                .serialize_struct_variant(name, index, variant, len)?,
+            at,
+        ))
     }
 
     fn serialize_seq(self, len: Option<usize>) -> Result<Self::SerializeSeq, S::Error> {
@@ -196,11 +234,22 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
         Ok(Writer::new(self.to.serialize_tuple(len)?, self.at))
     }
 
-    fn serialize_tuple_struct(self, name: &'static str, len: usize) -> Result<Self::SerializeTupleStruct, S::Error> {
-        Ok(Writer::new(self.to.serialize_tuple_struct(name, len)?, self.at))
+    fn serialize_tuple_struct(
+        self,
+        name: &'static str,
+        len: usize,
+    ) -> Result<Self::SerializeTupleStruct, S::Error> {
+        Ok(Writer::new(
+            self.to.serialize_tuple_struct(name, len)?,
+            self.at,
+        ))
     }
 
-    fn serialize_struct(self, name: &'static str, len: usize) -> Result<Self::SerializeStruct, S::Error> {
+    fn serialize_struct(
+        self,
+        name: &'static str,
+        len: usize,
+    ) -> Result<Self::SerializeStruct, S::Error> {
         Ok(Writer::new(self.to.serialize_struct(name, len)?, self.at))
     }
 }

@@ -119,14 +119,24 @@ impl ByteTable {
     }
 
     #[inline(never)]
-    fn change_undoably(&mut self, key: &[u8], value: Option<&[u8]>, see_old: &mut dyn FnMut(&SmallBytes)) {
+    fn change_undoably(
+        &mut self,
+        key: &[u8],
+        value: Option<&[u8]>,
+        see_old: &mut dyn FnMut(&SmallBytes),
+    ) {
         let mut replaced = None;
         self.change_layers(key, value, |old| see_old(replaced.insert(old.clone())));
         undo::record(self, key, replaced);
     }
 
     #[inline(always)]
-    fn change_layers(&mut self, key: &[u8], value: Option<&[u8]>, see_old: impl FnMut(&SmallBytes)) {
+    fn change_layers(
+        &mut self,
+        key: &[u8],
+        value: Option<&[u8]>,
+        see_old: impl FnMut(&SmallBytes),
+    ) {
         let mut layers = self.write();
         layers.change(key, value, see_old);
 
@@ -152,13 +162,18 @@ impl ByteTable {
     /// Iterates over the pairs in a range of keys, such as `&b"a"[..]..&b"b"[..]`. A range that
     /// ends before its start is empty.
     pub fn range<'k>(&self, keys: impl RangeBounds<&'k [u8]>) -> Pairs<'_> {
-        self.between(keys.start_bound().map(|key| key.to_vec()), keys.end_bound().map(|key| key.to_vec()))
+        self.between(
+            keys.start_bound().map(|key| key.to_vec()),
+            keys.end_bound().map(|key| key.to_vec()),
+        )
     }
 
     /// Iterates over the pairs whose keys begin with `prefix`.
     pub fn with_prefix(&self, prefix: &[u8]) -> Pairs<'_> {
         let raised = prefix.iter().rposition(|byte| *byte < u8::MAX);
-        let end = raised.map_or(Bound::Unbounded, |at| Bound::Excluded([&prefix[..at], &[prefix[at] + 1]].concat()));
+        let end = raised.map_or(Bound::Unbounded, |at| {
+            Bound::Excluded([&prefix[..at], &[prefix[at] + 1]].concat())
+        });
         self.between(Bound::Included(prefix.to_vec()), end)
     }
 
@@ -251,7 +266,10 @@ impl ByteTable {
 
     #[inline]
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Layers> {
-        self.0.layers.write().unwrap_or_else(PoisonError::into_inner)
+        self.0
+            .layers
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -282,14 +300,24 @@ impl Eq for ByteTable {}
 
 impl fmt::Debug for ByteTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ByteTable").field("len", &self.len()).finish_non_exhaustive()
+        f.debug_struct("ByteTable")
+            .field("len", &self.len())
+            .finish_non_exhaustive()
     }
 }
 
 impl Serialize for ByteTable {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let pairs = || self.iter().map(|(key, value)| (key.to_vec(), value.to_vec()));
-        scope::serialize(scope::register(self, &[], None), self.len(), pairs, serializer)
+        let pairs = || {
+            self.iter()
+                .map(|(key, value)| (key.to_vec(), value.to_vec()))
+        };
+        scope::serialize(
+            scope::register(self, &[], None),
+            self.len(),
+            pairs,
+            serializer,
+        )
     }
 }
 
@@ -333,8 +361,12 @@ impl Pairs<'_> {
     /// keys if `is_end`, otherwise `key` and all lower keys.
     pub(super) fn cut(&mut self, key: &[u8], is_end: bool) {
         let is_left = |other: &[u8]| if is_end { other < key } else { other > key };
-        [&mut self.front, &mut self.back].into_iter().for_each(|read| read.retain(|(other, _)| is_left(other)));
-        let Some((start, end)) = &mut self.unread else { return };
+        [&mut self.front, &mut self.back]
+            .into_iter()
+            .for_each(|read| read.retain(|(other, _)| is_left(other)));
+        let Some((start, end)) = &mut self.unread else {
+            return;
+        };
         let bound = if is_end { end } else { start };
         if !matches!(bound, Bound::Included(other) | Bound::Excluded(other) if is_left(other)) {
             *bound = Bound::Excluded(key.to_vec());
@@ -344,20 +376,43 @@ impl Pairs<'_> {
     /// The key that [`Self::next_from`] returns next.
     pub(super) fn peek_from(&mut self, is_reversed: bool) -> Option<Bytes> {
         let (key, value) = self.next_from(is_reversed)?;
-        if is_reversed { &mut self.back } else { &mut self.front }.push_front((key.clone(), value));
+        if is_reversed {
+            &mut self.back
+        } else {
+            &mut self.front
+        }
+        .push_front((key.clone(), value));
         Some(key)
     }
 
     pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(Bytes, Bytes)> {
-        let (near, far) =
-            if is_reversed { (&mut self.back, &mut self.front) } else { (&mut self.front, &mut self.back) };
+        let (near, far) = if is_reversed {
+            (&mut self.back, &mut self.front)
+        } else {
+            (&mut self.front, &mut self.back)
+        };
         while near.is_empty()
-            && let Some((start, end)) = self.unread.take().filter(|(start, end)| has_keys(start, end))
+            && let Some((start, end)) = self
+                .unread
+                .take()
+                .filter(|(start, end)| has_keys(start, end))
         {
-            let keys = (start.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice));
-            let page = self.table.read().page(Scan { keys, is_reversed }, self.count);
+            let keys = (
+                start.as_ref().map(Vec::as_slice),
+                end.as_ref().map(Vec::as_slice),
+            );
+            let page = self
+                .table
+                .read()
+                .page(Scan { keys, is_reversed }, self.count);
             let rest = page.last_key().map(|key| Bound::Excluded(key.to_vec()));
-            self.unread = rest.map(|rest| if is_reversed { (start, rest) } else { (rest, end) });
+            self.unread = rest.map(|rest| {
+                if is_reversed {
+                    (start, rest)
+                } else {
+                    (rest, end)
+                }
+            });
             *near = page.into_rows().into();
             self.count = (self.count * PAGE_GROWTH).min(PAGE_MAX);
         }
@@ -370,7 +425,10 @@ impl Pairs<'_> {
 fn has_keys(start: &End, end: &End) -> bool {
     match (start, end) {
         (Bound::Included(start), Bound::Included(end)) => start <= end,
-        (Bound::Included(start) | Bound::Excluded(start), Bound::Included(end) | Bound::Excluded(end)) => start < end,
+        (
+            Bound::Included(start) | Bound::Excluded(start),
+            Bound::Included(end) | Bound::Excluded(end),
+        ) => start < end,
         _ => true,
     }
 }

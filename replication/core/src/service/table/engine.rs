@@ -49,7 +49,10 @@ pub trait Engine: Debug + Send + Sync {
     ///
     /// # Errors
     /// After [`StorageError::Full`] nothing has changed, and the call may be retried.
-    fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<(), StorageError>;
+    fn commit(
+        &self,
+        write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError>;
 
     /// Verifies the checksums of the next
     /// [`SCRUB_STEP_BYTES`](crate::storage::journal::SCRUB_STEP_BYTES) on the disk, bypassing all
@@ -83,7 +86,12 @@ pub trait Version: Send + Sync {
     fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
     /// Passes the entries of a range to `each` in order, until that returns false.
-    fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut Visit<'_>) -> Result<(), StorageError>;
+    fn scan(
+        &self,
+        table: TableId,
+        scan: Scan<'_>,
+        each: &mut Visit<'_>,
+    ) -> Result<(), StorageError>;
 }
 
 /// Receives one key of a [scan](Version::scan) with its value, and returns whether to continue.
@@ -132,18 +140,37 @@ pub struct Scan<'a> {
 impl<'a> Scan<'a> {
     /// An ascending scan of all keys from `key` on, or of all keys if it is `None`.
     pub(crate) fn from(key: Option<&'a [u8]>) -> Self {
-        Self { keys: (key.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded), is_reversed: false }
+        Self {
+            keys: (
+                key.map_or(Bound::Unbounded, Bound::Included),
+                Bound::Unbounded,
+            ),
+            is_reversed: false,
+        }
     }
 
     /// Compares two keys in the direction of this scan.
     pub(super) fn order<K: Ord>(self, one: &K, other: &K) -> Ordering {
-        if self.is_reversed { other.cmp(one) } else { one.cmp(other) }
+        if self.is_reversed {
+            other.cmp(one)
+        } else {
+            one.cmp(other)
+        }
     }
 
     /// Iterates over `pairs`, which are in ascending order, in the direction of this scan.
-    pub fn direct<I: DoubleEndedIterator>(self, mut pairs: I) -> impl Iterator<Item = I::Item> + use<I> {
+    pub fn direct<I: DoubleEndedIterator>(
+        self,
+        mut pairs: I,
+    ) -> impl Iterator<Item = I::Item> + use<I> {
         let is_reversed = self.is_reversed;
-        std::iter::from_fn(move || if is_reversed { pairs.next_back() } else { pairs.next() })
+        std::iter::from_fn(move || {
+            if is_reversed {
+                pairs.next_back()
+            } else {
+                pairs.next()
+            }
+        })
     }
 }
 
@@ -157,9 +184,15 @@ impl Version for MemoryVersion {
         Ok(self.0.get(&table).and_then(|pairs| pairs.get(key)).cloned())
     }
 
-    fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut Visit<'_>) -> Result<(), StorageError> {
+    fn scan(
+        &self,
+        table: TableId,
+        scan: Scan<'_>,
+        each: &mut Visit<'_>,
+    ) -> Result<(), StorageError> {
         if let Some(pairs) = self.0.get(&table) {
-            scan.direct(pairs.range::<[u8], _>(scan.keys)).all(|(key, value)| each(key, Some(value)));
+            scan.direct(pairs.range::<[u8], _>(scan.keys))
+                .all(|(key, value)| each(key, Some(value)));
         }
         Ok(())
     }
@@ -182,6 +215,7 @@ impl Batch for MemoryVersion {
     }
 
     fn retain(&mut self, tables: &[TableSize]) {
-        self.0.retain(|id, _| tables.iter().any(|table| table.id == *id));
+        self.0
+            .retain(|id, _| tables.iter().any(|table| table.id == *id));
     }
 }

@@ -55,8 +55,16 @@ impl TableFile {
     /// Opens or creates the file with this number.
     pub(crate) fn open(directory: &Arc<Directory>, number: u64) -> Result<Arc<Self>, StorageError> {
         let engine = directory.files.open(number)?;
-        let name = Name { directory: Arc::clone(directory), number, is_obsolete: AtomicBool::new(false) };
-        Ok(Arc::new(Self { engine, last_id: AtomicU64::new(0), name }))
+        let name = Name {
+            directory: Arc::clone(directory),
+            number,
+            is_obsolete: AtomicBool::new(false),
+        };
+        Ok(Arc::new(Self {
+            engine,
+            last_id: AtomicU64::new(0),
+            name,
+        }))
     }
 
     pub(crate) fn number(&self) -> u64 {
@@ -95,12 +103,19 @@ impl TableFile {
         match error {
             StorageError::Damaged(what) => self.set_aside(format!("{UNREADABLE}: {what}")),
             // An engine may refuse reads after a failed write, although its last commit is intact.
-            _ => self.name.directory.failure.get_or_init(|| error.clone()).clone(),
+            _ => self
+                .name
+                .directory
+                .failure
+                .get_or_init(|| error.clone())
+                .clone(),
         }
     }
 
     fn set_aside(&self, mut what: String) -> StorageError {
-        let Name { directory, number, .. } = &self.name;
+        let Name {
+            directory, number, ..
+        } = &self.name;
         let _setting_aside = directory.setting_aside.lock();
         let describe = || {
             if let Ok(path) = directory.files.set_aside(*number) {
@@ -127,13 +142,20 @@ impl Base {
     /// Creates a handle for reading the table `id` from `file`. The handle always sees the file's
     /// newest contents.
     pub(crate) fn new(file: &Arc<TableFile>, id: TableId) -> Self {
-        Self { file: Arc::clone(file), id, pinned: None }
+        Self {
+            file: Arc::clone(file),
+            id,
+            pinned: None,
+        }
     }
 
     /// Returns a handle to the table's current on-disk contents. Reads through the handle do not
     /// see changes that are saved later.
     pub(super) fn pin(&self) -> Self {
-        Self { pinned: Some(self.version()), ..Self::new(&self.file, self.id) }
+        Self {
+            pinned: Some(self.version()),
+            ..Self::new(&self.file, self.id)
+        }
     }
 
     /// Returns the table's id in `file`, if this table reads the newest contents of that file.
@@ -158,7 +180,9 @@ impl Base {
     }
 
     fn version(&self) -> Arc<dyn Version> {
-        self.pinned.clone().unwrap_or_else(|| self.file.engine.version())
+        self.pinned
+            .clone()
+            .unwrap_or_else(|| self.file.engine.version())
     }
 
     /// Returns the result of a read, or unwinds if it has failed. A service that saw the error

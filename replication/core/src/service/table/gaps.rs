@@ -39,8 +39,14 @@ impl Span {
     }
 
     pub(super) fn scan(&self, is_reversed: bool) -> Scan<'_> {
-        let end = self.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        Scan { keys: (Bound::Included(&self.start), end), is_reversed }
+        let end = self
+            .end
+            .as_deref()
+            .map_or(Bound::Unbounded, Bound::Excluded);
+        Scan {
+            keys: (Bound::Included(&self.start), end),
+            is_reversed,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -50,22 +56,45 @@ impl Span {
     /// Returns the part of this span that a scan has passed once it has visited `key`. A gap ends
     /// at its last deleted key, so that rows which are appended to an empty queue do not split it.
     pub(super) fn through(self, key: &[u8], is_reversed: bool) -> Self {
-        if is_reversed { Self { start: key.to_vec(), ..self } } else { Self { end: Some(successor(key)), ..self } }
+        if is_reversed {
+            Self {
+                start: key.to_vec(),
+                ..self
+            }
+        } else {
+            Self {
+                end: Some(successor(key)),
+                ..self
+            }
+        }
     }
 
     /// Returns the part of this span that is left once a scan has passed `inner`.
     pub(super) fn after(&self, inner: &Self, is_reversed: bool) -> Self {
-        if is_reversed { self.below(inner) } else { self.above(inner) }
+        if is_reversed {
+            self.below(inner)
+        } else {
+            self.above(inner)
+        }
     }
 
     fn below(&self, inner: &Self) -> Self {
-        Self { start: self.start.clone(), end: Some(inner.start.clone()) }
+        Self {
+            start: self.start.clone(),
+            end: Some(inner.start.clone()),
+        }
     }
 
     fn above(&self, inner: &Self) -> Self {
         match &inner.end {
-            Some(end) => Self { start: end.clone(), end: self.end.clone() },
-            None => Self { start: Vec::new(), end: Some(Vec::new()) },
+            Some(end) => Self {
+                start: end.clone(),
+                end: self.end.clone(),
+            },
+            None => Self {
+                start: Vec::new(),
+                end: Some(Vec::new()),
+            },
         }
     }
 
@@ -97,12 +126,18 @@ impl Gaps {
             return self.containing(&span.start);
         }
         let (_, end) = span.scan(true).keys;
-        let (_, last) = self.by_start.range::<[u8], _>((Bound::Unbounded, end)).next_back()?;
+        let (_, last) = self
+            .by_start
+            .range::<[u8], _>((Bound::Unbounded, end))
+            .next_back()?;
         span.above(last).is_empty().then_some(last)
     }
 
     pub(super) fn containing(&self, key: &[u8]) -> Option<&Span> {
-        let (_, gap) = self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+        let (_, gap) = self
+            .by_start
+            .range::<[u8], _>((Bound::Unbounded, Bound::Included(key)))
+            .next_back()?;
         gap.ends_after(key).then_some(gap)
     }
 
@@ -119,10 +154,15 @@ impl Gaps {
 
     /// Records that `key` has a row now.
     pub(super) fn fill(&mut self, key: &[u8]) {
-        let Some(gap) = self.containing(key).cloned() else { return };
+        let Some(gap) = self.containing(key).cloned() else {
+            return;
+        };
         self.remove(&gap);
 
-        let row = Span { start: key.to_vec(), end: Some(successor(key)) };
+        let row = Span {
+            start: key.to_vec(),
+            end: Some(successor(key)),
+        };
         for part in [gap.below(&row), gap.above(&row)] {
             if !part.is_empty() {
                 self.add(part);
@@ -132,7 +172,12 @@ impl Gaps {
     }
 
     fn overlapping(&self, span: &Span) -> Option<&Span> {
-        let within = || self.by_start.range::<[u8], _>(span.scan(false).keys).next().map(|(_, gap)| gap);
+        let within = || {
+            self.by_start
+                .range::<[u8], _>(span.scan(false).keys)
+                .next()
+                .map(|(_, gap)| gap)
+        };
         self.containing(&span.start).or_else(within)
     }
 
@@ -160,14 +205,23 @@ mod tests {
     #[test]
     fn rows_that_refill_a_gap_split_it_only_up_to_the_limit() {
         let mut gaps = Gaps::default();
-        gaps.insert(Span { start: Vec::new(), end: None });
+        gaps.insert(Span {
+            start: Vec::new(),
+            end: None,
+        });
         gaps.fill(b"b");
-        assert_eq!([b"a", b"b", b"c"].map(|key| gaps.containing(key).is_some()), [true, false, true]);
+        assert_eq!(
+            [b"a", b"b", b"c"].map(|key| gaps.containing(key).is_some()),
+            [true, false, true]
+        );
 
         for number in 0..5000_u32 {
             gaps.fill(&number.to_be_bytes());
             assert!(gaps.bytes <= BYTES_MAX && gaps.containing(&number.to_be_bytes()).is_none());
         }
-        assert!(gaps.by_start.is_empty(), "further rows would pay for splitting it");
+        assert!(
+            gaps.by_start.is_empty(),
+            "further rows would pay for splitting it"
+        );
     }
 }

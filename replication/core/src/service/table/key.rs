@@ -36,8 +36,11 @@ impl Tail {
     /// long to be stored inline.
     #[inline]
     fn as_numbers(&self) -> Option<(u64, u64, u64)> {
-        let Self::Short { len, bytes } = self else { return None };
-        let word = |at: usize| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+        let Self::Short { len, bytes } = self else {
+            return None;
+        };
+        let word =
+            |at: usize| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
         Some((word(0), word(8), word(TAIL_LEN - 8) << 16 | u64::from(*len)))
     }
 }
@@ -51,11 +54,20 @@ impl Key {
         };
         let number = u128::from_be_bytes(head);
         let tail = match tail.len() {
-            0 => Tail::Short { len: bytes.len() as u8, bytes: [0; TAIL_LEN] },
-            1..=TAIL_LEN => Tail::Short { len: bytes.len() as u8, bytes: padded(tail) },
+            0 => Tail::Short {
+                len: bytes.len() as u8,
+                bytes: [0; TAIL_LEN],
+            },
+            1..=TAIL_LEN => Tail::Short {
+                len: bytes.len() as u8,
+                bytes: padded(tail),
+            },
             _ => Tail::Long(tail.into()),
         };
-        Self { head: ((number >> 64) as u64, number as u64), tail }
+        Self {
+            head: ((number >> 64) as u64, number as u64),
+            tail,
+        }
     }
 
     pub(super) fn to_vec(&self) -> Vec<u8> {
@@ -78,9 +90,10 @@ impl Key {
     /// and the remaining bytes of the key.
     fn rest(&self) -> (usize, &[u8]) {
         match &self.tail {
-            Tail::Short { len, bytes } => {
-                (HEAD_LEN.min((*len).into()), &bytes[..usize::from(*len).saturating_sub(HEAD_LEN)])
-            }
+            Tail::Short { len, bytes } => (
+                HEAD_LEN.min((*len).into()),
+                &bytes[..usize::from(*len).saturating_sub(HEAD_LEN)],
+            ),
             Tail::Long(bytes) => (HEAD_LEN, bytes),
         }
     }
@@ -99,7 +112,8 @@ impl Ord for Key {
             Ordering::Greater
         } else if self.head != other.head {
             Ordering::Less
-        } else if let (Some(own), Some(others)) = (self.tail.as_numbers(), other.tail.as_numbers()) {
+        } else if let (Some(own), Some(others)) = (self.tail.as_numbers(), other.tail.as_numbers())
+        {
             own.cmp(&others)
         } else {
             self.cmp_rest(other)

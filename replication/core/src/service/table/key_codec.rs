@@ -16,9 +16,10 @@ use crate::service::schema::{Schema, made_up};
 use crate::service::{Message, type_name};
 
 /// Advice for a type that cannot be a key.
-pub(super) const REMEDY: &str = "Build the key from numbers, strings, bytes, UUIDs and addresses, with a derived `Ord` and \
-     no explicit discriminants. \
-     For a time, a decimal or a descending order, use a number (docs/guide/tables.md, \"Keys\")";
+pub(super) const REMEDY: &str = "Build the key from numbers, strings, bytes, UUIDs and addresses, \
+                                 with a derived `Ord` and no explicit discriminants. For a time, \
+                                 a decimal or a descending order, use a number \
+                                 (docs/guide/tables.md, \"Keys\")";
 
 pub(crate) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
     with_key(key, |key| key.clone())
@@ -26,7 +27,10 @@ pub(crate) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
 
 /// Encodes `key`, and calls `using` with the bytes. The buffer is thread-local, and reused by the
 /// next call.
-pub(super) fn with_key<K: Serialize + ?Sized, R>(key: &K, using: impl FnOnce(&mut Vec<u8>) -> R) -> R {
+pub(super) fn with_key<K: Serialize + ?Sized, R>(
+    key: &K,
+    using: impl FnOnce(&mut Vec<u8>) -> R,
+) -> R {
     /// Maximum capacity in bytes of the buffer that a thread keeps for reuse.
     const KEPT_MAX: usize = 64 << 10;
     thread_local! {
@@ -50,7 +54,11 @@ pub(super) fn decode_key<K: Message>(bytes: &[u8]) -> K {
 fn try_decode<K: Message>(bytes: &[u8]) -> Result<K, Error> {
     let mut from = Reader(memcomparable::Deserializer::new(bytes));
     let key = K::deserialize(&mut from)?;
-    if from.0.has_remaining() { Err(Error::TrailingCharacters) } else { Ok(key) }
+    if from.0.has_remaining() {
+        Err(Error::TrailingCharacters)
+    } else {
+        Ok(key)
+    }
 }
 
 /// Checks with generated keys that the stored form of `K` sorts as its `Ord` does. The error
@@ -59,13 +67,19 @@ pub(super) fn check_order<K: Message + Ord>(schema: &Schema) -> Result<(), Strin
     let keys = made_up::<K>(schema);
     if keys.is_empty() {
         tracing::warn!(
-            "the order of the keys `{}` of a table cannot be checked, because the type accepts no made-up value. Test \
-             the service in the simulator, which checks real keys",
+            "the order of the keys `{}` of a table cannot be checked, because the type accepts no \
+             made-up value. Test the service in the simulator, which checks real keys",
             type_name::<K>()
         );
     }
-    let fault = catch(|| order_fault(keys)).unwrap_or_else(|panic| Some(format!("a made-up key panics ({panic})")));
-    fault.map_or(Ok(()), |fault| Err(format!("cannot have keys of the type `{}`: {fault}. {REMEDY}", type_name::<K>())))
+    let fault = catch(|| order_fault(keys))
+        .unwrap_or_else(|panic| Some(format!("a made-up key panics ({panic})")));
+    fault.map_or(Ok(()), |fault| {
+        Err(format!(
+            "cannot have keys of the type `{}`: {fault}. {REMEDY}",
+            type_name::<K>()
+        ))
+    })
 }
 
 fn order_fault<K: Message + Ord>(mut keys: Vec<(K, String)>) -> Option<String> {
@@ -74,18 +88,28 @@ fn order_fault<K: Message + Ord>(mut keys: Vec<(K, String)>) -> Option<String> {
     for (key, text) in &keys {
         let bytes = match memcomparable::to_vec(key) {
             Ok(bytes) => bytes,
-            Err(Error::NotSupported(what)) => return Some(format!("a key cannot contain a {what}")),
+            Err(Error::NotSupported(what)) => {
+                return Some(format!("a key cannot contain a {what}"));
+            }
             // The type itself refuses to write this value.
             Err(_) => continue,
         };
         if !try_decode::<K>(&bytes).is_ok_and(|read| read == *key) {
-            return Some(format!("the key ({text}) is another one after it was written and read"));
+            return Some(format!(
+                "the key ({text}) is another one after it was written and read"
+            ));
         }
         if let Some((before, before_text, before_bytes)) = last
             && before.cmp(key) != before_bytes.cmp(&bytes)
         {
-            let relation = if before < key { "less than" } else { "equal to" };
-            return Some(format!("({before_text}) is {relation} ({text}) by its `Ord`, but not in its stored form"));
+            let relation = if before < key {
+                "less than"
+            } else {
+                "equal to"
+            };
+            return Some(format!(
+                "({before_text}) is {relation} ({text}) by its `Ord`, but not in its stored form"
+            ));
         }
         last = Some((key, text, bytes));
     }
@@ -124,24 +148,42 @@ impl<'de> Deserializer<'de> for &mut Reader<'de> {
         false
     }
 
-    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         visitor.visit_unit()
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         visitor.visit_newtype_struct(self)
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        if bool::deserialize(&mut *self)? { visitor.visit_some(self) } else { visitor.visit_none() }
+        if bool::deserialize(&mut *self)? {
+            visitor.visit_some(self)
+        } else {
+            visitor.visit_none()
+        }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_seq(Items { from: self, left: None })
+        visitor.visit_seq(Items {
+            from: self,
+            left: None,
+        })
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_seq(Items { from: self, left: Some(len) })
+        visitor.visit_seq(Items {
+            from: self,
+            left: Some(len),
+        })
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -178,7 +220,10 @@ impl<'de> EnumAccess<'de> for &mut Reader<'de> {
 
     fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), Error> {
         let index = u8::deserialize(&mut *self)?;
-        Ok((seed.deserialize(U32Deserializer::<Error>::new(index.into()))?, self))
+        Ok((
+            seed.deserialize(U32Deserializer::<Error>::new(index.into()))?,
+            self,
+        ))
     }
 }
 
@@ -197,7 +242,11 @@ impl<'de> VariantAccess<'de> for &mut Reader<'de> {
         self.deserialize_tuple(len, visitor)
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value, Error> {
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         self.deserialize_tuple(fields.len(), visitor)
     }
 }
@@ -212,11 +261,16 @@ struct Items<'a, 'de> {
 impl<'de> SeqAccess<'de> for Items<'_, 'de> {
     type Error = Error;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, Error> {
         let has_next = match &mut self.left {
             Some(left) => std::mem::replace(left, left.saturating_sub(1)) > 0,
             None => bool::deserialize(&mut *self.from)?,
         };
-        has_next.then(|| seed.deserialize(&mut *self.from)).transpose()
+        has_next
+            .then(|| seed.deserialize(&mut *self.from))
+            .transpose()
     }
 }

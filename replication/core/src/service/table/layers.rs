@@ -97,7 +97,11 @@ pub(crate) struct Layers {
 impl Layers {
     /// A table that is completely in a file.
     pub(crate) fn stored(base: Base, totals: Totals) -> Self {
-        Self { base: Some(base), totals, ..Self::default() }
+        Self {
+            base: Some(base),
+            totals,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn totals(&self) -> Totals {
@@ -122,7 +126,11 @@ impl Layers {
 
     pub(super) fn prefetch(&self, bytes: &[u8]) {
         let key = Key::new(bytes);
-        if let Some(base) = self.base.as_ref().filter(|_| self.layers.iter().all(|layer| !layer.contains_key(&key))) {
+        if let Some(base) = self
+            .base
+            .as_ref()
+            .filter(|_| self.layers.iter().all(|layer| !layer.contains_key(&key)))
+        {
             base.prefetch(bytes);
         }
     }
@@ -130,7 +138,12 @@ impl Layers {
     /// Sets the value of the key `bytes`, or deletes it if `value` is `None`. `see_old` is called
     /// with the old value before that is overwritten.
     #[inline(always)]
-    pub(super) fn change(&mut self, bytes: &[u8], value: Option<&[u8]>, mut see_old: impl FnMut(&SmallBytes)) {
+    pub(super) fn change(
+        &mut self,
+        bytes: &[u8],
+        value: Option<&[u8]>,
+        mut see_old: impl FnMut(&SmallBytes),
+    ) {
         if let Some(gaps) = self.gaps.get_mut().unwrap_or_else(PoisonError::into_inner)
             && value.is_some()
         {
@@ -141,9 +154,19 @@ impl Layers {
         let at = self.writable();
         let (lower, own) = self.layers.split_at_mut(at);
         let (layer, upper) = own.split_first_mut().expect("there is a writable layer");
-        let above = if upper.is_empty() { None } else { take_newest(upper, &key) };
-        let (len, hash) = value.map_or((0, 0), |value| (value.len(), self.totals.add(bytes, value)));
-        let new = || value.map(|value| Value { bytes: SmallBytes::new(value), hash });
+        let above = if upper.is_empty() {
+            None
+        } else {
+            take_newest(upper, &key)
+        };
+        let (len, hash) =
+            value.map_or((0, 0), |value| (value.len(), self.totals.add(bytes, value)));
+        let new = || {
+            value.map(|value| Value {
+                bytes: SmallBytes::new(value),
+                hash,
+            })
+        };
         let mut replace = |here: Option<&Value>| {
             if let Some(old) = above.as_ref().map_or(here, Option::as_ref) {
                 see_old(&old.bytes);
@@ -153,13 +176,20 @@ impl Layers {
         match unshared(layer).entry(key) {
             Entry::Occupied(mut entry) => {
                 replace(entry.get().as_ref());
-                scope::count_growth(len.saturating_sub(entry.get().as_ref().map_or(0, |old| old.bytes.len())));
+                scope::count_growth(
+                    len.saturating_sub(entry.get().as_ref().map_or(0, |old| old.bytes.len())),
+                );
                 match (entry.get_mut(), value) {
                     (Some(old), Some(value)) => {
                         old.bytes.overwrite(value);
                         old.hash = hash;
                     }
-                    (_, None) if !guard!("deletion-uncovers-older-row", has_row(lower, self.base.as_ref(), bytes)) => {
+                    (_, None)
+                        if !guard!(
+                            "deletion-uncovers-older-row",
+                            has_row(lower, self.base.as_ref(), bytes)
+                        ) =>
+                    {
                         _ = entry.remove()
                     }
                     (change, _) => *change = new(),
@@ -167,8 +197,15 @@ impl Layers {
             }
             Entry::Vacant(entry) => {
                 let in_layer = find(lower, entry.key());
-                let stored = self.base.as_ref().filter(|_| in_layer.is_none()).and_then(|base| base.get(bytes));
-                let stored = stored.map(|old| Value { hash: pair_hash(bytes, &old), bytes: SmallBytes::Long(old) });
+                let stored = self
+                    .base
+                    .as_ref()
+                    .filter(|_| in_layer.is_none())
+                    .and_then(|base| base.get(bytes));
+                let stored = stored.map(|old| Value {
+                    hash: pair_hash(bytes, &old),
+                    bytes: SmallBytes::Long(old),
+                });
                 let below = in_layer.unwrap_or(stored.as_ref());
                 replace(below);
                 if value.is_some() || below.is_some() {
@@ -185,7 +222,11 @@ impl Layers {
     /// layer from the one above it, if any.
     #[inline]
     fn writable(&mut self) -> usize {
-        if matches!(&self.layers[..], [only] if Arc::strong_count(only) == 1) { 0 } else { self.merge() }
+        if matches!(&self.layers[..], [only] if Arc::strong_count(only) == 1) {
+            0
+        } else {
+            self.merge()
+        }
     }
 
     /// The slow path of [`writable`](Self::writable): returns the index of the in-memory layer that
@@ -193,15 +234,25 @@ impl Layers {
     /// shares the top one.
     #[inline(never)]
     fn merge(&mut self) -> usize {
-        let at = self.layers.iter().rposition(|layer| Arc::strong_count(layer) > 1).map_or(0, |shared| shared + 1);
+        let at = self
+            .layers
+            .iter()
+            .rposition(|layer| Arc::strong_count(layer) > 1)
+            .map_or(0, |shared| shared + 1);
         let is_bottom = at == 0 && self.base.is_none();
         match &mut self.layers[at..] {
             [] => self.layers.push(Arc::default()),
             [_] => {}
             [layer, next, ..] => {
-                let (layer, next) = (unshared(layer), unshared(next));
-                for (key, value) in std::iter::from_fn(|| next.pop_first()).take(MERGES_PER_CHANGE) {
-                    _ = if is_bottom && value.is_none() { layer.remove(&key) } else { layer.insert(key, value) };
+                let layer = unshared(layer);
+                let next = unshared(next);
+                for (key, value) in std::iter::from_fn(|| next.pop_first()).take(MERGES_PER_CHANGE)
+                {
+                    _ = if is_bottom && value.is_none() {
+                        layer.remove(&key)
+                    } else {
+                        layer.insert(key, value)
+                    };
                 }
                 if next.is_empty() {
                     self.layers.remove(at + 1);
@@ -247,7 +298,11 @@ impl Layers {
                 if page.should_jump() {
                     jump = gaps.containing(key);
                 }
-                if jump.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if jump.is_some() {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
             });
             if jump.is_none() {
                 return;
@@ -259,15 +314,18 @@ impl Layers {
     fn visit(&self, scan: Scan<'_>, each: &mut KeyCallback<'_>) -> ControlFlow<()> {
         let mut changes = self.newest_changes(scan).peekable();
         let mut buffer = Vec::new();
-        let mut visit_change = |each: &mut KeyCallback<'_>, (key, value): (&Key, &Option<Value>)| {
-            key.copy_to(&mut buffer);
-            each(&buffer, value.as_ref().map(|value| &value.bytes[..]))
-        };
+        let mut visit_change =
+            |each: &mut KeyCallback<'_>, (key, value): (&Key, &Option<Value>)| {
+                key.copy_to(&mut buffer);
+                each(&buffer, value.as_ref().map(|value| &value.bytes[..]))
+            };
 
         if let Some(base) = &self.base {
             let mut visit_stored = |bytes: &[u8], value: Option<&[u8]>| {
                 let stored = Key::new(bytes);
-                while let Some(change) = changes.next_if(|(key, _)| scan.order(*key, &stored).is_lt()) {
+                while let Some(change) =
+                    changes.next_if(|(key, _)| scan.order(*key, &stored).is_lt())
+                {
                     visit_change(each, change)?;
                 }
                 match changes.next_if(|(key, _)| **key == stored) {
@@ -288,12 +346,17 @@ impl Layers {
     /// Iterates over the newest change in memory of each key in the range.
     fn newest_changes(&self, scan: Scan<'_>) -> impl Iterator<Item = (&Key, &Option<Value>)> {
         let keys = (scan.keys.0.map(Key::new), scan.keys.1.map(Key::new));
-        let mut layers =
-            Vec::from_iter(self.layers.iter().map(|layer| scan.direct(layer.range(keys.clone())).peekable()));
+        let mut layers = Vec::from_iter(
+            self.layers
+                .iter()
+                .map(|layer| scan.direct(layer.range(keys.clone())).peekable()),
+        );
         std::iter::from_fn(move || {
             let heads = layers.iter_mut().filter_map(|layer| Some(layer.peek()?.0));
             let next = heads.min_by(|one, other| scan.order(one, other))?;
-            let of_key = layers.iter_mut().filter_map(|layer| layer.next_if(|(key, _)| *key == next));
+            let of_key = layers
+                .iter_mut()
+                .filter_map(|layer| layer.next_if(|(key, _)| *key == next));
             of_key.last()
         })
     }
@@ -310,7 +373,11 @@ impl Layers {
         for gap in reported {
             self.page(gap.scan(false), 1);
         }
-        Self { reported: Arc::clone(&self.reported), is_view: true, ..self.copy() }
+        Self {
+            reported: Arc::clone(&self.reported),
+            is_view: true,
+            ..self.copy()
+        }
     }
 
     fn report_gap(&self, gap: &Span) {
@@ -324,7 +391,11 @@ impl Layers {
     /// not affect the copy.
     pub(crate) fn copy(&self) -> Self {
         let mut copy = self.share();
-        if let Some(top) = copy.layers.last_mut().filter(|top| top.len() <= COPIED_CHANGES_MAX) {
+        if let Some(top) = copy
+            .layers
+            .last_mut()
+            .filter(|top| top.len() <= COPIED_CHANGES_MAX)
+        {
             *top = Arc::new(Layer::clone(top));
         }
         copy
@@ -366,15 +437,22 @@ impl Layers {
     /// for a deletion.
     pub(crate) fn changes(&self) -> impl Iterator<Item = (Vec<u8>, Option<Bytes>)> {
         let changes = self.newest_changes(Scan::from(None));
-        changes.map(|(key, value)| (key.to_vec(), value.as_ref().map(|value| value.bytes.to_bytes())))
+        changes.map(|(key, value)| {
+            (
+                key.to_vec(),
+                value.as_ref().map(|value| value.bytes.to_bytes()),
+            )
+        })
     }
 
     /// Drops the in-memory layers of changes that this table shares with `saved`, a copy of it that
     /// has been written to disk. The file `base` now has the contents of `saved`, and replaces
     /// those layers.
     pub(crate) fn settle(&mut self, saved: &Self, base: Base) {
-        let is_saved = |layer: &Arc<Layer>| saved.layers.iter().any(|shared| Arc::ptr_eq(shared, layer));
-        self.layers.retain(|layer| !is_saved(layer) && !mutated!(LaterChangesDropped));
+        let is_saved =
+            |layer: &Arc<Layer>| saved.layers.iter().any(|shared| Arc::ptr_eq(shared, layer));
+        self.layers
+            .retain(|layer| !is_saved(layer) && !mutated!(LaterChangesDropped));
         self.base = Some(base);
     }
 }
@@ -382,7 +460,11 @@ impl Layers {
 /// Looks up `key` in `layers`, a table's in-memory sets of changes, from the newest to the oldest.
 /// Returns `Some(None)` for a deletion, and `None` if no layer has changed the key.
 fn find<'a>(layers: &'a [Arc<Layer>], key: &Key) -> Option<Option<&'a Value>> {
-    layers.iter().rev().find_map(|layer| layer.get(key)).map(Option::as_ref)
+    layers
+        .iter()
+        .rev()
+        .find_map(|layer| layer.get(key))
+        .map(Option::as_ref)
 }
 
 /// Whether these layers or the file have a row for `key`, so that deleting it needs a tombstone.
@@ -405,7 +487,10 @@ fn fill_gap(gaps: &mut Arc<Gaps>, key: &[u8]) {
 /// Removes all changes of a key from these layers, and returns the newest one.
 #[inline(never)]
 fn take_newest(layers: &mut [Arc<Layer>], key: &Key) -> Option<Option<Value>> {
-    layers.iter_mut().filter_map(|layer| unshared(layer).remove(key)).reduce(|_, newer| newer)
+    layers
+        .iter_mut()
+        .filter_map(|layer| unshared(layer).remove(key))
+        .reduce(|_, newer| newer)
 }
 
 #[inline]

@@ -57,14 +57,25 @@ impl TableType {
             trace: || Ok([Schema::of::<K>()?, Schema::of::<V>()?]),
             check_order: check_order::<K>,
             defaults: Defaults::of::<V>,
-            rewrite: |row, [from, to]| encode_older(&decode_older::<V>(row, from)?, to, NewVariants::Kept, Vec::new()),
+            rewrite: |row, [from, to]| {
+                encode_older(
+                    &decode_older::<V>(row, from)?,
+                    to,
+                    NewVariants::Kept,
+                    Vec::new(),
+                )
+            },
         }
     }
 
     /// Checks that a table can store the key and value types that `self` describes. The error is a
     /// sentence fragment meant to follow the table's name, such as "cannot store its pairs: ...".
     pub(crate) fn check(&self) -> Result<(), String> {
-        (self.check_order)(&self.schemas().map_err(|why| format!("cannot store its pairs: {why}"))?[0])
+        (self.check_order)(
+            &self
+                .schemas()
+                .map_err(|why| format!("cannot store its pairs: {why}"))?[0],
+        )
     }
 
     /// Converts the first `ROWS_CHECKED` stored `rows` between schema versions: decodes each with
@@ -72,20 +83,35 @@ impl TableType {
     ///
     /// This tests a row type's new fields on real data. Generated test rows are not always enough,
     /// because a type that validates its input may reject all of them.
-    fn rewrite_first(&self, rows: &ByteTable, mappings: [&Mapping; 2]) -> Result<Vec<Vec<u8>>, String> {
+    fn rewrite_first(
+        &self,
+        rows: &ByteTable,
+        mappings: [&Mapping; 2],
+    ) -> Result<Vec<Vec<u8>>, String> {
         let rewrite = |row: &[u8]| {
             let written = (self.rewrite)(row, mappings).map_err(|why| {
-                format!("cannot be read: {why}. A new field needs `#[serde(default)]`, also an `Option` with `#[serde(with)]`")
+                format!(
+                    "cannot be read: {why}. A new field needs `#[serde(default)]`, also an \
+                     `Option` with `#[serde(with)]`"
+                )
             })?;
-            Some(written).filter(|written| (self.rewrite)(row, mappings).as_ref() == Ok(written)).ok_or_else(|| {
-                "is another one at each read. A default must be constant, and a row must contain no `HashMap`"
-                    .to_owned()
-            })
+            Some(written)
+                .filter(|written| (self.rewrite)(row, mappings).as_ref() == Ok(written))
+                .ok_or_else(|| {
+                    "is another one at each read. A default must be constant, and a row must \
+                     contain no `HashMap`"
+                        .to_owned()
+                })
         };
         // A row may have a table within it, which is a map.
-        let rewritten: Result<_, String> =
-            scope::provide(Vec::new(), || rows.iter().take(ROWS_CHECKED).map(|(_, row)| rewrite(&row)).collect());
-        rewritten.map_err(|why| format!("a stored row of a `{}` {why}", without_paths((self.name)())))
+        let rewritten: Result<_, String> = scope::provide(Vec::new(), || {
+            rows.iter()
+                .take(ROWS_CHECKED)
+                .map(|(_, row)| rewrite(&row))
+                .collect()
+        });
+        rewritten
+            .map_err(|why| format!("a stored row of a `{}` {why}", without_paths((self.name)())))
     }
 
     /// Returns the schemas of the table's key type and value type, in that order.
@@ -131,20 +157,31 @@ impl Change {
     /// rows written in one earlier layout, and a mapping that converts them. Every mapping is
     /// extended to produce the new layout, with defaults for new fields.
     fn make(&self, stored: &mut [(ByteTable, Mapping)]) -> Result<(), String> {
-        let (Self { before, after, .. }, mut defaults) = (self, self.defaults.clone());
+        let Self { before, after, .. } = self;
+        let mut defaults = self.defaults.clone();
         for (rows, mapping) in &*stored {
-            let rewritten = before.table.rewrite_first(rows, [&mapping.then(&before.rows), &after.rows])?;
-            rewritten.iter().for_each(|row| defaults.add(&after.row_schema, row));
+            let rewritten = before
+                .table
+                .rewrite_first(rows, [&mapping.then(&before.rows), &after.rows])?;
+            rewritten
+                .iter()
+                .for_each(|row| defaults.add(&after.row_schema, row));
         }
         let change = defaults.into_mapping();
-        if let Some(field) = change.field_without_default().filter(|_| !stored.is_empty()) {
+        if let Some(field) = change
+            .field_without_default()
+            .filter(|_| !stored.is_empty())
+        {
             tracing::warn!(
-                "the default of the new field `{field}` in the table `{}` is not recorded, because the rows that were tried \
-                 show none, or different ones. Old rows get it from the program, so later versions must keep it as it is",
+                "the default of the new field `{field}` in the table `{}` is not recorded, \
+                 because the rows that were tried show none, or different ones. Old rows get it \
+                 from the program, so later versions must keep it as it is",
                 before.name
             );
         }
-        stored.iter_mut().for_each(|(_, mapping)| *mapping = mapping.then(&change));
+        stored
+            .iter_mut()
+            .for_each(|(_, mapping)| *mapping = mapping.then(&change));
         Ok(())
     }
 }
@@ -167,20 +204,36 @@ impl InForce {
     /// Finds the row layouts of the tables in the older service version that the cluster still
     /// runs. `old` is the schema of that version's state. `own` is this program's schema, which
     /// contains `tables`. `mapping` maps `old` to `own`.
-    pub(crate) fn new([old, own]: [&Schema; 2], mapping: &Mapping, tables: &[(ShapeId, TableType)]) -> Self {
+    pub(crate) fn new(
+        [old, own]: [&Schema; 2],
+        mapping: &Mapping,
+        tables: &[(ShapeId, TableType)],
+    ) -> Self {
         let layout = |&(id, table): &(ShapeId, TableType)| {
-            let ([key_schema, row_schema], schemas) = (old.pair_of(mapping.old_table(id)?)?, table.schemas().ok()?);
+            let [key_schema, row_schema] = old.pair_of(mapping.old_table(id)?)?;
+            let schemas = table.schemas().ok()?;
             let keys = compare(&key_schema, &schemas[0], Rules::State).expect(FITS);
             let rows = compare(&row_schema, &schemas[1], Rules::State).expect(FITS);
-            Some(Arc::new(Layout { table, name: own.place_of(id), row_schema, keys, rows }))
+            Some(Arc::new(Layout {
+                table,
+                name: own.place_of(id),
+                row_schema,
+                keys,
+                rows,
+            }))
         };
-        Self { layouts: tables.iter().filter_map(layout).collect(), changes: None }
+        Self {
+            layouts: tables.iter().filter_map(layout).collect(),
+            changes: None,
+        }
     }
 
     /// Whether any table's keys or rows have a different layout in this program than in the service
     /// version that the cluster currently runs.
     pub(crate) fn differs(&self) -> bool {
-        self.layouts.iter().any(|layout| self.find(layout.table.id).is_some())
+        self.layouts
+            .iter()
+            .any(|layout| self.find(layout.table.id).is_some())
     }
 
     /// Prepares an upgrade of the service's tables from this version's row layouts to those of
@@ -190,13 +243,28 @@ impl InForce {
     pub(crate) fn change_to(&self, next: &Self) -> Self {
         let change = |before: &Arc<Layout>| {
             // Both schemas are from the log, so that all programs write the same catalog.
-            let after = next.layouts.iter().find(|after| after.table.id == before.table.id)?;
+            let after = next
+                .layouts
+                .iter()
+                .find(|after| after.table.id == before.table.id)?;
             let change = compare(&before.row_schema, &after.row_schema, Rules::State).expect(FITS);
-            let (schemas, to_own) = ([&before.row_schema, &after.row_schema], [&before.rows, &after.rows]);
-            let defaults = (before.table.defaults)(Some(change).filter(Mapping::has_new_fields)?, schemas, to_own);
-            Some(Change { before: Arc::clone(before), after: Arc::clone(after), defaults })
+            let schemas = [&before.row_schema, &after.row_schema];
+            let to_own = [&before.rows, &after.rows];
+            let defaults = (before.table.defaults)(
+                Some(change).filter(Mapping::has_new_fields)?,
+                schemas,
+                to_own,
+            );
+            Some(Change {
+                before: Arc::clone(before),
+                after: Arc::clone(after),
+                defaults,
+            })
         };
-        Self { layouts: next.layouts.clone(), changes: Some(self.layouts.iter().filter_map(change).collect()) }
+        Self {
+            layouts: next.layouts.clone(),
+            changes: Some(self.layouts.iter().filter_map(change).collect()),
+        }
     }
 
     pub(crate) fn enter(self: &Arc<Self>) -> Entered {
@@ -206,9 +274,9 @@ impl InForce {
     /// Returns the row layout that the cluster's active service version uses for the table type
     /// `id`. `None` if it equals this program's layout.
     fn find(&self, id: TypeId) -> Option<&Arc<Layout>> {
-        self.layouts
-            .iter()
-            .find(|layout| layout.table.id == id && layout.keys.added().or(layout.rows.added()).is_some())
+        self.layouts.iter().find(|layout| {
+            layout.table.id == id && layout.keys.added().or(layout.rows.added()).is_some()
+        })
     }
 }
 
@@ -243,22 +311,41 @@ impl Layouts {
     /// encoded. Called when the table gets its first row. Returns `None` if no metadata is needed,
     /// because the cluster's active service version encodes rows exactly as this program does.
     pub(super) fn of_new(table: TableType) -> Option<Box<Self>> {
-        let in_force = IN_FORCE.with_borrow(|in_force| in_force.as_ref()?.find(table.id).cloned())?;
-        Some(Box::new(Self { in_force: Some(in_force), ..Self::default() }))
+        let in_force =
+            IN_FORCE.with_borrow(|in_force| in_force.as_ref()?.find(table.id).cloned())?;
+        Some(Box::new(Self {
+            in_force: Some(in_force),
+            ..Self::default()
+        }))
     }
 
     /// Reassembles a table from the `parts` that [`Self::register`] has recorded. These hold the
     /// table's rows, grouped by the version of the row type (layout) in which they are encoded. If
     /// a service upgrade is adding fields to the row type, the existing rows are not re-encoded,
     /// but become a group with an earlier layout.
-    pub(super) fn restore(table: TableType, parts: scope::Parts) -> Result<(ByteTable, Option<Box<Self>>), String> {
-        let scope::Parts { mut pairs, others, premature } = parts;
-        let (mut others, thread) = (others.into_iter(), IN_FORCE.with_borrow(Option::clone).unwrap_or_default());
-        let (in_force, mut catalog) = (thread.find(table.id).cloned(), others.next().unwrap_or_default());
-        let mapping = |at: u32| decode::<Mapping>(&catalog.get(&at.to_be_bytes()).unwrap_or_default());
+    pub(super) fn restore(
+        table: TableType,
+        parts: scope::Parts,
+    ) -> Result<(ByteTable, Option<Box<Self>>), String> {
+        let scope::Parts {
+            mut pairs,
+            others,
+            premature,
+        } = parts;
+        let mut others = others.into_iter();
+        let thread = IN_FORCE.with_borrow(Option::clone).unwrap_or_default();
+        let in_force = thread.find(table.id).cloned();
+        let mut catalog = others.next().unwrap_or_default();
+        let mapping =
+            |at: u32| decode::<Mapping>(&catalog.get(&at.to_be_bytes()).unwrap_or_default());
         let stored = others.zip(0..).map(|(rows, at)| Ok((rows, mapping(at)?)));
         let mut stored = stored.collect::<Result<Vec<_>, String>>()?;
-        if let Some(change) = thread.changes.iter().flatten().find(|change| change.before.table.id == table.id) {
+        if let Some(change) = thread
+            .changes
+            .iter()
+            .flatten()
+            .find(|change| change.before.table.id == table.id)
+        {
             stored.insert(0, (std::mem::take(&mut pairs), Mapping::default()));
             stored.retain(|(rows, _)| !rows.is_empty());
             change.make(&mut stored)?;
@@ -271,11 +358,28 @@ impl Layouts {
             return Ok((pairs, None));
         }
         let own = &table.schemas()?[1];
-        let to_own = in_force.as_ref().map_or_else(|| compare(own, own, Rules::State), |it| Ok(it.rows.clone()))?;
-        let earlier = stored.into_iter().map(|(rows, mapping)| (rows, Arc::new(mapping.then(&to_own)))).collect();
-        let premature = premature.filter(|_| in_force.is_some() && thread.changes.is_none()).unwrap_or_default();
-        let layouts = Self { in_force, earlier, catalog, premature };
-        for (rows, mapping) in layouts.mapping().map(|mapping| (&pairs, mapping)).into_iter().chain(layouts.earlier()) {
+        let to_own = in_force
+            .as_ref()
+            .map_or_else(|| compare(own, own, Rules::State), |it| Ok(it.rows.clone()))?;
+        let earlier = stored
+            .into_iter()
+            .map(|(rows, mapping)| (rows, Arc::new(mapping.then(&to_own))))
+            .collect();
+        let premature = premature
+            .filter(|_| in_force.is_some() && thread.changes.is_none())
+            .unwrap_or_default();
+        let layouts = Self {
+            in_force,
+            earlier,
+            catalog,
+            premature,
+        };
+        for (rows, mapping) in layouts
+            .mapping()
+            .map(|mapping| (&pairs, mapping))
+            .into_iter()
+            .chain(layouts.earlier())
+        {
             if mapping.field_without_default().is_some() {
                 table.rewrite_first(rows, [mapping, &Mapping::default()])?;
             }
@@ -300,28 +404,46 @@ impl Layouts {
     /// They hold the rows that are still in the formats of earlier service versions, and the
     /// mappings that convert those rows. Empty if there are no earlier formats.
     pub(super) fn hashed(&self) -> impl Iterator<Item = &ByteTable> {
-        (!self.earlier.is_empty()).then_some(&self.catalog).into_iter().chain(self.earlier.iter().map(|(rows, _)| rows))
+        (!self.earlier.is_empty())
+            .then_some(&self.catalog)
+            .into_iter()
+            .chain(self.earlier.iter().map(|(rows, _)| rows))
     }
 
     /// Returns the mapping between the row layout of the cluster's active service version and this
     /// program's row type. `None` if both have the same fields.
     #[inline]
     pub(super) fn mapping(&self) -> Option<&Mapping> {
-        self.in_force.as_ref().map(|layout| &layout.rows).filter(|rows| rows.has_new_fields())
+        self.in_force
+            .as_ref()
+            .map(|layout| &layout.rows)
+            .filter(|rows| rows.has_new_fields())
     }
 
     /// Returns the rows that are still encoded as in earlier versions of the service. Each group of
     /// rows comes with the mapping from its schema to this program's.
     pub(super) fn earlier(&self) -> impl Iterator<Item = (&ByteTable, &Mapping)> {
-        self.earlier.iter().filter(|(rows, _)| !rows.is_empty()).map(|(rows, mapping)| (rows, &**mapping))
+        self.earlier
+            .iter()
+            .filter(|(rows, _)| !rows.is_empty())
+            .map(|(rows, mapping)| (rows, &**mapping))
     }
 
     /// Returns a copy of the table's rows in earlier layouts and of their metadata, for a long read
     /// that runs alongside writes. See [`ByteTable::read_view`].
     pub(super) fn read_view(&self) -> Option<Self> {
-        let earlier = self.earlier.iter().map(|(rows, mapping)| Some((rows.read_view()?, Arc::clone(mapping))));
-        let (in_force, catalog) = (self.in_force.clone(), self.catalog.clone());
-        Some(Self { in_force, earlier: earlier.collect::<Option<_>>()?, catalog, premature: ByteTable::new() })
+        let earlier = self
+            .earlier
+            .iter()
+            .map(|(rows, mapping)| Some((rows.read_view()?, Arc::clone(mapping))));
+        let in_force = self.in_force.clone();
+        let catalog = self.catalog.clone();
+        Some(Self {
+            in_force,
+            earlier: earlier.collect::<Option<_>>()?,
+            catalog,
+            premature: ByteTable::new(),
+        })
     }
 
     /// Encodes a row in the format of the service version that the cluster currently runs, which
@@ -333,7 +455,9 @@ impl Layouts {
         row: &V,
     ) -> Vec<u8> {
         self.forget_premature(bytes);
-        let Some(layout) = &self.in_force else { return encode(row).into() };
+        let Some(layout) = &self.in_force else {
+            return encode(row).into();
+        };
         let checked = encode_older(&key, &layout.keys, NewVariants::Refused, Vec::new())
             .and_then(|_| encode_older(row, &layout.rows, NewVariants::Refused, Vec::new()));
         checked.unwrap_or_else(|why| {
@@ -353,7 +477,8 @@ impl Layouts {
     /// version, and decodes its row.
     #[inline(never)]
     pub(super) fn get_earlier<V: Message>(&self, key: &[u8]) -> Option<V> {
-        self.earlier().find_map(|(rows, mapping)| Some(decode_older_row(&rows.get_pinned(key)?, mapping)))
+        self.earlier()
+            .find_map(|(rows, mapping)| Some(decode_older_row(&rows.get_pinned(key)?, mapping)))
     }
 
     /// Deletes `key` from the rows that are still stored in the layout of an earlier service
@@ -382,5 +507,8 @@ fn decode_older_row<V: Message>(bytes: &[u8], mapping: &Mapping) -> V {
 
 #[cold]
 fn undecodable<V>(why: &dyn std::fmt::Display) -> ! {
-    panic!("a stored `{}` of a table cannot be decoded: {why}", crate::service::type_name::<V>())
+    panic!(
+        "a stored `{}` of a table cannot be decoded: {why}",
+        crate::service::type_name::<V>()
+    )
 }

@@ -20,7 +20,9 @@ impl Meter {
     /// Makes this the thread's meter until the guard is dropped.
     #[inline]
     pub(crate) fn enter(&self) -> MeterGuard {
-        MeterGuard { outer: CURRENT.replace(Some(self.clone())) }
+        MeterGuard {
+            outer: CURRENT.replace(Some(self.clone())),
+        }
     }
 
     pub(super) fn current() -> Option<Self> {
@@ -36,7 +38,8 @@ impl Meter {
     pub(super) fn update(&self, before: u64, after: u64) {
         // Workers share the counter, so an overwrite of equal size should not contend for it.
         if before != after {
-            self.0.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+            self.0
+                .fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
         }
     }
 }
@@ -78,7 +81,11 @@ mod tests {
 
         let _view = table.read_view();
         drop(copy);
-        assert_eq!(meter.bytes(), 80, "a view for a reader is no part of the state");
+        assert_eq!(
+            meter.bytes(),
+            80,
+            "a view for a reader is no part of the state"
+        );
         drop(table);
         assert_eq!(meter.bytes(), 0);
     }

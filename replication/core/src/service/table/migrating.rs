@@ -45,7 +45,11 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
     /// Creates a table from `old`, the table of the service's previous version. Its values are
     /// converted from `Old` to `New` later, step by step.
     pub fn new(old: Table<K, Old>) -> Self {
-        Self { old, new: Table::new(), last: None }
+        Self {
+            old,
+            new: Table::new(),
+            last: None,
+        }
     }
 
     /// Runs one step of the migration if one is due: converts up to 128 values from the old type to
@@ -68,8 +72,11 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
 
     fn step(&mut self) {
         let start = self.last.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        let (mut rest, mut pairs, mut bytes) =
-            (self.old.select(|rows| rows.between(start.clone(), Bound::Unbounded)), Vec::new(), 0);
+        let mut rest = self
+            .old
+            .select(|rows| rows.between(start.clone(), Bound::Unbounded));
+        let mut pairs = Vec::new();
+        let mut bytes = 0;
         while pairs.len() < STEP_PAIRS_MAX
             && bytes < STEP_BYTES_MAX
             && let Some((key, len, row)) = rest.next_from(false)
@@ -109,7 +116,9 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
 
     /// Returns a copy of the value of a key.
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<New> {
-        self.new.get(key).or_else(|| self.old.get(key).map(New::from))
+        self.new
+            .get(key)
+            .or_else(|| self.old.get(key).map(New::from))
     }
 
     /// Sets the value of a key.
@@ -120,7 +129,9 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
 
     /// Deletes the value of a key, and returns it.
     pub fn delete<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q) -> Option<New> {
-        self.new.delete(key).or_else(|| self.old.delete(key).map(New::from))
+        self.new
+            .delete(key)
+            .or_else(|| self.old.delete(key).map(New::from))
     }
 
     /// Whether a key has a value.
@@ -148,7 +159,9 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
     }
 
     fn select<'a>(&'a self, select: impl Fn(&'a ByteTable) -> Pairs<'a>) -> Range<'a, K, New> {
-        let old = self.old.sources(&select, |bytes, mapping| decode_row::<Old>(bytes, mapping).into());
+        let old = self.old.sources(&select, |bytes, mapping| {
+            decode_row::<Old>(bytes, mapping).into()
+        });
         Range::new(self.new.sources(&select, decode_row).chain(old))
     }
 
@@ -166,7 +179,11 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
     /// Returns a frozen copy of this table for a long-running read, or `None` while earlier copies
     /// are slowing the table down. See [`Table::read_view`].
     pub fn read_view(&self) -> Option<Self> {
-        Some(Self { old: self.old.read_view()?, new: self.new.read_view()?, last: self.last.clone() })
+        Some(Self {
+            old: self.old.read_view()?,
+            new: self.new.read_view()?,
+            last: self.last.clone(),
+        })
     }
 
     /// Number of pairs.
@@ -188,23 +205,38 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
 
 impl<K, Old, New> Default for MigratingTable<K, Old, New> {
     fn default() -> Self {
-        Self { old: Table::default(), new: Table::default(), last: None }
+        Self {
+            old: Table::default(),
+            new: Table::default(),
+            last: None,
+        }
     }
 }
 
 impl<K, Old, New> Clone for MigratingTable<K, Old, New> {
     fn clone(&self) -> Self {
-        Self { old: self.old.clone(), new: self.new.clone(), last: self.last.clone() }
+        Self {
+            old: self.old.clone(),
+            new: self.new.clone(),
+            last: self.last.clone(),
+        }
     }
 }
 
-impl<K: Message + Ord, Old: Message, New: Message + From<Old>> FromIterator<(K, New)> for MigratingTable<K, Old, New> {
+impl<K: Message + Ord, Old: Message, New: Message + From<Old>> FromIterator<(K, New)>
+    for MigratingTable<K, Old, New>
+{
     fn from_iter<I: IntoIterator<Item = (K, New)>>(pairs: I) -> Self {
-        Self { new: pairs.into_iter().collect(), ..Self::default() }
+        Self {
+            new: pairs.into_iter().collect(),
+            ..Self::default()
+        }
     }
 }
 
-impl<'a, K: Message + Ord, Old: Message, New: Message + From<Old>> IntoIterator for &'a MigratingTable<K, Old, New> {
+impl<'a, K: Message + Ord, Old: Message, New: Message + From<Old>> IntoIterator
+    for &'a MigratingTable<K, Old, New>
+{
     type Item = (K, New);
     type IntoIter = Range<'a, K, New>;
 
@@ -214,16 +246,25 @@ impl<'a, K: Message + Ord, Old: Message, New: Message + From<Old>> IntoIterator 
 }
 
 /// Tables are equal if their keys and converted values have equal encodings.
-impl<K: Message + Ord, Old: Message, New: Message + From<Old>> PartialEq for MigratingTable<K, Old, New> {
+impl<K: Message + Ord, Old: Message, New: Message + From<Old>> PartialEq
+    for MigratingTable<K, Old, New>
+{
     fn eq(&self, other: &Self) -> bool {
-        self.iter().map(|pair| encode(&pair)).eq(other.iter().map(|pair| encode(&pair)))
+        self.iter()
+            .map(|pair| encode(&pair))
+            .eq(other.iter().map(|pair| encode(&pair)))
     }
 }
 
 impl<K: Message + Ord, Old: Message, New: Message + From<Old>> Eq for MigratingTable<K, Old, New> {}
 
-impl<K: Message + Ord, Old: Message, New: Message + From<Old>> fmt::Debug for MigratingTable<K, Old, New> {
+impl<K: Message + Ord, Old: Message, New: Message + From<Old>> fmt::Debug
+    for MigratingTable<K, Old, New>
+{
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MigratingTable").field("len", &self.len()).field("remaining", &self.remaining()).finish()
+        f.debug_struct("MigratingTable")
+            .field("len", &self.len())
+            .field("remaining", &self.remaining())
+            .finish()
     }
 }

@@ -37,7 +37,9 @@ mod typed;
 mod undo;
 
 pub use bytewise::{ByteTable, Pairs};
-pub use engine::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version, Visit};
+pub use engine::{
+    Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version, Visit,
+};
 pub use file::UNREADABLE;
 pub(crate) use layout::{Entered, InForce, TableType};
 pub(crate) use meter::Meter;

@@ -31,7 +31,15 @@ pub(super) struct Page {
 
 impl Page {
     pub(super) fn new(rows_max: usize) -> Self {
-        Self { rows: Vec::new(), rows_max, bytes: 0, is_cut: false, deleted: 0, skipped: 0, last_skipped: Vec::new() }
+        Self {
+            rows: Vec::new(),
+            rows_max,
+            bytes: 0,
+            is_cut: false,
+            deleted: 0,
+            skipped: 0,
+            last_skipped: Vec::new(),
+        }
     }
 
     /// Adds the next key, whose `value` is `None` if its row is deleted. Breaks if the page is
@@ -39,10 +47,12 @@ impl Page {
     pub(super) fn visit(&mut self, key: &[u8], value: Option<&[u8]>) -> ControlFlow<()> {
         match value {
             Some(value) => {
-                self.rows.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+                self.rows
+                    .push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
                 self.bytes += key.len() + value.len();
                 self.deleted = 0;
-                self.is_cut = self.rows.len() >= self.rows_max || self.bytes >= self.rows_max * BYTES_PER_ROW_MAX;
+                self.is_cut = self.rows.len() >= self.rows_max
+                    || self.bytes >= self.rows_max * BYTES_PER_ROW_MAX;
             }
             None if self.rows.is_empty() => {
                 self.skipped += 1;
@@ -53,7 +63,11 @@ impl Page {
                 self.is_cut = self.deleted >= GAP_ROWS_MIN;
             }
         }
-        if self.is_cut { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if self.is_cut {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     }
 
     /// Whether the scan has just passed enough deleted rows to look for a known gap.

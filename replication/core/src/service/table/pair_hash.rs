@@ -7,16 +7,25 @@
 /// function must never change.
 pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
     let k0 = key.len() as u64;
-    let mut state =
-        [k0 ^ 0x736f_6d65_7073_6575, 0x646f_7261_6e64_6f6d, k0 ^ 0x6c79_6765_6e65_7261, 0x7465_6462_7974_6573];
+    let mut state = [
+        k0 ^ 0x736f_6d65_7073_6575,
+        0x646f_7261_6e64_6f6d,
+        k0 ^ 0x6c79_6765_6e65_7261,
+        0x7465_6462_7974_6573,
+    ];
     let mut last = ((key.len() + value.len()) as u64) << 56;
-    let (end, mut value) = (absorb_words(&mut state, key), value);
+    let end = absorb_words(&mut state, key);
+    let mut value = value;
     if !end.is_empty() {
         // The value completes the last word of the key, if it is long enough.
         let front;
         (front, value) = value.split_at(value.len().min(8 - end.len()));
         let word = word_of(end) | word_of(front) << (8 * end.len());
-        if end.len() + front.len() == 8 { absorb(&mut state, word) } else { last |= word }
+        if end.len() + front.len() == 8 {
+            absorb(&mut state, word)
+        } else {
+            last |= word
+        }
     }
     last |= word_of(absorb_words(&mut state, value));
     absorb(&mut state, last);
@@ -29,7 +38,9 @@ pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
 #[inline(always)]
 fn absorb_words<'a>(state: &mut [u64; 4], bytes: &'a [u8]) -> &'a [u8] {
     let (words, rest) = bytes.as_chunks();
-    words.iter().for_each(|word| absorb(state, u64::from_le_bytes(*word)));
+    words
+        .iter()
+        .for_each(|word| absorb(state, u64::from_le_bytes(*word)));
     rest
 }
 
@@ -52,7 +63,9 @@ fn round([a, b, c, d]: &mut [u64; 4]) {
 /// Reads fewer than eight bytes as a little-endian number.
 #[inline(always)]
 fn word_of(bytes: &[u8]) -> u64 {
-    bytes.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte))
+    bytes
+        .iter()
+        .rfold(0, |word, byte| word << 8 | u64::from(*byte))
 }
 
 #[cfg(test)]
@@ -64,7 +77,9 @@ mod tests {
     #[test]
     fn it_is_the_siphash_of_the_bytes() {
         let bytes: Vec<u8> = (0..=255).chain(0..20).collect();
-        for (key_len, len) in (0..20).flat_map(|key_len| (key_len..bytes.len()).map(move |len| (key_len, len))) {
+        for (key_len, len) in
+            (0..20).flat_map(|key_len| (key_len..bytes.len()).map(move |len| (key_len, len)))
+        {
             let expected = SipHasher13::new_with_keys(key_len as u64, 0).hash(&bytes[..len]);
             assert_eq!(pair_hash(&bytes[..key_len], &bytes[key_len..len]), expected);
         }

@@ -63,14 +63,22 @@ pub(super) type Decode<V> = fn(&[u8], Option<&Mapping>) -> V;
 
 impl<'a, V> Source<'a, V> {
     pub(super) fn new(pairs: Pairs<'a>, mapping: Option<&'a Mapping>, decode: Decode<V>) -> Self {
-        Self { pairs, mapping, decode }
+        Self {
+            pairs,
+            mapping,
+            decode,
+        }
     }
 }
 
 impl<'a, K: Message, V> Range<'a, K, V> {
     pub(super) fn new(mut sources: impl Iterator<Item = Source<'a, V>>) -> Self {
         let first = sources.next().expect("every table has the layout in force");
-        Self { first, others: sources.collect(), key: PhantomData }
+        Self {
+            first,
+            others: sources.collect(),
+            key: PhantomData,
+        }
     }
 
     /// Leaves out `key` and all lower ones, or nothing for `None`. Pass the last key of a page to
@@ -87,7 +95,8 @@ impl<'a, K: Message, V> Range<'a, K, V> {
 
     fn narrow(mut self, key: Option<K>, is_end: bool) -> Self {
         if let Some(key) = key.as_ref().map(encode_key) {
-            self.sources().for_each(|source| source.pairs.cut(&key, is_end));
+            self.sources()
+                .for_each(|source| source.pairs.cut(&key, is_end));
         }
         self
     }
@@ -102,8 +111,18 @@ impl<'a, K: Message, V> Range<'a, K, V> {
         let source = if self.others.is_empty() {
             &mut self.first
         } else {
-            let heads = self.sources().filter_map(|source| Some((source.pairs.peek_from(is_reversed)?, source)));
-            heads.reduce(|one, other| if (one.0 < other.0) == is_reversed { other } else { one })?.1
+            let heads = self
+                .sources()
+                .filter_map(|source| Some((source.pairs.peek_from(is_reversed)?, source)));
+            heads
+                .reduce(|one, other| {
+                    if (one.0 < other.0) == is_reversed {
+                        other
+                    } else {
+                        one
+                    }
+                })?
+                .1
         };
         let (key, row) = source.pairs.next_from(is_reversed)?;
         Some((key, row.len(), (source.decode)(&row, source.mapping)))
@@ -114,13 +133,15 @@ impl<K: Message, V> Iterator for Range<'_, K, V> {
     type Item = (K, V);
 
     fn next(&mut self) -> Option<(K, V)> {
-        self.next_from(false).map(|(key, _, row)| (decode_key(&key), row))
+        self.next_from(false)
+            .map(|(key, _, row)| (decode_key(&key), row))
     }
 }
 
 impl<K: Message, V> DoubleEndedIterator for Range<'_, K, V> {
     fn next_back(&mut self) -> Option<(K, V)> {
-        self.next_from(true).map(|(key, _, row)| (decode_key(&key), row))
+        self.next_from(true)
+            .map(|(key, _, row)| (decode_key(&key), row))
     }
 }
 

@@ -60,7 +60,9 @@ impl Drop for Outer {
 pub(crate) fn collect<R>(write: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
     let _outer = Outer(SCOPE.replace(Scope::Collecting(Vec::new())));
     let written = write();
-    let Scope::Collecting(tables) = SCOPE.take() else { unreachable!("an inner scope restores this one") };
+    let Scope::Collecting(tables) = SCOPE.take() else {
+        unreachable!("an inner scope restores this one")
+    };
     (written, tables)
 }
 
@@ -69,7 +71,9 @@ pub(crate) fn collect<R>(write: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
 pub(crate) fn inspect<T, E>(write: impl FnOnce() -> Result<T, E>) -> Option<Summary> {
     let _outer = Outer(SCOPE.replace(Scope::Inspecting(Summary::default())));
     write().ok()?;
-    let Scope::Inspecting(summary) = SCOPE.take() else { unreachable!("an inner scope restores this one") };
+    let Scope::Inspecting(summary) = SCOPE.take() else {
+        unreachable!("an inner scope restores this one")
+    };
     Some(summary)
 }
 
@@ -91,7 +95,11 @@ pub fn copy_state(from: &dyn Machine, to: &mut dyn Machine) -> Result<(), String
 /// table in that list. If `tables` is empty, `read` expects each table inline as a plain map, which
 /// is how tables are serialized outside `collect`.
 pub(crate) fn provide<R>(tables: Vec<ByteTable>, read: impl FnOnce() -> R) -> R {
-    let scope = if tables.is_empty() { Scope::None } else { Scope::Providing(tables.into_iter().map(Some).collect()) };
+    let scope = if tables.is_empty() {
+        Scope::None
+    } else {
+        Scope::Providing(tables.into_iter().map(Some).collect())
+    };
     let _outer = Outer(SCOPE.replace(scope));
     read()
 }
@@ -128,19 +136,35 @@ pub(super) struct Parts {
 /// `pairs` in the list. The next bit says whether `premature` is set, and the remaining bits hold
 /// the length of `others`. Within `inspect`, the table is added to the summary instead, and the
 /// number is 0. Returns `None` outside `collect` and `inspect`.
-pub(super) fn register(pairs: &ByteTable, others: &[&ByteTable], premature: Option<(&str, &ByteTable)>) -> Option<u64> {
+pub(super) fn register(
+    pairs: &ByteTable,
+    others: &[&ByteTable],
+    premature: Option<(&str, &ByteTable)>,
+) -> Option<u64> {
     let compared = [pairs].into_iter().chain(others.iter().copied());
     SCOPE.with_borrow_mut(|scope| match scope {
         Scope::Collecting(tables) => {
-            let number = tables.len() as u64 | u64::from(premature.is_some()) << 32 | (others.len() as u64) << 33;
-            tables.extend(compared.chain(premature.map(|(_, keys)| keys)).map(ByteTable::alias));
+            let number = tables.len() as u64
+                | u64::from(premature.is_some()) << 32
+                | (others.len() as u64) << 33;
+            tables.extend(
+                compared
+                    .chain(premature.map(|(_, keys)| keys))
+                    .map(ByteTable::alias),
+            );
             Some(number)
         }
         Scope::Inspecting(summary) => {
-            summary.hash = compared.map(|table| mix(&[table.state_hash()])).fold(summary.hash, u64::wrapping_add);
+            summary.hash = compared
+                .map(|table| mix(&[table.state_hash()]))
+                .fold(summary.hash, u64::wrapping_add);
             if let Some((name, keys)) = premature.filter(|_| summary.premature.is_none()) {
-                let why = keys.iter().next().map(|(_, why)| String::from_utf8_lossy(&why).into_owned());
-                summary.premature = why.map(|why| format!("a pair in the table `{name}`, because {why}"));
+                let why = keys
+                    .iter()
+                    .next()
+                    .map(|(_, why)| String::from_utf8_lossy(&why).into_owned());
+                summary.premature =
+                    why.map(|why| format!("a pair in the table `{name}`, because {why}"));
             }
             Some(0)
         }
@@ -153,11 +177,22 @@ pub(super) fn register(pairs: &ByteTable, others: &[&ByteTable], premature: Opti
 /// [`register`] returned when the table was serialized.
 fn take(number: u64) -> Option<Parts> {
     SCOPE.with_borrow_mut(|scope| {
-        let Scope::Providing(tables) = scope else { return None };
+        let Scope::Providing(tables) = scope else {
+            return None;
+        };
         let mut tables = tables.iter_mut().skip(number as u32 as usize);
         let mut next = || tables.next()?.take();
-        let (pairs, others) = (next()?, (0..number >> 33).map(|_| next()).collect::<Option<_>>()?);
-        Some(Parts { pairs, others, premature: if number >> 32 & 1 == 1 { Some(next()?) } else { None } })
+        let pairs = next()?;
+        let others = (0..number >> 33).map(|_| next()).collect::<Option<_>>()?;
+        Some(Parts {
+            pairs,
+            others,
+            premature: if number >> 32 & 1 == 1 {
+                Some(next()?)
+            } else {
+                None
+            },
+        })
     })
 }
 
@@ -185,7 +220,13 @@ pub(super) enum Read<T> {
 /// are inserted with `put`. Inside a call of `provide`, which supplies a list of existing tables,
 /// the input is only a position in that list. `table` describes the key and value types, or is
 /// `None` for a `ByteTable`.
-pub(super) fn deserialize<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'de>, D: Deserializer<'de>>(
+pub(super) fn deserialize<
+    'de,
+    T: Default,
+    K: Deserialize<'de>,
+    V: Deserialize<'de>,
+    D: Deserializer<'de>,
+>(
     table: Option<TableType>,
     put: fn(&mut T, K, V),
     deserializer: D,
@@ -232,19 +273,26 @@ struct TableVisitor<T, K, V> {
     put: fn(&mut T, K, V),
 }
 
-impl<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'de>> Visitor<'de> for TableVisitor<T, K, V> {
+impl<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'de>> Visitor<'de>
+    for TableVisitor<T, K, V>
+{
     type Value = Read<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a table")
     }
 
-    fn visit_newtype_struct<D: Deserializer<'de>>(self, deserializer: D) -> Result<Read<T>, D::Error> {
+    fn visit_newtype_struct<D: Deserializer<'de>>(
+        self,
+        deserializer: D,
+    ) -> Result<Read<T>, D::Error> {
         if !SCOPE.with_borrow(|scope| matches!(scope, Scope::Providing(_))) {
             return deserializer.deserialize_map(self);
         }
         let number = u64::deserialize(deserializer)?;
-        take(number).map(Read::Parts).ok_or_else(|| D::Error::custom(format!("the snapshot has no table {number}")))
+        take(number)
+            .map(Read::Parts)
+            .ok_or_else(|| D::Error::custom(format!("the snapshot has no table {number}")))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Read<T>, A::Error> {

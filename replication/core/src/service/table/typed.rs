@@ -60,14 +60,22 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     /// Returns a copy of the row of a key. To change the row, [`put`](Self::put) it back.
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<V> {
         match with_key(key, |key| self.pairs.get_pinned(key)) {
-            Some(row) => Some(decode_row(&row, self.layouts.as_deref().and_then(Layouts::mapping))),
-            None => self.layouts.as_ref().and_then(|layouts| with_key(key, |key| layouts.get_earlier(key))),
+            Some(row) => Some(decode_row(
+                &row,
+                self.layouts.as_deref().and_then(Layouts::mapping),
+            )),
+            None => self
+                .layouts
+                .as_ref()
+                .and_then(|layouts| with_key(key, |key| layouts.get_earlier(key))),
         }
     }
 
     /// Whether a key has a row.
     pub fn contains<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> bool {
-        with_key(key, |key| self.parts().any(|rows| rows.get_pinned(key).is_some()))
+        with_key(key, |key| {
+            self.parts().any(|rows| rows.get_pinned(key).is_some())
+        })
     }
 
     /// Sets the row of a key.
@@ -85,7 +93,11 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
                 self.layouts = Layouts::of_new(TableType::of::<K, V>());
             }
             if let Some(layouts) = &mut self.layouts {
-                if self.pairs.put(buffer, &layouts.encode((key, buffer), row)).is_none() {
+                if self
+                    .pairs
+                    .put(buffer, &layouts.encode((key, buffer), row))
+                    .is_none()
+                {
                     let was_earlier = layouts.delete_earlier(buffer).is_some();
                     guard!("row-stays-in-earlier-layout", was_earlier);
                 }
@@ -101,15 +113,24 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     /// between its stored neighbours.
     #[cold]
     fn audit_order(&self, key: &K) {
-        let (stored, all) = (encode_key(key), || self.iter().map(|(key, _)| key));
-        let below = self.select(|rows| rows.between(Bound::Unbounded, Bound::Excluded(stored.clone()))).next_back();
-        let above = self.select(|rows| rows.between(Bound::Excluded(stored.clone()), Bound::Unbounded)).next();
-        let is_between = below.is_none_or(|(below, _)| below < *key) && above.is_none_or(|(above, _)| *key < above);
+        let stored = encode_key(key);
+        let all = || self.iter().map(|(key, _)| key);
+        let below = self
+            .select(|rows| rows.between(Bound::Unbounded, Bound::Excluded(stored.clone())))
+            .next_back();
+        let above = self
+            .select(|rows| rows.between(Bound::Excluded(stored.clone()), Bound::Unbounded))
+            .next();
+        let is_between = below.is_none_or(|(below, _)| below < *key)
+            && above.is_none_or(|(above, _)| *key < above);
         if !is_between || decode_key::<K>(&stored) != *key {
-            let rank = all().take_while(|other| encode_key(other) != stored).count() + 1;
+            let rank = all()
+                .take_while(|other| encode_key(other) != stored)
+                .count()
+                + 1;
             audit::report(Mistake::KeyOrder(format!(
-                "a new key of a `Table<{}, {}>` is number {rank} of {} in its stored form, which contradicts its `Ord`. \
-                 {REMEDY}",
+                "a new key of a `Table<{}, {}>` is number {rank} of {} in its stored form, which \
+                 contradicts its `Ord`. {REMEDY}",
                 type_name::<K>(),
                 type_name::<V>(),
                 self.len()
@@ -119,18 +140,25 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
 
     /// Deletes the row of a key, and returns it.
     pub fn delete<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q) -> Option<V> {
-        with_key(key, |key| self.remove(key).map(|(row, mapping)| decode_row(&row, mapping)))
+        with_key(key, |key| {
+            self.remove(key)
+                .map(|(row, mapping)| decode_row(&row, mapping))
+        })
     }
 
     /// Deletes the row of an encoded key. Returns the encoded row, and the mapping needed to decode
     /// it.
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<(Bytes, Option<&Mapping>)> {
         let row = self.pairs.delete(key);
-        let Some(layouts) = &mut self.layouts else { return row.map(|row| (row, None)) };
+        let Some(layouts) = &mut self.layouts else {
+            return row.map(|row| (row, None));
+        };
         layouts.forget_premature(key);
         match row {
             Some(row) => Some((row, layouts.mapping())),
-            None => layouts.delete_earlier(key).map(|(row, mapping)| (row, Some(mapping))),
+            None => layouts
+                .delete_earlier(key)
+                .map(|(row, mapping)| (row, Some(mapping))),
         }
     }
 
@@ -154,7 +182,10 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         self.select(|rows| rows.with_prefix(&prefix))
     }
 
-    pub(super) fn select<'a>(&'a self, select: impl Fn(&'a ByteTable) -> Pairs<'a>) -> Range<'a, K, V> {
+    pub(super) fn select<'a>(
+        &'a self,
+        select: impl Fn(&'a ByteTable) -> Pairs<'a>,
+    ) -> Range<'a, K, V> {
         Range::new(self.sources(&select, decode_row))
     }
 
@@ -166,8 +197,17 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         select: &impl Fn(&'a ByteTable) -> Pairs<'a>,
         decode: Decode<T>,
     ) -> impl Iterator<Item = Source<'a, T>> {
-        let earlier = self.layouts.iter().flat_map(|layouts| layouts.earlier()).map(|(rows, of)| (rows, Some(of)));
-        let all = [(&self.pairs, self.layouts.as_deref().and_then(Layouts::mapping))].into_iter().chain(earlier);
+        let earlier = self
+            .layouts
+            .iter()
+            .flat_map(|layouts| layouts.earlier())
+            .map(|(rows, of)| (rows, Some(of)));
+        let all = [(
+            &self.pairs,
+            self.layouts.as_deref().and_then(Layouts::mapping),
+        )]
+        .into_iter()
+        .chain(earlier);
         all.map(move |(rows, mapping)| Source::new(select(rows), mapping, decode))
     }
 
@@ -191,7 +231,9 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     /// implementation of [`state_hash`](crate::Service::state_hash).
     pub fn state_hash(&self) -> u64 {
         let others = self.layouts.iter().flat_map(|layouts| layouts.hashed());
-        others.fold(self.pairs.state_hash(), |hash, other| crate::mixing::mix(&[hash, other.state_hash()]))
+        others.fold(self.pairs.state_hash(), |hash, other| {
+            crate::mixing::mix(&[hash, other.state_hash()])
+        })
     }
 
     /// Asks another thread to read a key from the disk, so that a later call finds it in memory. It
@@ -205,7 +247,9 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     /// read](crate::service::ParallelService::read_view). Copies make the table keep its changes in
     /// additional layers. Returns `None` while there are so many layers that the table is slow.
     pub fn read_view(&self) -> Option<Self> {
-        let layouts = self.layouts.as_ref().map_or(Some(None), |layouts| Some(Some(Box::new(layouts.read_view()?))))?;
+        let layouts = self.layouts.as_ref().map_or(Some(None), |layouts| {
+            Some(Some(Box::new(layouts.read_view()?)))
+        })?;
         Some(Self::of(self.pairs.read_view()?, layouts))
     }
 
@@ -220,14 +264,25 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
 
 impl<K, V> Table<K, V> {
     fn of(pairs: ByteTable, layouts: Option<Box<Layouts>>) -> Self {
-        Self { pairs, layouts, types: PhantomData }
+        Self {
+            pairs,
+            layouts,
+            types: PhantomData,
+        }
     }
 }
 
 /// Returns a closure that takes a table and iterates over its rows whose keys lie in the range
 /// `keys`.
-pub(super) fn between<'a, K: Serialize>(keys: impl RangeBounds<K>) -> impl Fn(&'a ByteTable) -> Pairs<'a> {
-    move |rows| rows.between(keys.start_bound().map(encode_key), keys.end_bound().map(encode_key))
+pub(super) fn between<'a, K: Serialize>(
+    keys: impl RangeBounds<K>,
+) -> impl Fn(&'a ByteTable) -> Pairs<'a> {
+    move |rows| {
+        rows.between(
+            keys.start_bound().map(encode_key),
+            keys.end_bound().map(encode_key),
+        )
+    }
 }
 
 impl<K, V> Default for Table<K, V> {
@@ -248,7 +303,11 @@ impl<K, V> Clone for Table<K, V> {
 /// Tables are equal if their keys and rows have equal encodings.
 impl<K: Message + Ord, V: Message> PartialEq for Table<K, V> {
     fn eq(&self, other: &Self) -> bool {
-        self.len() == other.len() && self.iter().map(|pair| encode(&pair)).eq(other.iter().map(|pair| encode(&pair)))
+        self.len() == other.len()
+            && self
+                .iter()
+                .map(|pair| encode(&pair))
+                .eq(other.iter().map(|pair| encode(&pair)))
     }
 }
 
@@ -270,7 +329,8 @@ impl<K: Message + Ord, V: Message> FromIterator<(K, V)> for Table<K, V> {
 
 impl<K: Message + Ord, V: Message> Extend<(K, V)> for Table<K, V> {
     fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, rows: I) {
-        rows.into_iter().for_each(|(key, row)| self.store(&key, &row));
+        rows.into_iter()
+            .for_each(|(key, row)| self.store(&key, &row));
     }
 }
 
@@ -296,11 +356,15 @@ impl<K: Message + Ord, V: Message> Serialize for Table<K, V> {
 impl<'de, K: Message + Ord, V: Message> Deserialize<'de> for Table<K, V> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let table = TableType::of::<K, V>();
-        match scope::deserialize(Some(table), |to: &mut Self, key: K, row: V| to.store(&key, &row), deserializer)? {
+        match scope::deserialize(
+            Some(table),
+            |to: &mut Self, key: K, row: V| to.store(&key, &row),
+            deserializer,
+        )? {
             Read::Map(table) => Ok(table),
-            Read::Parts(parts) => {
-                Layouts::restore(table, parts).map(|(pairs, layouts)| Self::of(pairs, layouts)).map_err(scope::refuse)
-            }
+            Read::Parts(parts) => Layouts::restore(table, parts)
+                .map(|(pairs, layouts)| Self::of(pairs, layouts))
+                .map_err(scope::refuse),
         }
     }
 }

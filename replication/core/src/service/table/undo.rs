@@ -23,7 +23,10 @@ pub(crate) struct UndoLog {
 
 impl UndoLog {
     pub(crate) fn begin() -> Self {
-        Self { start: LOG.with_borrow(Vec::len), is_inner: IS_RECORDING.replace(true) }
+        Self {
+            start: LOG.with_borrow(Vec::len),
+            is_inner: IS_RECORDING.replace(true),
+        }
     }
 
     /// Restores all pairs that have changed since [`Self::begin`].

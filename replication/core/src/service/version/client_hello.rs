@@ -39,7 +39,10 @@ pub enum Fit {
 
 impl ClientHello {
     pub(super) fn new(messages: Option<[Schema; 3]>) -> Self {
-        Self { name: None, messages }
+        Self {
+            name: None,
+            messages,
+        }
     }
 
     /// Returns the ClientHello with which a client of the service `S` opens a session. It describes
@@ -54,7 +57,10 @@ impl ClientHello {
     /// Returns this ClientHello with `name` as the name of the service that the client expects.
     #[must_use]
     pub fn named(self, name: &str) -> Self {
-        Self { name: Some(name.to_owned()), ..self }
+        Self {
+            name: Some(name.to_owned()),
+            ..self
+        }
     }
 
     /// Whether the client has stated the schemas of its types. If not, its compatibility is the
@@ -70,14 +76,19 @@ impl ClientHello {
     /// them. A client that states message schemas is compatible with such a service only if the
     /// client also states the service's name.
     pub fn fit(&self, in_force: &Descriptor) -> Fit {
-        let foreign = |difference: String| Fit::Foreign(difference.chars().take(DIFFERENCE_LEN_MAX).collect());
+        let foreign = |difference: String| {
+            Fit::Foreign(difference.chars().take(DIFFERENCE_LEN_MAX).collect())
+        };
         if let Some(name) = self.name.as_ref().filter(|name| *name != in_force.name()) {
             return foreign(format!("the client is one of the service `{name}`"));
         }
         let (ours, theirs) = match (&self.messages, in_force.schemas()) {
             (Some(ours), Some(theirs)) => (ours, theirs.messages()),
             (Some(_), None) if self.name.is_none() => {
-                return foreign("the client sends values, and the service has an encoding of its own".to_owned());
+                return foreign(
+                    "the client sends values, and the service has an encoding of its own"
+                        .to_owned(),
+                );
             }
             _ => return Fit::Covered,
         };
@@ -89,7 +100,9 @@ impl ClientHello {
                 Err(difference) => {
                     // The advice behind the semicolon is for the author of the service.
                     let difference = difference.split(';').next().unwrap_or_default();
-                    return foreign(format!("from the {role} of the client to those of the service, {difference}"));
+                    return foreign(format!(
+                        "from the {role} of the client to those of the service, {difference}"
+                    ));
                 }
             }
         }
@@ -106,13 +119,23 @@ impl ClientHello {
     /// that describes those types. The ClientHello may include the service's name or omit it.
     pub fn is_of(fingerprint: u64, descriptor: &Descriptor) -> bool {
         let named = descriptor.client_hello();
-        named.fingerprint() == fingerprint || Self { name: None, ..named }.fingerprint() == fingerprint
+        named.fingerprint() == fingerprint
+            || Self {
+                name: None,
+                ..named
+            }
+            .fingerprint()
+                == fingerprint
     }
 
     /// Encodes the ClientHello with postcard. The default value, which states nothing, is encoded
     /// as zero bytes.
     pub fn emit(&self) -> Bytes {
-        if *self == Self::default() { Bytes::new() } else { encode(self) }
+        if *self == Self::default() {
+            Bytes::new()
+        } else {
+            encode(self)
+        }
     }
 
     /// Decodes a ClientHello; `None` if the bytes are malformed or too long. It is safe to call

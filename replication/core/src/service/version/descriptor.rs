@@ -69,8 +69,11 @@ type Traced = (Arc<Schemas>, Arc<[(ShapeId, TableType)]>);
 
 /// The three kinds of values that clients and a service exchange, each with its name and the rules
 /// for changing its type.
-pub(super) const MESSAGES: [(&str, Rules); 3] =
-    [("requests", Rules::Message), ("replies", Rules::Message), ("events", Rules::Event)];
+pub(super) const MESSAGES: [(&str, Rules); 3] = [
+    ("requests", Rules::Message),
+    ("replies", Rules::Message),
+    ("events", Rules::Event),
+];
 
 impl Descriptor {
     /// Creates the description of one version of a [`StateMachine`](crate::StateMachine). Such a
@@ -78,7 +81,12 @@ impl Descriptor {
     /// state.
     #[doc(hidden)]
     pub fn bytewise(name: &str, version: u32) -> Self {
-        Self { name: name.to_owned(), version, format: Format::NEWEST, ..Self::default() }
+        Self {
+            name: name.to_owned(),
+            version,
+            format: Format::NEWEST,
+            ..Self::default()
+        }
     }
 
     /// Creates the description of the service `S`, with its name, version and type schemas. Fails
@@ -86,7 +94,12 @@ impl Descriptor {
     pub(in crate::service) fn of<S: Service>(name: &str) -> Result<Self, String> {
         let schemas = Some(Schemas::clone(&*Schemas::of::<S>()?));
         let migrates_from = S::migration().map_or(0, |migration| migration.version());
-        Ok(Self { partitions: S::PARTITION_COUNT, migrates_from, schemas, ..Self::bytewise(name, S::VERSION) })
+        Ok(Self {
+            partitions: S::PARTITION_COUNT,
+            migrates_from,
+            schemas,
+            ..Self::bytewise(name, S::VERSION)
+        })
     }
 
     /// Returns a copy of this description of a service, with its version number replaced by
@@ -94,7 +107,10 @@ impl Descriptor {
     #[must_use]
     #[doc(hidden)]
     pub fn with_version(&self, version: u32) -> Self {
-        Self { version, ..self.clone() }
+        Self {
+            version,
+            ..self.clone()
+        }
     }
 
     /// Returns a copy of this description of a service with another `format`: the version of
@@ -102,7 +118,10 @@ impl Descriptor {
     #[doc(hidden)]
     #[must_use]
     pub fn with_format(&self, format: Format) -> Self {
-        Self { format, ..self.clone() }
+        Self {
+            format,
+            ..self.clone()
+        }
     }
 
     /// Returns the format version of HovercRaft's own messages and files. If `self` was read from
@@ -118,7 +137,10 @@ impl Descriptor {
     }
 
     pub(super) fn with_engine(&self, engine: &str) -> Self {
-        Self { engine: engine.to_owned(), ..self.clone() }
+        Self {
+            engine: engine.to_owned(),
+            ..self.clone()
+        }
     }
 
     pub(super) fn engine(&self) -> &str {
@@ -159,7 +181,11 @@ impl Descriptor {
     /// The variants of the request type; none unless that is an enum.
     #[doc(hidden)]
     pub fn request_variants(&self) -> &[Variant] {
-        match self.schemas.as_ref().map(|schemas| schemas.request().shape(Schema::ROOT)) {
+        match self
+            .schemas
+            .as_ref()
+            .map(|schemas| schemas.request().shape(Schema::ROOT))
+        {
             Some(Shape::Enum(_, variants)) => variants,
             _ => &[],
         }
@@ -169,12 +195,14 @@ impl Descriptor {
     /// cannot be determined whether that field has a default value.
     #[doc(hidden)]
     pub fn doubt(&self, older: &Self) -> Option<String> {
-        let (old, new) = (older.schemas().filter(|_| !self.migrates(older.version))?, self.schemas()?);
+        let old = older.schemas().filter(|_| !self.migrates(older.version))?;
+        let new = self.schemas()?;
         let mapping = compare(old.state(), new.state(), Rules::State).ok()?;
         Some(format!(
-            "it is not known whether the new field `{}` has a default, because it follows a field that validates its \
-             input. Without one, the cluster stops executing when the version changes. Make sure that it has \
-             `#[serde(default)]`, or move it to the front of its struct",
+            "it is not known whether the new field `{}` has a default, because it follows a field \
+             that validates its input. Without one, the cluster stops executing when the version \
+             changes. Make sure that it has `#[serde(default)]`, or move it to the front of its \
+             struct",
             mapping.unproven()?
         ))
     }
@@ -189,15 +217,26 @@ impl Descriptor {
     /// states the service's name and message types.
     #[doc(hidden)]
     pub fn client_hello(&self) -> ClientHello {
-        ClientHello::new(self.schemas.as_ref().map(|schemas| schemas.messages.clone())).named(&self.name)
+        ClientHello::new(
+            self.schemas
+                .as_ref()
+                .map(|schemas| schemas.messages.clone()),
+        )
+        .named(&self.name)
     }
 
     /// Encodes this description of a service version with postcard. Equal descriptions give equal
     /// bytes.
     #[doc(hidden)]
     pub fn emit(&self) -> Bytes {
-        let format: &[u8] = if self.format == Format::FIRST { &[] } else { &[FORMAT_FOLLOWS, self.format.number()] };
-        [&encode(self), format, self.engine.as_bytes()].concat().into()
+        let format: &[u8] = if self.format == Format::FIRST {
+            &[]
+        } else {
+            &[FORMAT_FOLLOWS, self.format.number()]
+        };
+        [&encode(self), format, self.engine.as_bytes()]
+            .concat()
+            .into()
     }
 
     /// Decodes the description of one version of a service; `None` if the bytes are malformed or
@@ -205,12 +244,17 @@ impl Descriptor {
     #[doc(hidden)]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (descriptor, rest) =
-            postcard::take_from_bytes(Some(bytes).filter(|it| it.len() <= DESCRIPTOR_LEN_MAX)?).ok()?;
+            postcard::take_from_bytes(Some(bytes).filter(|it| it.len() <= DESCRIPTOR_LEN_MAX)?)
+                .ok()?;
         let (format, engine) = match rest {
             [FORMAT_FOLLOWS, number @ 2..=u8::MAX, engine @ ..] => (Format::new(*number)?, engine),
             engine => (Format::FIRST, engine),
         };
-        Some(Self { format, engine: str::from_utf8(engine).ok()?.to_owned(), ..descriptor })
+        Some(Self {
+            format,
+            engine: str::from_utf8(engine).ok()?.to_owned(),
+            ..descriptor
+        })
     }
 }
 
@@ -224,7 +268,10 @@ impl fmt::Display for Descriptor {
         if self.partitions > 0 {
             write!(f, ", {} partitions", self.partitions)?;
         }
-        self.schemas.iter().flat_map(Schemas::all).try_for_each(|((role, _), schema)| write!(f, "\n{role}: {schema}"))
+        self.schemas
+            .iter()
+            .flat_map(Schemas::all)
+            .try_for_each(|((role, _), schema)| write!(f, "\n{role}: {schema}"))
     }
 }
 
@@ -240,9 +287,13 @@ impl Schemas {
     pub(in crate::service) fn with_tables<S: Service>() -> Result<Traced, String> {
         // The result depends only on the type. A simulation starts thousands of nodes, and an HTTP
         // server opens a client for each session.
-        static TRACED: Mutex<BTreeMap<TypeId, Result<Traced, String>>> = Mutex::new(BTreeMap::new());
+        static TRACED: Mutex<BTreeMap<TypeId, Result<Traced, String>>> =
+            Mutex::new(BTreeMap::new());
         let mut traced = lock(&TRACED);
-        traced.entry(TypeId::of::<S>()).or_insert_with(Self::trace::<S>).clone()
+        traced
+            .entry(TypeId::of::<S>())
+            .or_insert_with(Self::trace::<S>)
+            .clone()
     }
 
     fn trace<S: Service>() -> Result<Traced, String> {
@@ -278,6 +329,9 @@ impl Schemas {
     /// Iterates over the schemas of the requests, replies, events and state, each with its name and
     /// the rules for changing it.
     pub(super) fn all(&self) -> impl Iterator<Item = ((&'static str, Rules), &Schema)> {
-        MESSAGES.into_iter().zip(&self.messages).chain([(("state", Rules::State), &self.state)])
+        MESSAGES
+            .into_iter()
+            .zip(&self.messages)
+            .chain([(("state", Rules::State), &self.state)])
     }
 }

@@ -4,7 +4,8 @@ use std::fmt;
 
 use crate::service::idempotency::IdempotencyTable;
 use crate::service::{
-    Class, IntoStateMachine, Machine, Parallel, ParallelService, QueryContext, Service, StateMachine, Typed,
+    Class, IntoStateMachine, Machine, Parallel, ParallelService, QueryContext, Service,
+    StateMachine, Typed,
 };
 
 /// A previous version of a service, together with a function that converts that version's state to
@@ -29,7 +30,10 @@ impl<S: Service> Migration<S> {
     ///
     /// `initial` returns the initial state with which the previous program was started. `migrate`
     /// must be deterministic, like [`Service::apply`]. Pending timers keep their ids and times.
-    pub fn new<P: Service>(initial: impl Fn() -> P + 'static, migrate: impl Fn(P) -> S + 'static) -> Self {
+    pub fn new<P: Service>(
+        initial: impl Fn() -> P + 'static,
+        migrate: impl Fn(P) -> S + 'static,
+    ) -> Self {
         Self::with_context(initial, move |previous, _| migrate(previous))
     }
 
@@ -75,7 +79,11 @@ impl<S: Service> Migration<S> {
     /// Converts the previous service's state `previous`, which [`initial`](Self::initial) has
     /// created, into the new service's state. Also returns the idempotency keys that the previous
     /// service has recorded.
-    pub(in crate::service) fn run(&self, previous: Box<dyn Machine>, context: &QueryContext) -> (S, IdempotencyTable) {
+    pub(in crate::service) fn run(
+        &self,
+        previous: Box<dyn Machine>,
+        context: &QueryContext,
+    ) -> (S, IdempotencyTable) {
         (self.migrate)(previous, context)
     }
 }
@@ -105,6 +113,8 @@ impl<S: ParallelService> Migration<Parallel<S>> {
 
 impl<S> fmt::Debug for Migration<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Migration").field("version", &self.version).finish_non_exhaustive()
+        f.debug_struct("Migration")
+            .field("version", &self.version)
+            .finish_non_exhaustive()
     }
 }

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::service::{
-    Class, Context, Effects, IntoStateMachine, Machine, Parallel, ParallelService, QueryContext, Reply, Service,
-    decode, encode, with_key,
+    Class, Context, Effects, IntoStateMachine, Machine, Parallel, ParallelService, QueryContext,
+    Reply, Service, decode, encode, with_key,
 };
 
 /// Declares a version of a counter. Its first request reads, and each other one adds its number.
@@ -134,7 +134,11 @@ fn running<S: Service + Default, InForce: Service + Default>() -> Box<dyn Machin
 
 fn apply(machine: &mut Box<dyn Machine>, request: Bytes) -> Reply {
     let mut reply = Reply::new(1000);
-    machine.apply(&request, &mut Context::new(QueryContext::at(1), &mut Effects::default()), &mut reply);
+    machine.apply(
+        &request,
+        &mut Context::new(QueryContext::at(1), &mut Effects::default()),
+        &mut reply,
+    );
     reply
 }
 
@@ -146,31 +150,77 @@ fn snapshot(machine: &dyn Machine) -> Vec<u8> {
 
 #[test]
 fn a_program_fits_the_versions_that_it_extends_or_contains() {
-    let fits = |program: Versions, in_force: Descriptor| program.check(&in_force).map_err(|why| why.to_string());
-    for in_force in [descriptor::<V1>(), descriptor::<V2>(), descriptor::<V3>(), Descriptor::default()] {
+    let fits = |program: Versions, in_force: Descriptor| {
+        program.check(&in_force).map_err(|why| why.to_string())
+    };
+    for in_force in [
+        descriptor::<V1>(),
+        descriptor::<V2>(),
+        descriptor::<V3>(),
+        Descriptor::default(),
+    ] {
         assert_eq!(fits(versions::<V3>(), in_force), Ok(()));
     }
     assert_eq!(fits(versions::<V4>(), descriptor::<V3>()), Ok(()));
     for (refused, expected) in [
-        (fits(versions::<V1>(), descriptor::<V2>()), "has only version 1"),
-        (fits(versions::<V4>(), descriptor::<V2>()), "`Request4::Add` was variant 1 and is now variant 2"),
-        (fits(versions::<Forgetful>(), descriptor::<V1>()), "`RequestF::Bump` is new. A changed schema needs a higher"),
-        (fits(versions::<V1>().with_version(2), descriptor::<Forgetful>()), "`Request1::Bump` is gone"),
-        (fits(versions::<V1>(), Descriptor::bytewise("queue", 1)), "has the service `queue`"),
-        (fits(versions::<V2>(), Descriptor::bytewise("counter", 1)), "not of one kind"),
-        (fits(versions::<Parallel<V2>>(), descriptor::<V1>()), "with 0 partitions"),
+        (
+            fits(versions::<V1>(), descriptor::<V2>()),
+            "has only version 1",
+        ),
+        (
+            fits(versions::<V4>(), descriptor::<V2>()),
+            "`Request4::Add` was variant 1 and is now variant 2",
+        ),
+        (
+            fits(versions::<Forgetful>(), descriptor::<V1>()),
+            "`RequestF::Bump` is new. A changed schema needs a higher",
+        ),
+        (
+            fits(versions::<V1>().with_version(2), descriptor::<Forgetful>()),
+            "`Request1::Bump` is gone",
+        ),
+        (
+            fits(versions::<V1>(), Descriptor::bytewise("queue", 1)),
+            "has the service `queue`",
+        ),
+        (
+            fits(versions::<V2>(), Descriptor::bytewise("counter", 1)),
+            "not of one kind",
+        ),
+        (
+            fits(versions::<Parallel<V2>>(), descriptor::<V1>()),
+            "with 0 partitions",
+        ),
     ] {
-        assert!(refused.as_ref().is_err_and(|why| why.contains(expected)), "{refused:?}");
+        assert!(
+            refused.as_ref().is_err_and(|why| why.contains(expected)),
+            "{refused:?}"
+        );
     }
 }
 
 #[test]
 fn a_change_needs_the_migration_that_the_cluster_has_run() {
-    let (to, dropped) = (descriptor::<V3>(), Incompatibility::Migration { from: 2, to: 3 });
-    assert_eq!([1, 2, 3].map(|from| versions::<V3>().check_change(from, &to)), [Ok(()), Ok(()), Ok(())]);
-    assert_eq!([0, 2, 3].map(|from| versions::<V4>().check_change(from, &to)), [Ok(()), Err(dropped.clone()), Ok(())]);
-    assert_eq!(versions::<V3>().check_change(2, &descriptor::<V4>().with_version(3)), Err(dropped));
-    assert_eq!(versions::<V3>().check_change(1, &descriptor::<V2>()), Ok(()));
+    let (to, dropped) = (
+        descriptor::<V3>(),
+        Incompatibility::Migration { from: 2, to: 3 },
+    );
+    assert_eq!(
+        [1, 2, 3].map(|from| versions::<V3>().check_change(from, &to)),
+        [Ok(()), Ok(()), Ok(())]
+    );
+    assert_eq!(
+        [0, 2, 3].map(|from| versions::<V4>().check_change(from, &to)),
+        [Ok(()), Err(dropped.clone()), Ok(())]
+    );
+    assert_eq!(
+        versions::<V3>().check_change(2, &descriptor::<V4>().with_version(3)),
+        Err(dropped)
+    );
+    assert_eq!(
+        versions::<V3>().check_change(1, &descriptor::<V2>()),
+        Ok(())
+    );
 }
 
 #[test]
@@ -181,7 +231,9 @@ fn a_new_field_behind_one_that_accepts_no_made_up_value_is_a_doubt() {
     impl TryFrom<u32> for Picky {
         type Error = &'static str;
         fn try_from(number: u32) -> Result<Self, Self::Error> {
-            (number == 123_456).then_some(Self(number)).ok_or("another number")
+            (number == 123_456)
+                .then_some(Self(number))
+                .ok_or("another number")
         }
     }
     counter!(Doubtful 2 { sum: Picky, writes: u32 } RequestD { Add } u32,);
@@ -192,24 +244,41 @@ fn a_new_field_behind_one_that_accepts_no_made_up_value_is_a_doubt() {
         }
     }
     assert!(
-        descriptor::<Doubtful>().doubt(&descriptor::<V1>()).is_some_and(|doubt| doubt.contains("Doubtful::writes"))
+        descriptor::<Doubtful>()
+            .doubt(&descriptor::<V1>())
+            .is_some_and(|doubt| doubt.contains("Doubtful::writes"))
     );
     assert_eq!(descriptor::<V2>().doubt(&descriptor::<V1>()), None);
 }
 
 #[test]
 fn until_the_change_all_programs_give_the_same_replies_refusals_and_snapshots() {
-    let mut all = [running::<V1, V1>(), running::<V2, V1>(), running::<V3, V1>()];
-    let requests = [encode(&Request2::Add(5)), encode(&Request2::Bump(1)), with_key(&encode(&Request1::Add(1)), "k")];
+    let mut all = [
+        running::<V1, V1>(),
+        running::<V2, V1>(),
+        running::<V3, V1>(),
+    ];
+    let requests = [
+        encode(&Request2::Add(5)),
+        encode(&Request2::Bump(1)),
+        with_key(&encode(&Request1::Add(1)), "k"),
+    ];
     for (request, is_refused) in requests.into_iter().zip([false, true, false]) {
-        let replies = all.each_mut().map(|machine| apply(machine, request.clone()));
-        assert!(replies.iter().all(|reply| (reply.as_bytes(), reply.refused()) == (replies[0].as_bytes(), is_refused)));
+        let replies = all
+            .each_mut()
+            .map(|machine| apply(machine, request.clone()));
+        assert!(replies.iter().all(
+            |reply| (reply.as_bytes(), reply.refused()) == (replies[0].as_bytes(), is_refused)
+        ));
     }
     let written = snapshot(&*all[0]);
     for machine in &mut all {
         assert_eq!(snapshot(&**machine), written);
         machine.restore_from(&mut &written[..]).unwrap();
-        assert_eq!(decode(apply(machine, encode(&Request1::Add(1))).as_bytes()), Ok(7u32));
+        assert_eq!(
+            decode(apply(machine, encode(&Request1::Add(1))).as_bytes()),
+            Ok(7u32)
+        );
     }
 }
 
@@ -219,7 +288,9 @@ fn new_fields_have_their_defaults_after_the_change_wherever_a_replica_began() {
     apply(&mut early, encode(&Request1::Add(5)));
     late.restore_from(&mut &snapshot(&*early)[..]).unwrap();
     for machine in [&mut early, &mut late] {
-        machine.upgrade(&descriptor::<V2>(), &QueryContext::at(1)).unwrap();
+        machine
+            .upgrade(&descriptor::<V2>(), &QueryContext::at(1))
+            .unwrap();
         assert!(!apply(machine, encode(&Request2::Bump(1))).refused());
         assert_eq!(snapshot(&**machine), [0, 6, 1]);
     }
@@ -227,43 +298,82 @@ fn new_fields_have_their_defaults_after_the_change_wherever_a_replica_began() {
 
 #[test]
 fn a_migration_gets_the_state_of_the_previous_service_and_keeps_idempotency_keys() {
-    let (mut machine, keyed) = (running::<V3, V1>(), with_key(&encode(&Request1::Add(b'!')), "k"));
+    let (mut machine, keyed) = (
+        running::<V3, V1>(),
+        with_key(&encode(&Request1::Add(b'!')), "k"),
+    );
     apply(&mut machine, keyed.clone());
     assert_eq!((machine.classifier())(1, &[0]), Class::Read);
-    machine.upgrade(&descriptor::<V3>(), &QueryContext::at(1)).unwrap();
+    machine
+        .upgrade(&descriptor::<V3>(), &QueryContext::at(1))
+        .unwrap();
     // The same bytes are `Append` now.
     for repetition in [keyed, with_key(&encode(&Request3::Add(b'!')), "k")] {
         let repeated = apply(&mut machine, repetition);
-        assert!(repeated.failed() && repeated.as_bytes().starts_with(b"executed before an upgrade"));
+        assert!(
+            repeated.failed()
+                && repeated
+                    .as_bytes()
+                    .starts_with(b"executed before an upgrade")
+        );
     }
 
     let mut next = running::<V4, V3>();
     next.restore_from(&mut &snapshot(&*machine)[..]).unwrap();
-    assert_eq!(decode(apply(&mut next, encode(&Request4::Add(0))).as_bytes()), Ok("33 in 0".to_owned()));
+    assert_eq!(
+        decode(apply(&mut next, encode(&Request4::Add(0))).as_bytes()),
+        Ok("33 in 0".to_owned())
+    );
 }
 
 #[test]
 fn workers_get_no_request_that_the_version_in_force_does_not_know() {
-    let (mut machine, bump) = (running::<Parallel<V2>, Parallel<V1>>(), encode(&Request2::Bump(1)));
+    let (mut machine, bump) = (
+        running::<Parallel<V2>, Parallel<V1>>(),
+        encode(&Request2::Bump(1)),
+    );
     assert!(versions::<Parallel<V2>>().warnings().is_empty());
     machine.restore_from(&mut &snapshot(&*machine)[..]).unwrap();
     let partitions = machine.partitions().unwrap();
-    assert!(partitions.of_request(&bump).is_none() && partitions.of_request(&encode(&Request2::Add(1))).is_some());
-    machine.upgrade(&descriptor::<Parallel<V2>>(), &QueryContext::at(1)).unwrap();
+    assert!(
+        partitions.of_request(&bump).is_none()
+            && partitions.of_request(&encode(&Request2::Add(1))).is_some()
+    );
+    machine
+        .upgrade(&descriptor::<Parallel<V2>>(), &QueryContext::at(1))
+        .unwrap();
     assert!(machine.partitions().unwrap().of_request(&bump).is_some());
 }
 
 #[test]
 fn a_client_fits_by_its_types_and_the_name_that_it_states() {
     let [old, new] = [ClientHello::of::<V1>(), ClientHello::of::<V2>()].map(Result::unwrap);
-    let (v1, v2, raw) = (descriptor::<V1>(), descriptor::<V2>(), Descriptor::bytewise("counter", 1));
-    assert_eq!([old.fit(&v2), new.fit(&v1), new.fit(&v2)], [Fit::Covered, Fit::Ahead, Fit::Covered]);
-    assert_eq!([ClientHello::default().fit(&v1), old.clone().named("counter").fit(&raw)], [Fit::Covered, Fit::Covered]);
-    for foreign in [old.fit(&descriptor::<V3>()), old.clone().named("queue").fit(&v1), old.fit(&raw)] {
+    let v1 = descriptor::<V1>();
+    let v2 = descriptor::<V2>();
+    let raw = Descriptor::bytewise("counter", 1);
+    assert_eq!(
+        [old.fit(&v2), new.fit(&v1), new.fit(&v2)],
+        [Fit::Covered, Fit::Ahead, Fit::Covered]
+    );
+    assert_eq!(
+        [
+            ClientHello::default().fit(&v1),
+            old.clone().named("counter").fit(&raw)
+        ],
+        [Fit::Covered, Fit::Covered]
+    );
+    for foreign in [
+        old.fit(&descriptor::<V3>()),
+        old.clone().named("queue").fit(&v1),
+        old.fit(&raw),
+    ] {
         assert!(matches!(foreign, Fit::Foreign(_)));
     }
     for client in [new.clone(), new.named("counter")] {
-        assert!(ClientHello::is_of(client.fingerprint(), &v2) && !ClientHello::is_of(client.fingerprint(), &v1));
+        assert!(
+            ClientHello::is_of(client.fingerprint(), &v2)
+                && !ClientHello::is_of(client.fingerprint(), &v1)
+        );
     }
 }
 
@@ -285,18 +395,29 @@ fn a_node_with_another_engine_does_not_fit_and_the_error_names_both() {
     let in_force = Descriptor::parse(&on("Redis 7.0").own().emit()).unwrap();
     assert_eq!(on("Redis 7.0").check(&in_force), Ok(()));
     let error = on("Redis 8.8").check(&in_force).unwrap_err().to_string();
-    assert!(error.contains("Redis 7.0") && error.contains("Redis 8.8"), "{error}");
+    assert!(
+        error.contains("Redis 7.0") && error.contains("Redis 8.8"),
+        "{error}"
+    );
 }
 
 #[test]
 fn a_later_format_survives_the_encoding_and_the_first_one_takes_no_bytes() {
     use crate::Format;
 
-    let first = Descriptor::bytewise("book", 1).with_engine("Redis 7.0").with_format(Format::FIRST);
+    let first = Descriptor::bytewise("book", 1)
+        .with_engine("Redis 7.0")
+        .with_format(Format::FIRST);
     let last = first.with_format(Format::new(64).unwrap());
-    assert_eq!([&first, &last].map(|one| Descriptor::parse(&one.emit())), [Some(first.clone()), Some(last.clone())]);
+    assert_eq!(
+        [&first, &last].map(|one| Descriptor::parse(&one.emit())),
+        [Some(first.clone()), Some(last.clone())]
+    );
     assert_eq!(first.emit(), b"\x04book\x01\0\0\0Redis 7.0"[..]);
     for number in [0, 1, 65] {
-        assert_eq!(Descriptor::parse(&[b"\x04book\x01\0\0\0\xff", &[number][..]].concat()), None);
+        assert_eq!(
+            Descriptor::parse(&[b"\x04book\x01\0\0\0\xff", &[number][..]].concat()),
+            None
+        );
     }
 }

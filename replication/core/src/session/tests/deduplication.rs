@@ -85,15 +85,29 @@ fn a_duplicate_gets_the_first_reply_with_its_index() {
     let client = log.open();
     assert_eq!(log.write(client, 1, 1), Admission::Execute);
     let first = log.index;
-    log.table.record(client, 1, first, Some(ReplyStatus::ServiceError), b"no");
-    let expected =
-        Remembered::Reply(CachedReply { index: first, status: Some(ReplyStatus::ServiceError), body: "no".into() });
+    log.table
+        .record(client, 1, first, Some(ReplyStatus::ServiceError), b"no");
+    let expected = Remembered::Reply(CachedReply {
+        index: first,
+        status: Some(ReplyStatus::ServiceError),
+        body: "no".into(),
+    });
     for _ in 0..3 {
-        assert_eq!(log.write(client, 1, 1), Admission::Duplicate(expected.clone()));
-        assert_eq!(log.table.lookup(client, OWNER, 1), Lookup::Executed(expected.clone()));
+        assert_eq!(
+            log.write(client, 1, 1),
+            Admission::Duplicate(expected.clone())
+        );
+        assert_eq!(
+            log.table.lookup(client, OWNER, 1),
+            Lookup::Executed(expected.clone())
+        );
     }
     assert_eq!(log.write(client, 2, 2), Admission::Execute);
-    assert_eq!(log.write(client, 1, 1), Admission::BelowWindow, "the client has acknowledged the reply");
+    assert_eq!(
+        log.write(client, 1, 1),
+        Admission::BelowWindow,
+        "the client has acknowledged the reply"
+    );
     assert_eq!(log.table.cached_replies(), 0);
 }
 
@@ -102,7 +116,10 @@ fn a_write_without_a_cached_reply_counts_as_executed() {
     let mut log = Log::new(limits());
     let client = log.open();
     assert_eq!(log.write(client, 1, 1), Admission::Execute);
-    assert_eq!(log.write(client, 1, 1), Admission::Duplicate(Remembered::Gone));
+    assert_eq!(
+        log.write(client, 1, 1),
+        Admission::Duplicate(Remembered::Gone)
+    );
 }
 
 #[test]
@@ -119,7 +136,8 @@ fn a_read_may_be_executed_again_until_it_is_acknowledged() {
 #[test]
 fn sessions_are_independent() {
     let mut log = Log::new(limits());
-    let (a, b) = (log.open(), log.open());
+    let a = log.open();
+    let b = log.open();
     assert_eq!(log.write(a, 1, 1), Admission::Execute);
     assert_eq!(log.write(b, 1, 1), Admission::Execute);
     assert_eq!(log.write(a, 9, 9), Admission::Execute);
@@ -178,10 +196,22 @@ fn a_session_is_unknown_to_clients_with_another_key() {
         assert_eq!(log.table.lookup(client, other, 1), Lookup::NoSession);
         let before = log.table.hash();
         let (index, time) = log.next();
-        let request = Session { client, seq: 2, first_unacked: 1 << 60 };
-        assert_eq!(log.table.admit(request, index, time, false, (CLIENT, other)), Admission::Expired);
+        let request = Session {
+            client,
+            seq: 2,
+            first_unacked: 1 << 60,
+        };
+        assert_eq!(
+            log.table
+                .admit(request, index, time, false, (CLIENT, other)),
+            Admission::Expired
+        );
         log.table.advance(time);
         assert_ne!(log.table.hash(), before, "the hash covers log time");
     }
-    assert_eq!(log.write(client, 2, 1), Admission::Execute, "the other clients have changed nothing");
+    assert_eq!(
+        log.write(client, 2, 1),
+        Admission::Execute,
+        "the other clients have changed nothing"
+    );
 }

@@ -14,7 +14,10 @@ fn sample() -> SessionTable {
     let mut log = Log::new(limits());
     let clients = [log.open(), log.open()];
     for (client, seq, first_unacked) in [(0, 3, 2), (1, 1, 1), (0, 2, 2), (1, 4, 1)] {
-        assert_eq!(log.write(clients[client], seq, first_unacked), Admission::Execute);
+        assert_eq!(
+            log.write(clients[client], seq, first_unacked),
+            Admission::Execute
+        );
         log.record(clients[client], seq, &[7; 5][..seq as usize]);
     }
     assert_eq!(log.write(clients[0], 5, 2), Admission::Execute);
@@ -40,12 +43,21 @@ const EXPIRY: Duration = Duration::from_secs(60);
 const WINDOW: u64 = 8;
 
 fn limits() -> SessionLimits {
-    SessionLimits { sessions_max: 100, session_expiry: EXPIRY, seq_window: WINDOW, cache_bytes_max: 1 << 20 }
+    SessionLimits {
+        sessions_max: 100,
+        session_expiry: EXPIRY,
+        seq_window: WINDOW,
+        cache_bytes_max: 1 << 20,
+    }
 }
 
 impl Log {
     fn new(limits: SessionLimits) -> Self {
-        Self { table: SessionTable::new(limits), index: 0, time: Instant::ZERO }
+        Self {
+            table: SessionTable::new(limits),
+            index: 0,
+            time: Instant::ZERO,
+        }
     }
 
     fn pass(&mut self, duration: Duration) {
@@ -66,12 +78,32 @@ impl Log {
 
     fn write(&mut self, client: u64, seq: u64, first_unacked: u64) -> Admission {
         let (index, time) = self.next();
-        self.table.admit(Session { client, seq, first_unacked }, index, time, false, (CLIENT, OWNER))
+        self.table.admit(
+            Session {
+                client,
+                seq,
+                first_unacked,
+            },
+            index,
+            time,
+            false,
+            (CLIENT, OWNER),
+        )
     }
 
     fn read(&mut self, client: u64, seq: u64, first_unacked: u64) -> Admission {
         let (index, time) = self.next();
-        self.table.admit(Session { client, seq, first_unacked }, index, time, true, (CLIENT, OWNER))
+        self.table.admit(
+            Session {
+                client,
+                seq,
+                first_unacked,
+            },
+            index,
+            time,
+            true,
+            (CLIENT, OWNER),
+        )
     }
 
     fn record(&mut self, client: u64, seq: u64, body: &[u8]) {

@@ -18,7 +18,8 @@ proptest! {
         let limits = SessionLimits { sessions_max, seq_window, cache_bytes_max, ..limits() };
         let mut model = Model { limits, ..Model::default() };
         let mut tables = vec![SessionTable::new(limits), SessionTable::new(limits)];
-        let (mut time, mut opened) = (Instant::ZERO, vec![0, 1]);
+        let mut time = Instant::ZERO;
+        let mut opened = vec![0, 1];
         let mut executed = BTreeSet::new();
         let mut fences: BTreeMap<u64, u64> = BTreeMap::new();
         let restore_at = restore_at.index(steps.len());
@@ -133,7 +134,13 @@ struct Step {
 enum Event {
     WithoutSession,
     Open,
-    Request { client: usize, seq: u64, first_unacked: u64, read_only: bool, reply: Option<usize> },
+    Request {
+        client: usize,
+        seq: u64,
+        first_unacked: u64,
+        read_only: bool,
+        reply: Option<usize>,
+    },
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -175,8 +182,10 @@ struct ModelSession {
 impl Model {
     fn advance(&mut self, time: Instant) {
         self.time = self.time.max(time);
-        let (now, expiry) = (self.time, self.limits.session_expiry);
-        self.sessions.retain(|session| now.since(session.used) < expiry);
+        let now = self.time;
+        let expiry = self.limits.session_expiry;
+        self.sessions
+            .retain(|session| now.since(session.used) < expiry);
         self.forget();
     }
 
@@ -186,13 +195,28 @@ impl Model {
             self.sessions.remove(0);
         }
         let executed = BTreeSet::new();
-        self.sessions.push(ModelSession { client: index, used: self.time, first_unacked: 0, executed });
+        self.sessions.push(ModelSession {
+            client: index,
+            used: self.time,
+            first_unacked: 0,
+            executed,
+        });
         self.forget();
     }
 
-    fn admit(&mut self, request: Session, _index: u64, time: Instant, read_only: bool) -> Admission {
+    fn admit(
+        &mut self,
+        request: Session,
+        _index: u64,
+        time: Instant,
+        read_only: bool,
+    ) -> Admission {
         self.advance(time);
-        let Some(at) = self.sessions.iter().position(|session| session.client == request.client) else {
+        let Some(at) = self
+            .sessions
+            .iter()
+            .position(|session| session.client == request.client)
+        else {
             return Admission::Expired;
         };
         let mut session = self.sessions.remove(at);
@@ -203,8 +227,13 @@ impl Model {
         } else if request.seq >= session.first_unacked + self.limits.seq_window {
             Admission::AboveWindow
         } else if session.executed.contains(&request.seq) {
-            let cached = self.replies.iter().find(|cached| (cached.0, cached.1) == (request.client, request.seq));
-            Admission::Duplicate(cached.map_or(Remembered::Gone, |cached| Remembered::Reply(cached.2.clone())))
+            let cached = self
+                .replies
+                .iter()
+                .find(|cached| (cached.0, cached.1) == (request.client, request.seq));
+            Admission::Duplicate(cached.map_or(Remembered::Gone, |cached| {
+                Remembered::Reply(cached.2.clone())
+            }))
         } else {
             if !read_only {
                 session.executed.insert(request.seq);
@@ -218,9 +247,19 @@ impl Model {
 
     fn record(&mut self, client: u64, seq: u64, index: u64, body: &[u8]) {
         if cost(body) <= self.limits.cache_bytes_max {
-            let reply = CachedReply { index, status: None, body: Bytes::copy_from_slice(body) };
+            let reply = CachedReply {
+                index,
+                status: None,
+                body: Bytes::copy_from_slice(body),
+            };
             self.replies.push((client, seq, reply));
-            while self.replies.iter().map(|cached| cost(&cached.2.body)).sum::<usize>() > self.limits.cache_bytes_max {
+            while self
+                .replies
+                .iter()
+                .map(|cached| cost(&cached.2.body))
+                .sum::<usize>()
+                > self.limits.cache_bytes_max
+            {
                 self.replies.remove(0);
             }
         }
@@ -230,7 +269,9 @@ impl Model {
     fn forget(&mut self) {
         let sessions = &self.sessions;
         self.replies.retain(|&(client, seq, _)| {
-            sessions.iter().any(|session| session.client == client && seq >= session.first_unacked)
+            sessions
+                .iter()
+                .any(|session| session.client == client && seq >= session.first_unacked)
         });
     }
 }

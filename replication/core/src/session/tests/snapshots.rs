@@ -3,7 +3,8 @@ use super::*;
 #[test]
 fn lower_limits_end_what_exceeds_them() {
     let lowered = |change: fn(&mut SessionLimits)| {
-        let (mut table, mut limits) = (sample(), limits());
+        let mut table = sample();
+        let mut limits = limits();
         change(&mut limits);
         table.set_limits(limits);
         assert_eq!(table.check(), Ok(()));
@@ -14,9 +15,20 @@ fn lower_limits_end_what_exceeds_them() {
     let whole = sample();
     assert_eq!(lowered(|_| ()), (whole.len(), whole.cached_replies()));
     assert_eq!(lowered(|limits| limits.sessions_max = 1).0, 1);
-    assert_eq!(lowered(|limits| limits.cache_bytes_max = REPLY_COST + 5), (2, 1));
-    assert_eq!(lowered(|limits| limits.seq_window += 1), (0, 0), "a window cannot change its size");
-    assert_eq!(lowered(|limits| limits.session_expiry = TICK).0, 1, "the last use of the other is too long ago");
+    assert_eq!(
+        lowered(|limits| limits.cache_bytes_max = REPLY_COST + 5),
+        (2, 1)
+    );
+    assert_eq!(
+        lowered(|limits| limits.seq_window += 1),
+        (0, 0),
+        "a window cannot change its size"
+    );
+    assert_eq!(
+        lowered(|limits| limits.session_expiry = TICK).0,
+        1,
+        "the last use of the other is too long ago"
+    );
 }
 
 #[test]
@@ -27,7 +39,9 @@ fn a_snapshot_of_another_version_is_refused() {
         let error = SessionTable::restore(limits(), &bytes).unwrap_err();
         assert_eq!(error, SnapshotError::Version { found, expected: 3 });
         assert!(
-            error.to_string().contains(&format!("format version {found}, this program reads version 3")),
+            error.to_string().contains(&format!(
+                "format version {found}, this program reads version 3"
+            )),
             "{error}"
         );
     }
@@ -38,15 +52,25 @@ fn a_damaged_snapshot_is_refused() {
     let bytes = sample().snapshot();
     assert!(SessionTable::restore(limits(), &bytes).is_ok());
     for len in 0..bytes.len() {
-        assert_eq!(SessionTable::restore(limits(), &bytes[..len]).unwrap_err(), SnapshotError::Truncated, "{len}");
+        assert_eq!(
+            SessionTable::restore(limits(), &bytes[..len]).unwrap_err(),
+            SnapshotError::Truncated,
+            "{len}"
+        );
     }
     let longer = [&bytes[..], &[0]].concat();
-    assert!(matches!(SessionTable::restore(limits(), &longer), Err(SnapshotError::Damaged(_))));
+    assert!(matches!(
+        SessionTable::restore(limits(), &longer),
+        Err(SnapshotError::Damaged(_))
+    ));
     for at in 0..bytes.len() {
         for bit in 0..8 {
             let mut bytes = bytes.clone();
             bytes[at] ^= 1 << bit;
-            assert!(SessionTable::restore(limits(), &bytes).is_err(), "byte {at} bit {bit}");
+            assert!(
+                SessionTable::restore(limits(), &bytes).is_err(),
+                "byte {at} bit {bit}"
+            );
         }
     }
 }

@@ -44,7 +44,9 @@ fn number(rng: &mut SmallRng) -> i128 {
 }
 
 fn text(rng: &mut SmallRng) -> String {
-    (0..rng.random_range(0..11)).map(|_| ['\0', '-', '/', 'A', 'a', 'b', 'é'][rng.random_range(0..7)]).collect()
+    (0..rng.random_range(0..11))
+        .map(|_| ['\0', '-', '/', 'A', 'a', 'b', 'é'][rng.random_range(0..7)])
+        .collect()
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -102,7 +104,10 @@ impl<T: Draw> Draw for Either<T> {
         let all = [
             Self::Neither,
             Self::One(T::draw(rng)),
-            Self::Both { first: rng.random_range(0..2), second: T::draw(rng) },
+            Self::Both {
+                first: rng.random_range(0..2),
+                second: T::draw(rng),
+            },
         ];
         all[rng.random_range(0..3)].clone()
     }
@@ -110,7 +115,10 @@ impl<T: Draw> Draw for Either<T> {
 
 impl<T: Draw> Draw for (Option<T>, Vec<T>) {
     fn draw(rng: &mut SmallRng) -> Self {
-        (rng.random_bool(0.3).then(|| T::draw(rng)), (0..rng.random_range(0..3)).map(|_| T::draw(rng)).collect())
+        (
+            rng.random_bool(0.3).then(|| T::draw(rng)),
+            (0..rng.random_range(0..3)).map(|_| T::draw(rng)).collect(),
+        )
     }
 }
 
@@ -120,10 +128,17 @@ fn is_accepted<K: Draw>(rng: &mut SmallRng) -> bool {
         return false;
     }
     let pairs = Vec::from_iter((0..40_u8).map(|row| (K::draw(rng), row)));
-    let (table, map) = (Table::from_iter(pairs.clone()), BTreeMap::from_iter(pairs));
+    let table = Table::from_iter(pairs.clone());
+    let map = BTreeMap::from_iter(pairs);
     assert_eq!(Vec::from_iter(table.iter()), Vec::from_iter(map.clone()));
     let from = K::draw(rng);
-    assert!(table.range(from.clone()..).rev().map(|(_, row)| row).eq(map.range(from..).rev().map(|(_, row)| *row)));
+    assert!(
+        table
+            .range(from.clone()..)
+            .rev()
+            .map(|(_, row)| row)
+            .eq(map.range(from..).rev().map(|(_, row)| *row))
+    );
     true
 }
 
@@ -177,13 +192,27 @@ proptest! {
 fn a_refusal_names_the_table_the_type_and_a_remedy() {
     let why = refusal::<(Uuid, DateTime<Utc>, Uuid)>().unwrap();
     assert!(
-        why.contains("the table `Shop::stock` cannot have keys of the type `(Uuid, DateTime<Utc>, Uuid)`"),
+        why.contains(
+            "the table `Shop::stock` cannot have keys of the type `(Uuid, DateTime<Utc>, Uuid)`"
+        ),
         "{why}"
     );
-    assert!(why.contains("by its `Ord`, but not in its stored form") && why.contains("use a number"), "{why}");
-    assert!(refusal::<BTreeMap<u8, u8>>().unwrap().contains("a key cannot contain a map"));
+    assert!(
+        why.contains("by its `Ord`, but not in its stored form") && why.contains("use a number"),
+        "{why}"
+    );
+    assert!(
+        refusal::<BTreeMap<u8, u8>>()
+            .unwrap()
+            .contains("a key cannot contain a map")
+    );
     let why = Typed::<Shop<u8, Decimal>>::versions("shop").unwrap_err();
-    assert!(why.contains("The type `Decimal`") && why.contains("#[serde(with") && !why.contains("untagged"), "{why}");
+    assert!(
+        why.contains("The type `Decimal`")
+            && why.contains("#[serde(with")
+            && !why.contains("untagged"),
+        "{why}"
+    );
 }
 
 #[test]
@@ -191,7 +220,11 @@ fn a_panic_of_a_key_is_a_refusal() {
     #[derive(Serialize, Deserialize)]
     struct Ratio(u8);
     ordered_by!(Ratio, |it: &Self| 100 / it.0);
-    assert!(refusal::<Ratio>().unwrap().contains("a made-up key panics (attempt to divide by zero)"));
+    assert!(
+        refusal::<Ratio>()
+            .unwrap()
+            .contains("a made-up key panics (attempt to divide by zero)")
+    );
 }
 
 #[test]
@@ -203,13 +236,23 @@ fn an_audit_finds_real_keys_that_no_made_up_one_resembles() {
     let mut table = Table::new();
     let mut put = |number| audited(|| table.put(&Wrapping(number), &())).1;
     assert_eq!([5, 1, 3, 3].map(&mut put), [None, None, None, None]);
-    assert!(matches!(put(u32::MAX), Some(Mistake::KeyOrder(why)) if why.contains("`Table<Wrapping, ()>`")));
+    assert!(
+        matches!(put(u32::MAX), Some(Mistake::KeyOrder(why)) if why.contains("`Table<Wrapping, ()>`"))
+    );
 }
 
 #[test]
 fn keys_keep_their_stored_form() {
-    let stored = crate::service::table::key_codec::encode_key(&(-1_i16, "ab", Some(vec![7_u8]), Either::One('a')));
-    assert_eq!(stored, b"\x7f\xff\x01ab\0\0\0\0\0\0\x02\x01\x01\x07\0\x01\0\0\0a");
+    let stored = crate::service::table::key_codec::encode_key(&(
+        -1_i16,
+        "ab",
+        Some(vec![7_u8]),
+        Either::One('a'),
+    ));
+    assert_eq!(
+        stored,
+        b"\x7f\xff\x01ab\0\0\0\0\0\0\x02\x01\x01\x07\0\x01\0\0\0a"
+    );
 }
 
 #[test]
@@ -217,14 +260,23 @@ fn a_page_continues_behind_a_key_within_a_prefix_of_any_length() {
     let keys = || (0..27_u8).map(|number| (number / 9, number / 3 % 3, number % 3));
     let table = Table::from_iter(keys().map(|key| (key, ())));
     for cut in keys().chain([(0, 9, 9), (9, 0, 0)]) {
-        let (one, two) = (|| table.with_prefix(&1), || table.with_prefix(&(1, 1)));
-        assert!(one().after(cut).map(|pair| pair.0).eq(keys().filter(|key| key.0 == 1 && *key > cut)));
+        let one = || table.with_prefix(&1);
+        let two = || table.with_prefix(&(1, 1));
+        assert!(
+            one()
+                .after(cut)
+                .map(|pair| pair.0)
+                .eq(keys().filter(|key| key.0 == 1 && *key > cut))
+        );
         let below = keys().filter(|key| (key.0, key.1) == (1, 1) && *key < cut);
         assert!(two().before(cut).rev().map(|pair| pair.0).eq(below.rev()));
         let mut begun = one();
         begun.next();
         assert!(
-            begun.after(cut).map(|pair| pair.0).eq(keys().filter(|key| key.0 == 1).skip(1).filter(|key| *key > cut))
+            begun.after(cut).map(|pair| pair.0).eq(keys()
+                .filter(|key| key.0 == 1)
+                .skip(1)
+                .filter(|key| *key > cut))
         );
     }
 }

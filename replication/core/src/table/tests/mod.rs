@@ -17,9 +17,12 @@ use crate::NodeId;
 use crate::applier::{Applier, ApplierConfig, Frozen};
 use crate::panics::catch;
 use crate::service::schema::{Rules, Schema, compare};
-use crate::service::{BoxError, Class, Context, Effects, IntoStateMachine, QueryContext, Service, SnapshotView, Typed};
+use crate::service::{
+    BoxError, Class, Context, Effects, IntoStateMachine, QueryContext, Service, SnapshotView, Typed,
+};
 use crate::snapshot::{
-    MemorySnapshotStore, Sealed, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotWanted, chunk_checksum,
+    MemorySnapshotStore, Sealed, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotWanted,
+    chunk_checksum,
 };
 use crate::storage::StorageError;
 
@@ -75,7 +78,10 @@ impl EngineFiles for Disk {
 
 impl Engine for MemoryEngine {
     fn version(&self) -> Arc<dyn Version> {
-        Arc::new(Fallible(self.contents.lock().unwrap().clone(), Arc::clone(&self.is_damaged)))
+        Arc::new(Fallible(
+            self.contents.lock().unwrap().clone(),
+            Arc::clone(&self.is_damaged),
+        ))
     }
 
     fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Failed) -> Failed {
@@ -86,7 +92,10 @@ impl Engine for MemoryEngine {
         }
         if let Some(store) = self.scrubbed.lock().unwrap().take() {
             self.is_damaged.store(true, Ordering::Relaxed);
-            return store.scrub().map(drop).map_err(|_| StorageError::Io("no such file".into()));
+            return store
+                .scrub()
+                .map(drop)
+                .map_err(|_| StorageError::Io("no such file".into()));
         }
         *self.contents.lock().unwrap() = batch.0;
         Ok(())
@@ -100,7 +109,11 @@ impl Engine for MemoryEngine {
 impl Fallible {
     fn contents(&self) -> Result<&MemoryVersion, StorageError> {
         let is_damaged = self.1.load(Ordering::Relaxed);
-        if is_damaged { Err(StorageError::Damaged("a sector is bad".to_owned())) } else { Ok(&self.0) }
+        if is_damaged {
+            Err(StorageError::Damaged("a sector is bad".to_owned()))
+        } else {
+            Ok(&self.0)
+        }
     }
 }
 
@@ -118,9 +131,17 @@ impl Version for Fallible {
 }
 
 impl Batch for Counted<'_> {
-    fn write(&mut self, table: TableId, changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>) -> Failed {
-        let count = |value: &Option<Bytes>| self.1.fetch_add(value.as_ref().map_or(0, Bytes::len), Ordering::Relaxed);
-        self.0.write(table, &mut changes.inspect(|(_, value)| _ = count(value)))
+    fn write(
+        &mut self,
+        table: TableId,
+        changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
+    ) -> Failed {
+        let count = |value: &Option<Bytes>| {
+            self.1
+                .fetch_add(value.as_ref().map_or(0, Bytes::len), Ordering::Relaxed)
+        };
+        self.0
+            .write(table, &mut changes.inspect(|(_, value)| _ = count(value)))
     }
 
     fn retain(&mut self, tables: &[TableSize]) {
@@ -157,11 +178,25 @@ impl Replica {
     }
 
     fn table(&self) -> ByteTable {
-        self.applier.service().downcast::<Typed<Holder>>().0.table.alias()
+        self.applier
+            .service()
+            .downcast::<Typed<Holder>>()
+            .0
+            .table
+            .alias()
     }
 
     fn save(&self, frozen: Frozen) -> SnapshotStoreEvent {
-        frozen.save(&self.store, &SnapshotWanted { index: 1, term: 1, meta: Bytes::new() }).unwrap()
+        frozen
+            .save(
+                &self.store,
+                &SnapshotWanted {
+                    index: 1,
+                    term: 1,
+                    meta: Bytes::new(),
+                },
+            )
+            .unwrap()
     }
 
     /// Returns a snapshot store with a view of the newest checkpoint.
@@ -178,7 +213,10 @@ impl Replica {
     }
 
     fn checkpoint(&self) {
-        assert!(matches!(self.save(self.applier.freeze()), SnapshotStoreEvent::Saved { .. }));
+        assert!(matches!(
+            self.save(self.applier.freeze()),
+            SnapshotStoreEvent::Saved { .. }
+        ));
     }
 }
 
@@ -191,13 +229,21 @@ impl Disk {
 /// Returns the state in a view, and removes the view.
 fn bytes_of((mut snapshot_store, info): (DurableSnapshotStore, SnapshotInfo)) -> Vec<u8> {
     let mut bytes = Vec::new();
-    snapshot_store.open(info.id).unwrap().unwrap().state.read_to_end(&mut bytes).unwrap();
+    snapshot_store
+        .open(info.id)
+        .unwrap()
+        .unwrap()
+        .state
+        .read_to_end(&mut bytes)
+        .unwrap();
     snapshot_store.remove(info.id).unwrap();
     bytes
 }
 
 fn map_of(pairs: impl Iterator<Item = (Bytes, Bytes)>) -> Vec<(Vec<u8>, Vec<u8>)> {
-    pairs.map(|(key, value)| (key.into(), value.into())).collect()
+    pairs
+        .map(|(key, value)| (key.into(), value.into()))
+        .collect()
 }
 
 #[derive(Clone, Debug)]
@@ -220,9 +266,17 @@ enum Step {
 
 fn any_step() -> impl Strategy<Value = Step> {
     let end = || prop::collection::vec(prop::sample::select(&[0, 1, 255][..]), 0..3);
-    let key = || (prop::sample::select(&[0, 15][..]), end()).prop_map(|(len, end)| [vec![1; len], end].concat());
-    let bound =
-        || prop_oneof![Just(Bound::Unbounded), key().prop_map(Bound::Included), key().prop_map(Bound::Excluded)];
+    let key = || {
+        (prop::sample::select(&[0, 15][..]), end())
+            .prop_map(|(len, end)| [vec![1; len], end].concat())
+    };
+    let bound = || {
+        prop_oneof![
+            Just(Bound::Unbounded),
+            key().prop_map(Bound::Included),
+            key().prop_map(Bound::Excluded)
+        ]
+    };
     prop_oneof![
         8 => (key(), end()).prop_map(|(key, value)| Step::Put(key, value)),
         1 => any::<u8>().prop_map(Step::PutMany),
@@ -242,7 +296,9 @@ proptest! {
     fn a_table_behaves_like_a_map_whenever_it_is_copied_saved_or_restored(steps in prop::collection::vec(any_step(), 0..120)) {
         let disk = Disk::default();
         let mut replica = Replica::start(&disk, Holder::default());
-        let (mut map, mut saved, mut copies) = (Map::new(), Map::new(), Vec::new());
+        let mut map = Map::new();
+        let mut saved = Map::new();
+        let mut copies = Vec::new();
         let mut frozen: Option<(Frozen, Map, Vec<u8>)> = None;
         for step in steps {
             let mut table = replica.table();
@@ -321,16 +377,35 @@ fn structs_and_enums_are_keys_and_a_prefix_selects_the_first_part() {
         Number(i32),
         Place { city: String, code: [u8; 2] },
     }
-    let ids = [Id::Number(-1), Id::Number(256), Id::Place { city: "a".to_owned(), code: [0, 1] }];
-    let keys = ["", "a", "a\0", "ab"].iter().flat_map(|name| ids.iter().map(|id| (name.to_string(), id.clone())));
+    let ids = [
+        Id::Number(-1),
+        Id::Number(256),
+        Id::Place {
+            city: "a".to_owned(),
+            code: [0, 1],
+        },
+    ];
+    let keys = ["", "a", "a\0", "ab"]
+        .iter()
+        .flat_map(|name| ids.iter().map(|id| (name.to_string(), id.clone())));
     let table: Table<(String, Id), u8> = keys.rev().map(|key| (key, 0)).collect();
-    assert_eq!(Vec::from_iter(table.with_prefix("a").map(|((_, id), _)| id)), ids);
+    assert_eq!(
+        Vec::from_iter(table.with_prefix("a").map(|((_, id), _)| id)),
+        ids
+    );
 }
 
 #[test]
 fn a_checkpoint_writes_only_what_has_changed() {
-    let (disk, field) = (Disk::default(), Vec::from_iter((0..200_000).map(|n| n * n)));
-    let replica = Replica::start(&disk, Holder { field, ..Holder::default() });
+    let disk = Disk::default();
+    let field = Vec::from_iter((0..200_000).map(|n| n * n));
+    let replica = Replica::start(
+        &disk,
+        Holder {
+            field,
+            ..Holder::default()
+        },
+    );
     (0..1000_u32).for_each(|key| _ = replica.table().put(&key.to_be_bytes(), &[1; 1000]));
     replica.checkpoint();
     assert!(disk.engine().written.swap(0, Ordering::Relaxed) > 1_900_000);
@@ -345,16 +420,34 @@ fn a_checkpoint_writes_only_what_has_changed() {
 #[test]
 fn a_large_state_outside_the_tables_is_imported_in_batches() {
     let field = Vec::from_iter((0..1_200_000_u64).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
-    let mut holder = Holder { field, ..Holder::default() };
+    let mut holder = Holder {
+        field,
+        ..Holder::default()
+    };
     holder.table.set(b"key", b"value");
-    let snapshot = Applier::new(holder.into_state_machine(), ApplierConfig::new(NodeId(2))).snapshot();
+    let snapshot =
+        Applier::new(holder.into_state_machine(), ApplierConfig::new(NodeId(2))).snapshot();
 
     let disk = Disk::default();
     let store = Store::open(Box::new(disk.clone()), 7).unwrap();
     let mut import = store.begin_import().unwrap();
-    snapshot.chunks(8 << 10).for_each(|chunk| import.push(chunk).unwrap());
-    assert!(disk.engine().written.load(Ordering::Relaxed) >= 8 << 20, "the import keeps it all in memory");
-    import.finish(7, &SnapshotWanted { index: 0, term: 1, meta: Bytes::new() }).unwrap();
+    snapshot
+        .chunks(8 << 10)
+        .for_each(|chunk| import.push(chunk).unwrap());
+    assert!(
+        disk.engine().written.load(Ordering::Relaxed) >= 8 << 20,
+        "the import keeps it all in memory"
+    );
+    import
+        .finish(
+            7,
+            &SnapshotWanted {
+                index: 0,
+                term: 1,
+                meta: Bytes::new(),
+            },
+        )
+        .unwrap();
     assert!(Replica::start(&disk, Holder::default()).applier.snapshot() == snapshot);
 }
 
@@ -366,12 +459,33 @@ fn a_failed_read_reaches_no_service_and_ends_all_checkpoints() {
     replica.checkpoint();
     let frozen = replica.applier.freeze();
     disk.engine().is_damaged.store(true, Ordering::Relaxed);
-    assert_eq!(catch(|| replica.table().get(b"key")), Err(UNREADABLE.to_owned()));
-    assert_eq!(catch(|| replica.table().iter().count()), Err(UNREADABLE.to_owned()));
+    assert_eq!(
+        catch(|| replica.table().get(b"key")),
+        Err(UNREADABLE.to_owned())
+    );
+    assert_eq!(
+        catch(|| replica.table().iter().count()),
+        Err(UNREADABLE.to_owned())
+    );
     let error = replica.store.check().unwrap_err();
-    assert!(matches!(&error, StorageError::Damaged(what) if what.ends_with("a sector is bad; it is now elsewhere")));
-    assert_eq!(frozen.save(&replica.store, &SnapshotWanted { index: 1, term: 1, meta: Bytes::new() }), Err(error));
-    assert_eq!(Replica::start(&disk, Holder::default()).store.checkpoint(), None);
+    assert!(
+        matches!(&error, StorageError::Damaged(what) if what.ends_with("a sector is bad; it is now elsewhere"))
+    );
+    assert_eq!(
+        frozen.save(
+            &replica.store,
+            &SnapshotWanted {
+                index: 1,
+                term: 1,
+                meta: Bytes::new()
+            }
+        ),
+        Err(error)
+    );
+    assert_eq!(
+        Replica::start(&disk, Holder::default()).store.checkpoint(),
+        None
+    );
 }
 
 #[test]
@@ -380,7 +494,11 @@ fn a_checkpoint_whose_file_is_renamed_meanwhile_fails_with_the_damage() {
     let replica = Replica::start(&disk, Holder::default());
     replica.checkpoint();
     *disk.engine().scrubbed.lock().unwrap() = Some(Arc::clone(&replica.store));
-    let wanted = SnapshotWanted { index: 2, term: 1, meta: Bytes::new() };
+    let wanted = SnapshotWanted {
+        index: 2,
+        term: 1,
+        meta: Bytes::new(),
+    };
     let saved = replica.applier.freeze().save(&replica.store, &wanted);
     assert!(matches!(saved, Err(StorageError::Damaged(_))), "{saved:?}");
 }
@@ -422,19 +540,30 @@ impl crate::StateMachine for Lazy {
 fn a_table_that_a_view_encodes_later_is_restored_too() {
     let [mut original, other] = [(); 2].map(|()| Lazy::default());
     original.0.put(b"key", b"value");
-    let [original, mut other] = [original, other].map(|lazy| Applier::new(lazy, ApplierConfig::new(NodeId(1))));
+    let [original, mut other] =
+        [original, other].map(|lazy| Applier::new(lazy, ApplierConfig::new(NodeId(1))));
     other.restore(&mut &original.snapshot()[..]).unwrap();
-    assert_eq!(other.service().downcast::<Lazy>().0.get(b"key").unwrap(), "value");
+    assert_eq!(
+        other.service().downcast::<Lazy>().0.get(b"key").unwrap(),
+        "value"
+    );
 }
 
 #[test]
 fn a_checkpoint_of_a_replaced_state_is_dropped() {
-    let [mut replica, source] = [(); 2].map(|()| Replica::start(&Disk::default(), Holder::default()));
+    let [mut replica, source] =
+        [(); 2].map(|()| Replica::start(&Disk::default(), Holder::default()));
     replica.table().put(b"key", b"old");
     source.table().put(b"key", b"received");
     let frozen = replica.applier.freeze();
-    replica.applier.restore(&mut &source.applier.snapshot()[..]).unwrap();
-    assert_eq!((replica.save(frozen), replica.store.checkpoint()), (SnapshotStoreEvent::NotSaved(None), None));
+    replica
+        .applier
+        .restore(&mut &source.applier.snapshot()[..])
+        .unwrap();
+    assert_eq!(
+        (replica.save(frozen), replica.store.checkpoint()),
+        (SnapshotStoreEvent::NotSaved(None), None)
+    );
     assert_eq!(replica.table().get(b"key").unwrap(), "received");
 }
 
@@ -450,22 +579,41 @@ fn a_scrub_finds_damage_that_no_request_reads() {
 
 /// Returns a replica with a checkpoint of several megabytes, in pairs of all sizes.
 fn large_replica(disk: &Disk) -> Replica {
-    let replica = Replica::start(disk, Holder { field: Vec::from_iter(0..30_000), ..Holder::default() });
-    (0..600_u32).for_each(|key| _ = replica.table().put(&key.to_be_bytes(), &vec![key as u8; 1 << (key % 17)]));
+    let replica = Replica::start(
+        disk,
+        Holder {
+            field: Vec::from_iter(0..30_000),
+            ..Holder::default()
+        },
+    );
+    (0..600_u32).for_each(|key| {
+        _ = replica
+            .table()
+            .put(&key.to_be_bytes(), &vec![key as u8; 1 << (key % 17)])
+    });
     replica.checkpoint();
     replica
 }
 
 #[test]
 fn a_view_is_received_in_any_order_while_its_source_goes_on_and_nothing_is_written_twice() {
-    let (from, to) = (Disk::default(), Disk::default());
-    let (source, mut receiver) = (large_replica(&from), Replica::start(&to, Holder::default()));
+    let from = Disk::default();
+    let to = Disk::default();
+    let source = large_replica(&from);
+    let mut receiver = Replica::start(&to, Holder::default());
     receiver.table().put(b"old", b"pair");
     receiver.checkpoint();
-    let (snapshot, written) = (source.applier.snapshot(), from.engine().written.load(Ordering::Relaxed));
-    let ((mut view, info), mut snapshot_store) = (source.export(), receiver.snapshot_store());
+    let snapshot = source.applier.snapshot();
+    let written = from.engine().written.load(Ordering::Relaxed);
+    let (mut view, info) = source.export();
+    let mut snapshot_store = receiver.snapshot_store();
     assert_eq!(from.engine().written.load(Ordering::Relaxed), written);
-    assert_eq!(MemorySnapshotStore::new().put(1, 1, b"", Box::new(snapshot.clone())).unwrap(), info);
+    assert_eq!(
+        MemorySnapshotStore::new()
+            .put(1, 1, b"", Box::new(snapshot.clone()))
+            .unwrap(),
+        info
+    );
     source.table().delete(&7_u32.to_be_bytes());
     source.checkpoint();
 
@@ -473,8 +621,14 @@ fn a_view_is_received_in_any_order_while_its_source_goes_on_and_nothing_is_writt
     let mut numbers = Vec::from_iter(0..info.chunks());
     numbers.sort_by_key(|number| number * 7919 % 613);
     for number in numbers {
-        assert_eq!(Replica::start(&to, Holder::default()).table().len(), 1, "a start ignores a part");
-        snapshot_store.receive(&view.read(info.id, number).unwrap().unwrap()).unwrap();
+        assert_eq!(
+            Replica::start(&to, Holder::default()).table().len(),
+            1,
+            "a start ignores a part"
+        );
+        snapshot_store
+            .receive(&view.read(info.id, number).unwrap().unwrap())
+            .unwrap();
     }
     assert_eq!(snapshot_store.seal(), Ok(Sealed::Whole(info)));
     assert!(to.engine().written.load(Ordering::Relaxed) <= written);
@@ -485,18 +639,24 @@ fn a_view_is_received_in_any_order_while_its_source_goes_on_and_nothing_is_writt
 
 #[test]
 fn tables_that_are_not_the_announced_ones_leave_no_file() {
-    let (to, (mut view, info)) = (Disk::default(), large_replica(&Disk::default()).export());
+    let to = Disk::default();
+    let (mut view, info) = large_replica(&Disk::default()).export();
     let mut snapshot_store = Replica::start(&to, Holder::default()).snapshot_store();
     // The first two are lengths, and the last one is in a value.
     for (changed, at) in [(0, 9), (0, 21), (info.chunks() / 2, 100)] {
         snapshot_store.begin(info).unwrap();
-        for mut chunk in (0..info.chunks()).map(|number| view.read(info.id, number).unwrap().unwrap()) {
+        for mut chunk in
+            (0..info.chunks()).map(|number| view.read(info.id, number).unwrap().unwrap())
+        {
             let mut bytes = chunk.bytes.to_vec();
             bytes[at] ^= u8::from(chunk.number == changed);
             (chunk.checksum, chunk.bytes) = (chunk_checksum(chunk.number, &bytes), bytes.into());
             snapshot_store.receive(&chunk).unwrap();
         }
-        assert_eq!((snapshot_store.seal(), to.list()), (Ok(Sealed::Another), Ok(Vec::new())));
+        assert_eq!(
+            (snapshot_store.seal(), to.list()),
+            (Ok(Sealed::Another), Ok(Vec::new()))
+        );
     }
 }
 
@@ -505,10 +665,12 @@ fn a_pair_that_the_engine_has_changed_is_in_no_view() {
     let disk = Disk::default();
     drop(large_replica(&disk));
     let changed = (3_u32.to_be_bytes().to_vec(), Some(Bytes::from(vec![9; 8])));
-    disk.engine().commit(&mut |batch| batch.write(1, &mut [changed.clone()].into_iter())).unwrap();
+    disk.engine()
+        .commit(&mut |batch| batch.write(1, &mut [changed.clone()].into_iter()))
+        .unwrap();
     let store = Replica::start(&disk, Holder::default()).store;
-    let last =
-        std::iter::repeat_with(|| store.export()).find(|step| !matches!(step, Ok(SnapshotStoreEvent::Exporting(_))));
+    let last = std::iter::repeat_with(|| store.export())
+        .find(|step| !matches!(step, Ok(SnapshotStoreEvent::Exporting(_))));
     assert!(matches!(last, Some(Err(StorageError::Damaged(_)))) && store.check().is_err());
 }
 
@@ -516,19 +678,30 @@ fn a_pair_that_the_engine_has_changed_is_in_no_view() {
 fn a_trial_without_pairs_compares_their_hash() {
     let mut snapshot = large_replica(&Disk::default()).applier.snapshot();
     let restore = |mut snapshot: &[u8]| {
-        let applier = Applier::new(Holder::default().into_state_machine(), ApplierConfig::new(NodeId(1)));
+        let applier = Applier::new(
+            Holder::default().into_state_machine(),
+            ApplierConfig::new(NodeId(1)),
+        );
         applier.without_pairs().restore(&mut snapshot)
     };
     restore(&snapshot).unwrap();
     snapshot[100_000] ^= 1;
-    assert!(matches!(restore(&snapshot), Err(crate::applier::RestoreError::StateHash { .. })));
+    assert!(matches!(
+        restore(&snapshot),
+        Err(crate::applier::RestoreError::StateHash { .. })
+    ));
 }
 
 #[test]
 fn the_file_of_another_journal_is_not_used() {
     let disk = Disk::default();
     Replica::start(&disk, Holder::default()).checkpoint();
-    let has_checkpoint = |owner| Store::open(Box::new(disk.clone()), owner).unwrap().checkpoint().is_some();
+    let has_checkpoint = |owner| {
+        Store::open(Box::new(disk.clone()), owner)
+            .unwrap()
+            .checkpoint()
+            .is_some()
+    };
     assert_eq!([7, 8].map(has_checkpoint), [true, false]);
 }
 
@@ -554,43 +727,82 @@ fn stored_pairs_get_new_variants_but_no_new_fields() {
         B,
     }
     fn difference<Old: crate::service::Message, New: crate::service::Message>() -> Option<String> {
-        compare(&Schema::of::<Old>().unwrap(), &Schema::of::<New>().unwrap(), Rules::State).err()
+        compare(
+            &Schema::of::<Old>().unwrap(),
+            &Schema::of::<New>().unwrap(),
+            Rules::State,
+        )
+        .err()
     }
     assert_eq!(difference::<Table<One, One>, Table<Two, Two>>(), None);
-    assert_eq!(difference::<(Row, Table<u8, u8>), (LongerRow, Table<u8, u8>)>(), None);
-    assert_eq!(difference::<(Row, Table<u8, Row>), (LongerRow, Table<u8, LongerRow>)>(), None);
+    assert_eq!(
+        difference::<(Row, Table<u8, u8>), (LongerRow, Table<u8, u8>)>(),
+        None
+    );
+    assert_eq!(
+        difference::<(Row, Table<u8, Row>), (LongerRow, Table<u8, LongerRow>)>(),
+        None
+    );
     let in_key = difference::<Table<Row, Row>, Table<LongerRow, LongerRow>>();
-    assert!(in_key.unwrap().contains("the keys of the table `Table<LongerRow, LongerRow>` cannot get new fields"));
+    assert!(
+        in_key
+            .unwrap()
+            .contains("the keys of the table `Table<LongerRow, LongerRow>` cannot get new fields")
+    );
     let merged = difference::<(Table<u8, Row>, Table<u8, LongerRow>), [Table<u8, LongerRow>; 2]>();
     assert!(merged.unwrap().contains("keep a type of row for each"));
     #[derive(Serialize, Deserialize)]
     struct S<T>(T);
     let wider = difference::<S<Table<u8, u32>>, S<Table<u8, u64>>>();
-    assert_eq!(wider.unwrap(), "in the rows of the table `S`, `u32` has become `u64`");
+    assert_eq!(
+        wider.unwrap(),
+        "in the rows of the table `S`, `u32` has become `u64`"
+    );
     let stored = difference::<S<BTreeMap<u8, u8>>, S<Table<u8, u8>>>();
-    assert_eq!(stored.unwrap(), "`S` was a name for `Map<u8, u8>` and is now a name for `Table<u8, u8>`");
-    assert_eq!(difference::<BTreeMap<u8, u8>, Table<u8, u8>>().unwrap(), "`Map<u8, u8>` has become `Table<u8, u8>`");
+    assert_eq!(
+        stored.unwrap(),
+        "`S` was a name for `Map<u8, u8>` and is now a name for `Table<u8, u8>`"
+    );
+    assert_eq!(
+        difference::<BTreeMap<u8, u8>, Table<u8, u8>>().unwrap(),
+        "`Map<u8, u8>` has become `Table<u8, u8>`"
+    );
 }
 
 #[test]
 fn a_migration_takes_steps_and_shows_the_new_type_throughout() {
     let mut table = MigratingTable::<u32, u8, u64>::new((0..1000).map(|key| (key, 1)).collect());
-    let (mut effects, mut at) = (Effects::default(), QueryContext::at(1));
+    let mut effects = Effects::default();
+    let mut at = QueryContext::at(1);
     table.put(&999, &5);
     assert_eq!(table.delete(&500), Some(1));
     for remaining in [870, 742, 614, 486, 358, 230, 102, 0] {
         // The second call stands for a write, which finds the timer pending.
         (0..2).for_each(|_| table.migrate(&mut Context::<()>::new(at, &mut effects)));
-        assert_eq!((table.remaining(), table.len(), table.get(&999)), (remaining, 999, Some(5)));
-        assert!(table.range(..999).eq((0..999).filter(|key| *key != 500).map(|key| (key, 1))));
-        let (mut pairs, mut expected) = (table.range(200..800), (200..800).filter(|key| *key != 500));
+        assert_eq!(
+            (table.remaining(), table.len(), table.get(&999)),
+            (remaining, 999, Some(5))
+        );
+        assert!(
+            table
+                .range(..999)
+                .eq((0..999).filter(|key| *key != 500).map(|key| (key, 1)))
+        );
+        let mut pairs = table.range(200..800);
+        let mut expected = (200..800).filter(|key| *key != 500);
         for step in 0..600 {
-            let (found, key) =
-                if step % 3 == 0 { (pairs.next(), expected.next()) } else { (pairs.next_back(), expected.next_back()) };
+            let (found, key) = if step % 3 == 0 {
+                (pairs.next(), expected.next())
+            } else {
+                (pairs.next_back(), expected.next_back())
+            };
             assert_eq!(found, key.map(|key| (key, 1)));
         }
         at = at.with_time(effects.timers.next().unwrap_or_default());
-        assert_eq!(effects.timers.take_due(at.now()), (remaining > 0).then_some(crate::service::MIGRATION_TIMER));
+        assert_eq!(
+            effects.timers.take_due(at.now()),
+            (remaining > 0).then_some(crate::service::MIGRATION_TIMER)
+        );
     }
     assert_eq!(table.into_table().len(), 999);
 }

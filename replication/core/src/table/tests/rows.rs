@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::service::audit::{Mistake, audited};
 use crate::service::schema::{Defaults, Rules, Schema, compare};
 use crate::service::{
-    Class, ClientId, Context, Descriptor, Effects, Incompatibility, IntoStateMachine, MIGRATION_TIMER, Machine,
-    Message, Migration, QueryContext, Reply, Service, StateMachine, Typed, encode,
+    Class, ClientId, Context, Descriptor, Effects, Incompatibility, IntoStateMachine,
+    MIGRATION_TIMER, Machine, Message, Migration, QueryContext, Reply, Service, StateMachine,
+    Typed, encode,
 };
 use crate::table::{Table, copy_state};
 
@@ -90,12 +91,21 @@ version!(v3 3 { first: Item, id: u8, kind: Kind }
 type Program = Box<dyn Machine>;
 
 fn descriptor<R: Row>() -> Descriptor {
-    Descriptor::clone(program::<R>(&Descriptor::default()).versions("store").unwrap().own())
+    Descriptor::clone(
+        program::<R>(&Descriptor::default())
+            .versions("store")
+            .unwrap()
+            .own(),
+    )
 }
 
 /// A program whose initial state has row 1.
 fn program<R: Row>(in_force: &Descriptor) -> Program {
-    let mut machine: Program = Store { rows: Table::from_iter([(1, R::of(1))]) }.into_state_machine().into();
+    let mut machine: Program = Store {
+        rows: Table::from_iter([(1, R::of(1))]),
+    }
+    .into_state_machine()
+    .into();
     assert_eq!(machine.versions("store").unwrap().check(in_force), Ok(()));
     machine.follow(in_force);
     machine
@@ -104,7 +114,10 @@ fn program<R: Row>(in_force: &Descriptor) -> Program {
 fn restarted<R: Row>(from: &Program, in_force: &Descriptor) -> Program {
     let mut machine = program::<R>(in_force);
     copy_state(&**from, &mut *machine).unwrap();
-    assert_eq!(machine.tables(true).map(|it| it.hash), from.tables(true).map(|it| it.hash));
+    assert_eq!(
+        machine.tables(true).map(|it| it.hash),
+        from.tables(true).map(|it| it.hash)
+    );
     machine
 }
 
@@ -123,21 +136,36 @@ fn table<R: Row>(program: &Program) -> &Table<u8, R> {
 #[test]
 fn until_the_change_both_programs_store_the_same_bytes() {
     let first = descriptor::<v1::Entry>();
-    let (mut old, mut new) = (program::<v1::Entry>(&first), program::<v2::Entry>(&first));
+    let mut old = program::<v1::Entry>(&first);
+    let mut new = program::<v2::Entry>(&first);
     for number in [2, 1, 0, 3] {
-        [&mut old, &mut new].into_iter().for_each(|program| put(program, number));
+        [&mut old, &mut new]
+            .into_iter()
+            .for_each(|program| put(program, number));
         assert_eq!(new.tables(true), old.tables(true));
-        assert_eq!(table::<v2::Entry>(&new).size(), table::<v1::Entry>(&old).size());
+        assert_eq!(
+            table::<v2::Entry>(&new).size(),
+            table::<v1::Entry>(&old).size()
+        );
     }
-    assert_eq!(table::<v1::Entry>(&restarted::<v1::Entry>(&new, &first)), table::<v1::Entry>(&old));
+    assert_eq!(
+        table::<v1::Entry>(&restarted::<v1::Entry>(&new, &first)),
+        table::<v1::Entry>(&old)
+    );
 }
 
 #[test]
 fn old_rows_keep_their_bytes_and_the_defaults_of_their_change() {
-    let [first, second, third] =
-        [descriptor::<v1::Entry>, descriptor::<v2::Entry>, descriptor::<v3::Entry>].map(|it| it());
+    let [first, second, third] = [
+        descriptor::<v1::Entry>,
+        descriptor::<v2::Entry>,
+        descriptor::<v3::Entry>,
+    ]
+    .map(|it| it());
     let mut running = program::<v2::Entry>(&first);
-    [2, 3].into_iter().for_each(|number| put(&mut running, number));
+    [2, 3]
+        .into_iter()
+        .for_each(|number| put(&mut running, number));
     let size = table::<v2::Entry>(&running).size();
     running.upgrade(&second, &QueryContext::at(1)).unwrap();
     assert_eq!(table::<v2::Entry>(&running).size(), size);
@@ -146,36 +174,66 @@ fn old_rows_keep_their_bytes_and_the_defaults_of_their_change() {
     for version in [second, third] {
         running = restarted::<v3::Entry>(&running, &version);
         let rows = table::<v3::Entry>(&running);
-        let texts = Vec::from_iter(rows.iter().rev().map(|(_, row)| format!("{row:?}").replace('"', "")));
+        let texts = Vec::from_iter(
+            rows.iter()
+                .rev()
+                .map(|(_, row)| format!("{row:?}").replace('"', "")),
+        );
         let text = |id, currency| {
-            let item = |currency, price| format!("Item {{ currency: {currency}, price: {price}, tax: None }}");
-            format!("Entry {{ first: {}, id: {id}, kind: Items([{}]) }}", item("", 0), item(currency, 300))
+            let item = |currency, price| {
+                format!("Item {{ currency: {currency}, price: {price}, tax: None }}")
+            };
+            format!(
+                "Entry {{ first: {}, id: {id}, kind: Items([{}]) }}",
+                item("", 0),
+                item(currency, 300)
+            )
         };
         assert_eq!(texts, [text(3, "EUR"), text(2, "CHF"), text(1, "EUR")]);
-        assert!(rows.len() == 3 && rows.iter().all(|(key, row)| rows.contains(&key) && rows.get(&key) == Some(row)));
+        assert!(
+            rows.len() == 3
+                && rows
+                    .iter()
+                    .all(|(key, row)| rows.contains(&key) && rows.get(&key) == Some(row))
+        );
         let mut view = rows.read_view().unwrap();
         assert_eq!((view.delete(&3), view.len()), (rows.get(&3), 2));
         if version.version() == 2 {
-            running.upgrade(&descriptor::<v3::Entry>(), &QueryContext::at(1)).unwrap();
+            running
+                .upgrade(&descriptor::<v3::Entry>(), &QueryContext::at(1))
+                .unwrap();
         }
     }
 }
 
 #[test]
 fn a_pair_that_the_version_in_force_cannot_decode_is_reported_until_it_can() {
-    let (first, premature) = (descriptor::<v1::Entry>(), |of: &Program| of.tables(true).unwrap().premature);
+    let first = descriptor::<v1::Entry>();
+    let premature = |of: &Program| of.tables(true).unwrap().premature;
     let mut running = program::<v2::Entry>(&first);
     put(&mut running, 9);
     let mut running = restarted::<v2::Entry>(&running, &first);
-    let expected = "a pair in the table `Store::rows`, because it contains the new variant `Kind::Gift`";
+    let expected =
+        "a pair in the table `Store::rows`, because it contains the new variant `Kind::Gift`";
     assert_eq!(premature(&running).as_deref(), Some(expected));
-    running.upgrade(&descriptor::<v2::Entry>(), &QueryContext::at(1)).unwrap();
-    assert_eq!((premature(&running), table(&running).get(&9)), (None, Some(v2::Entry::of(9))));
+    running
+        .upgrade(&descriptor::<v2::Entry>(), &QueryContext::at(1))
+        .unwrap();
+    assert_eq!(
+        (premature(&running), table(&running).get(&9)),
+        (None, Some(v2::Entry::of(9)))
+    );
 }
 
 /// A row that few made-up values fit.
 #[derive(Serialize, Deserialize)]
-struct Strict(chrono::NaiveDate, uuid::Uuid, chrono::NaiveTime, chrono::Weekday, chrono::NaiveDateTime);
+struct Strict(
+    chrono::NaiveDate,
+    uuid::Uuid,
+    chrono::NaiveTime,
+    chrono::Weekday,
+    chrono::NaiveDateTime,
+);
 
 version!(w1 1 { kinds: Vec<Kind> } {} { Open, Sent { at: Option<u8>, number: u8 } } |_number| Self { kinds: vec![Kind::Open] });
 version!(w2 2 { kinds: Vec<Kind> } {} { Open, Sent { at: Option<u8>, number: u8, #[serde(default = "euro")] by: String }, Lost }
@@ -186,9 +244,12 @@ version!(w3 3 { #[serde(default)] last: Option<Kind>, kinds: Vec<Kind> } {}
 
 #[test]
 fn a_later_program_makes_a_change_as_its_own_program_did() {
-    let (first, second) = (descriptor::<w1::Entry>(), descriptor::<w2::Entry>());
+    let first = descriptor::<w1::Entry>();
+    let second = descriptor::<w2::Entry>();
     let [mut own, mut later] = [program::<w2::Entry>(&first), program::<w3::Entry>(&first)];
-    [&mut own, &mut later].into_iter().for_each(|program| program.upgrade(&second, &QueryContext::at(1)).unwrap());
+    [&mut own, &mut later]
+        .into_iter()
+        .for_each(|program| program.upgrade(&second, &QueryContext::at(1)).unwrap());
     assert_eq!(own.tables(true), later.tables(true));
 }
 
@@ -199,11 +260,24 @@ fn a_default_is_found_behind_many_parts_that_validate_their_input() {
         strict: [Strict; 2],
         inner: Option<T>,
     }
-    let schemas = [Schema::of::<Row<v1::Item>>().unwrap(), Schema::of::<Row<v2::Item>>().unwrap()];
+    let schemas = [
+        Schema::of::<Row<v1::Item>>().unwrap(),
+        Schema::of::<Row<v2::Item>>().unwrap(),
+    ];
     let mapping = compare(&schemas[0], &schemas[1], Rules::State).unwrap();
-    let change = Defaults::of::<Row<v2::Item>>(mapping.clone(), schemas.each_ref(), [&mapping, &Default::default()])
-        .into_mapping();
-    assert_eq!((mapping.field_without_default(), change.field_without_default()), (Some("currency"), None));
+    let change = Defaults::of::<Row<v2::Item>>(
+        mapping.clone(),
+        schemas.each_ref(),
+        [&mapping, &Default::default()],
+    )
+    .into_mapping();
+    assert_eq!(
+        (
+            mapping.field_without_default(),
+            change.field_without_default()
+        ),
+        (Some("currency"), None)
+    );
 }
 
 version!(x2 2 { kinds: Vec<Kind> } {} { Open, Sent { at: Option<u8>, number: u8 }, Lost }
@@ -242,16 +316,21 @@ version!(varying 2 { code: Code, #[serde(default = "ticket")] by: u8 } {} { Any 
 
 #[test]
 fn stored_rows_show_the_defaults_that_no_made_up_one_does() {
-    let (first, second) = (descriptor::<coded::Entry>(), descriptor::<priced::Entry>());
+    let first = descriptor::<coded::Entry>();
+    let second = descriptor::<priced::Entry>();
     let old = program::<coded::Entry>(&first);
     let refusal = |mut new: Program| copy_state(&*old, &mut *new).unwrap_err();
     assert!(
-        refusal(program::<lacking::Entry>(&first)).contains("`Table<u8, Entry>` cannot be read: missing field `by`")
+        refusal(program::<lacking::Entry>(&first))
+            .contains("`Table<u8, Entry>` cannot be read: missing field `by`")
     );
     assert!(refusal(program::<varying::Entry>(&first)).contains("is another one at each read"));
     let mut running = restarted::<priced::Entry>(&old, &first);
     running.upgrade(&second, &QueryContext::at(1)).unwrap();
-    assert_eq!(table(&restarted::<changed::Entry>(&running, &second)).get(&1), Some(changed::Entry::of(1)));
+    assert_eq!(
+        table(&restarted::<changed::Entry>(&running, &second)).get(&1),
+        Some(changed::Entry::of(1))
+    );
 }
 
 /// Version `N` of a store, whose migration moves the table of the version `FROM`.
@@ -278,10 +357,16 @@ impl<R: Message, const N: u32, const FROM: u32> Service for Moved<R, N, FROM> {
 #[test]
 fn a_migration_whose_previous_service_has_got_later_rows_is_refused() {
     let third = Typed::<Moved<v1::Item, 3, 2>>::versions("store").unwrap();
-    let [same, longer] = [Typed::<Moved<v1::Item, 4, 2>>::versions, Typed::<Moved<v2::Item, 4, 2>>::versions]
-        .map(|of| of("store").unwrap());
+    let [same, longer] = [
+        Typed::<Moved<v1::Item, 4, 2>>::versions,
+        Typed::<Moved<v2::Item, 4, 2>>::versions,
+    ]
+    .map(|of| of("store").unwrap());
     assert_eq!(same.check_change(1, third.own()), Ok(()));
-    assert_eq!(longer.check_change(1, third.own()), Err(Incompatibility::Migration { from: 1, to: 3 }));
+    assert_eq!(
+        longer.check_change(1, third.own()),
+        Err(Incompatibility::Migration { from: 1, to: 3 })
+    );
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -351,17 +436,29 @@ fn an_audit_finds_a_failed_transaction_that_has_changed_another_field() {
         let mut context = Context::<()>::new(QueryContext::at(1), &mut effects);
         audited(|| context.transaction(&mut state, |state, _| (write(state), result).1)).1
     };
-    assert_eq!(mistake(|state| state.count += 1, Err(())), Some(Mistake::NotUndone));
-    assert_eq!(mistake(|state| state.rows = Table::new(), Err(())), Some(Mistake::NotUndone));
+    assert_eq!(
+        mistake(|state| state.count += 1, Err(())),
+        Some(Mistake::NotUndone)
+    );
+    assert_eq!(
+        mistake(|state| state.rows = Table::new(), Err(())),
+        Some(Mistake::NotUndone)
+    );
     assert_eq!(mistake(|state| state.count += 1, Ok(())), None);
     let mut table = crate::table::MigratingTable::<u8, u8, u16>::new(Table::from_iter([(1, 1)]));
     let step = |table: &mut crate::table::MigratingTable<_, _, _>, context: &mut Context<'_>| {
         table.migrate(context);
         Err::<(), _>(())
     };
-    let found = audited(|| Context::new(QueryContext::at(1), &mut Effects::default()).transaction(&mut table, step)).1;
+    let found = audited(|| {
+        Context::new(QueryContext::at(1), &mut Effects::default()).transaction(&mut table, step)
+    })
+    .1;
     assert_eq!((found, table.remaining()), (None, 1));
-    assert_eq!(mistake(|state| state.rows.put(&1, &String::new()), Err(())), None);
+    assert_eq!(
+        mistake(|state| state.rows.put(&1, &String::new()), Err(())),
+        None
+    );
 }
 
 #[test]
@@ -369,6 +466,8 @@ fn a_service_can_neither_set_nor_cancel_the_timer_of_a_migration() {
     let mut effects = Effects::default();
     let mut context = Context::<()>::new(QueryContext::at(1), &mut effects);
     assert!(context.set_timer(MIGRATION_TIMER, Instant::ZERO).is_err());
-    context.set_any_timer(MIGRATION_TIMER, Instant::ZERO).unwrap();
+    context
+        .set_any_timer(MIGRATION_TIMER, Instant::ZERO)
+        .unwrap();
     assert!(!context.cancel_timer(MIGRATION_TIMER) && effects.timers.len() == 1);
 }

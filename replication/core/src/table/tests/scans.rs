@@ -12,7 +12,11 @@ fn job(queue: u8, number: u32) -> Vec<u8> {
 fn with_backlog(value_len: usize) -> Replica {
     let replica = Replica::start(&Disk::default(), Holder::default());
     for number in 0..JOBS {
-        [0, 1].into_iter().for_each(|queue| replica.table().set(&job(queue, number), &vec![0; value_len]));
+        [0, 1].into_iter().for_each(|queue| {
+            replica
+                .table()
+                .set(&job(queue, number), &vec![0; value_len])
+        });
     }
     replica.checkpoint();
     VISITED.set(0);
@@ -26,8 +30,23 @@ fn a_queue_visits_each_deleted_job_only_a_few_times_from_either_end() {
         let mut table = replica.table();
         for number in 0..JOBS {
             let mut jobs = table.with_prefix(&[1]);
-            let (key, _) = if is_reversed { jobs.next_back() } else { jobs.next() }.unwrap();
-            assert_eq!(key, job(1, if is_reversed { JOBS - 1 - number } else { number }));
+            let (key, _) = if is_reversed {
+                jobs.next_back()
+            } else {
+                jobs.next()
+            }
+            .unwrap();
+            assert_eq!(
+                key,
+                job(
+                    1,
+                    if is_reversed {
+                        JOBS - 1 - number
+                    } else {
+                        number
+                    }
+                )
+            );
             table.delete(&key);
         }
         let per_job = VISITED.get() / u64::from(JOBS);
@@ -57,7 +76,8 @@ fn long_reads_on_views_also_learn_where_the_queue_starts() {
     let mut table = replica.table();
     for _ in 0..JOBS / 20 {
         let jobs = Vec::from_iter(table.read_view().unwrap().iter().take(20));
-        jobs.iter().for_each(|(key, _)| assert!(table.delete(key).is_some()));
+        jobs.iter()
+            .for_each(|(key, _)| assert!(table.delete(key).is_some()));
     }
     let per_job = VISITED.get() / u64::from(JOBS);
     assert!(per_job <= 8, "{per_job} entries for each job");
@@ -68,7 +88,10 @@ fn a_scan_reads_neither_beyond_its_end_nor_far_beyond_what_is_taken() {
     let replica = with_backlog(20_000);
     let mut table = replica.table();
     (1..JOBS).for_each(|number| _ = table.delete(&job(1, number)));
-    assert_eq!(table.range(&job(0, JOBS - 1)[..]..&job(1, 0)[..]).count(), 1);
+    assert_eq!(
+        table.range(&job(0, JOBS - 1)[..]..&job(1, 0)[..]).count(),
+        1
+    );
     assert_eq!(VISITED.replace(0), 1);
 
     assert!(table.iter().next().is_some());
@@ -94,16 +117,34 @@ fn a_row_that_never_reached_the_file_leaves_no_tombstone() {
 enum Step {
     Set(u8, u8),
     Delete(u8, u8),
-    Scan { start: Bound<Vec<u8>>, end: Bound<Vec<u8>>, is_reversed: bool, count: usize },
+    Scan {
+        start: Bound<Vec<u8>>,
+        end: Bound<Vec<u8>>,
+        is_reversed: bool,
+        count: usize,
+    },
     Copy,
     Checkpoint,
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
-    let key = || (any::<u8>(), any::<bool>()).prop_map(|(key, is_between)| vec![key; 1 + usize::from(is_between)]);
-    let bound =
-        || prop_oneof![Just(Bound::Unbounded), key().prop_map(Bound::Included), key().prop_map(Bound::Excluded)];
-    let scan = (bound(), bound(), any::<bool>(), prop_oneof![0..4_usize, Just(usize::MAX)]);
+    let key = || {
+        (any::<u8>(), any::<bool>())
+            .prop_map(|(key, is_between)| vec![key; 1 + usize::from(is_between)])
+    };
+    let bound = || {
+        prop_oneof![
+            Just(Bound::Unbounded),
+            key().prop_map(Bound::Included),
+            key().prop_map(Bound::Excluded)
+        ]
+    };
+    let scan = (
+        bound(),
+        bound(),
+        any::<bool>(),
+        prop_oneof![0..4_usize, Just(usize::MAX)],
+    );
     prop_oneof![
         4 => (any::<u8>(), prop_oneof![0..2_u8, any::<u8>()]).prop_map(|(first, count)| Step::Set(first, count)),
         4 => any::<(u8, u8)>().prop_map(|(first, count)| Step::Delete(first, count)),

@@ -53,8 +53,12 @@ impl Place {
 
     /// All files with their contents.
     fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
-        let paths = fs::read_dir(&self.0).unwrap().map(|entry| entry.unwrap().path());
-        paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+        let paths = fs::read_dir(&self.0)
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
+        paths
+            .map(|path| (path.clone(), fs::read(path).unwrap()))
+            .collect()
     }
 
     fn size(&self) -> usize {
@@ -75,19 +79,32 @@ fn mix(a: u64, b: u64) -> u64 {
 /// Keys are empty, short, or longer than the format permits. The long ones differ only at their
 /// ends.
 fn key(number: u64) -> Vec<u8> {
-    let len = [0, 1, 0, 0, 1014, 0, 1015, 0, 1016, 0][number as usize % 10] + if number == 77 { 70_000 } else { 0 };
-    if number == 0 { Vec::new() } else { [vec![7; len], (number as u16).to_be_bytes().to_vec()].concat() }
+    let len = [0, 1, 0, 0, 1014, 0, 1015, 0, 1016, 0][number as usize % 10]
+        + if number == 77 { 70_000 } else { 0 };
+    if number == 0 {
+        Vec::new()
+    } else {
+        [vec![7; len], (number as u16).to_be_bytes().to_vec()].concat()
+    }
 }
 
 /// Sets and deletes a third of the keys of two tables. Every ninth round replaces the second table.
 fn change(batch: &mut dyn Batch, round: u64) -> Result<(), StorageError> {
     let tables = [1, 2 + round / 9];
-    batch.retain(&tables.map(|id| TableSize { id, len: KEYS, bytes: 120_000 }));
+    batch.retain(&tables.map(|id| TableSize {
+        id,
+        len: KEYS,
+        bytes: 120_000,
+    }));
     tables.into_iter().try_for_each(|table| {
-        let value =
-            |draw: u64| (!draw.is_multiple_of(5)).then(|| vec![round as u8; (draw / 5 % 6).pow(4) as usize].into());
+        let value = |draw: u64| {
+            (!draw.is_multiple_of(5))
+                .then(|| vec![round as u8; (draw / 5 % 6).pow(4) as usize].into())
+        };
         let keys = (0..KEYS).filter(|number| mix(round, *number).is_multiple_of(3));
-        let changes = BTreeMap::from_iter(keys.map(|number| (key(number), value(mix(number + table, round)))));
+        let changes = BTreeMap::from_iter(
+            keys.map(|number| (key(number), value(mix(number + table, round)))),
+        );
         batch.write(table, &mut changes.into_iter())
     })
 }
@@ -103,7 +120,11 @@ fn model(rounds: u64) -> MemoryVersion {
 fn contents(version: &dyn Version, rounds: u64) -> Result<Vec<Option<Bytes>>, StorageError> {
     let mut found = Vec::new();
     for table in [1, 2 + rounds.saturating_sub(1) / 9] {
-        (0..KEYS).try_for_each(|number| version.get(table, &key(number)).map(|value| found.push(value)))?;
+        (0..KEYS).try_for_each(|number| {
+            version
+                .get(table, &key(number))
+                .map(|value| found.push(value))
+        })?;
         for draw in 0..6 {
             let mut ends = [1, 2].map(|end| key(mix(draw, rounds + end) % KEYS));
             ends.sort();
@@ -113,10 +134,17 @@ fn contents(version: &dyn Version, rounds: u64) -> Result<Vec<Option<Bytes>>, St
                 _ if ends[0] == ends[1] => Bound::Unbounded,
                 _ => Bound::Excluded(&ends[at][..]),
             });
-            version.scan(table, Scan { keys: (low, high), is_reversed: draw % 2 == 1 }, &mut |key, value| {
-                found.extend(value.map(|value| Some([key, value].concat().into())));
-                true
-            })?;
+            version.scan(
+                table,
+                Scan {
+                    keys: (low, high),
+                    is_reversed: draw % 2 == 1,
+                },
+                &mut |key, value| {
+                    found.extend(value.map(|value| Some([key, value].concat().into())));
+                    true
+                },
+            )?;
         }
     }
     Ok(found)
@@ -138,7 +166,8 @@ fn scrub(engine: &Lsm) -> Result<(), StorageError> {
 #[test]
 fn the_engine_agrees_with_its_model_and_old_versions_stay() {
     let place = Place::new();
-    let (engine, mut earlier) = (place.open(false).unwrap(), Vec::new());
+    let engine = place.open(false).unwrap();
+    let mut earlier = Vec::new();
     for round in 0..40 {
         earlier.extend((round % 4 == 0).then(|| (engine.version(), round)));
         commit(&engine, round).unwrap();
@@ -146,8 +175,15 @@ fn the_engine_agrees_with_its_model_and_old_versions_stay() {
         assert!(has_rounds(&*engine.version(), round + 1), "round {round}");
     }
     let failure = StorageError::Damaged("a read has failed".to_owned());
-    assert_eq!(engine.commit(&mut |batch| change(batch, 40).and(Err(failure.clone()))), Err(failure));
-    assert!(earlier.drain(..).all(|(version, rounds)| has_rounds(&*version, rounds)));
+    assert_eq!(
+        engine.commit(&mut |batch| change(batch, 40).and(Err(failure.clone()))),
+        Err(failure)
+    );
+    assert!(
+        earlier
+            .drain(..)
+            .all(|(version, rounds)| has_rounds(&*version, rounds))
+    );
     assert!(engine.tree.steps() > 10 && scrub(&engine).is_ok());
     assert!(matches!(place.open(true), Err(StorageError::InUse(_))));
     drop(engine);
@@ -160,7 +196,8 @@ fn the_engine_agrees_with_its_model_and_old_versions_stay() {
 #[test]
 fn files_that_the_engine_has_not_written_are_left_alone() {
     let place = filled(1);
-    let strays = ["999999.sst", "+000000007.sst", "18446744073709551615.sst"].map(|name| place.0.join(name));
+    let strays =
+        ["999999.sst", "+000000007.sst", "18446744073709551615.sst"].map(|name| place.0.join(name));
     strays.iter().for_each(|path| fs::write(path, b"").unwrap());
     commit(&place.open(false).unwrap(), 0).unwrap();
     assert!(strays.iter().all(|path| path.exists()));
@@ -172,12 +209,23 @@ fn deleted_rows_free_their_space() {
     let engine = place.open(false).unwrap();
     for (len, value) in [(5000, Some(Bytes::from(vec![1; 1000]))), (0, None)] {
         let mut write = |batch: &mut dyn Batch| {
-            batch.retain(&[TableSize { id: 1, len, bytes: len * 1008 }]);
-            batch.write(1, &mut (0..5000_u64).map(|key| (key.to_be_bytes().to_vec(), value.clone())))
+            batch.retain(&[TableSize {
+                id: 1,
+                len,
+                bytes: len * 1008,
+            }]);
+            batch.write(
+                1,
+                &mut (0..5000_u64).map(|key| (key.to_be_bytes().to_vec(), value.clone())),
+            )
         };
         engine.commit(&mut write).unwrap();
         engine.tree.await_compaction(|_| false);
-        assert!((len * 1000..len * 1150 + 1000).contains(&(place.size() as u64)), "{} bytes", place.size());
+        assert!(
+            (len * 1000..len * 1150 + 1000).contains(&(place.size() as u64)),
+            "{} bytes",
+            place.size()
+        );
     }
 }
 
@@ -189,7 +237,11 @@ fn scans_get_the_tombstones_of_a_queue_merged_away_without_the_data_below_it() {
     let write = |keys: &mut dyn Iterator<Item = String>, value: Option<Bytes>| {
         let changes = Vec::from_iter(keys.map(|key| (key.into_bytes(), value.clone())));
         let committed = engine.commit(&mut |batch| {
-            batch.retain(&[TableSize { id: 1, len: 400, bytes: 4_000_000 }]);
+            batch.retain(&[TableSize {
+                id: 1,
+                len: 400,
+                bytes: 4_000_000,
+            }]);
             batch.write(1, &mut changes.iter().cloned())
         });
         committed.unwrap();
@@ -206,7 +258,10 @@ fn scans_get_the_tombstones_of_a_queue_merged_away_without_the_data_below_it() {
     write(&mut ["a/000".to_owned()].into_iter().chain(jobs()), None);
 
     let visited = || {
-        let scan = Scan { keys: (Bound::Included(b"job/"), Bound::Excluded(b"job0")), is_reversed: false };
+        let scan = Scan {
+            keys: (Bound::Included(b"job/"), Bound::Excluded(b"job0")),
+            is_reversed: false,
+        };
         let mut count = 0;
         let scanned = engine.version().scan(1, scan, &mut |_, _| {
             count += 1;
@@ -216,23 +271,37 @@ fn scans_get_the_tombstones_of_a_queue_merged_away_without_the_data_below_it() {
         scanned.map(|()| count).unwrap()
     };
     let total: u64 = (0..100).map(|_| visited()).sum();
-    assert!((JOBS..=2 * JOBS).contains(&total), "{total} tombstones in 100 scans");
+    assert!(
+        (JOBS..=2 * JOBS).contains(&total),
+        "{total} tombstones in 100 scans"
+    );
     assert_eq!(engine.tree.newest().runs.last().unwrap().id, bottom);
-    assert_eq!(engine.version().get(1, b"a/000"), Ok(None), "this tombstone hides a value");
+    assert_eq!(
+        engine.version().get(1, b"a/000"),
+        Ok(None),
+        "this tombstone hides a value"
+    );
 }
 
 #[test]
 fn a_process_that_is_killed_keeps_each_commit_that_has_returned() {
     const CHILD: &str = "HOVERCRAFT_TEST_KILLED_TABLES";
-    if let Some((first, path)) = std::env::var(CHILD).ok().as_ref().and_then(|it| it.split_once(' ')) {
+    if let Some((first, path)) = std::env::var(CHILD)
+        .ok()
+        .as_ref()
+        .and_then(|it| it.split_once(' '))
+    {
         let engine = Lsm::open(Path::new(path), &Arc::default(), false, SMALL_FILES).unwrap();
         return (first.parse().unwrap()..u64::MAX)
             .for_each(|round| println!("committed {:?}", commit(&engine, round).unwrap()));
     }
-    let (place, mut rounds) = (Place::new(), 0);
+    let place = Place::new();
+    let mut rounds = 0;
     for kill in sample(0..20, 4) {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["a_process_that_is_killed", "--nocapture"]).env(CHILD, format!("{rounds} {}", place.0.display()));
+        command
+            .args(["a_process_that_is_killed", "--nocapture"])
+            .env(CHILD, format!("{rounds} {}", place.0.display()));
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut commits = lines.filter(|line| line.as_ref().unwrap().contains("committed"));
@@ -243,20 +312,36 @@ fn a_process_that_is_killed_keeps_each_commit_that_has_returned() {
 
         let engine = place.open(false).unwrap();
         rounds += u64::from(!has_rounds(&*engine.version(), rounds));
-        assert!(has_rounds(&*engine.version(), rounds) && scrub(&engine).is_ok(), "kill {kill}");
+        assert!(
+            has_rounds(&*engine.version(), rounds) && scrub(&engine).is_ok(),
+            "kill {kill}"
+        );
     }
 }
 
 #[test]
 fn a_failed_write_or_sync_loses_no_commit_and_a_full_disk_only_delays_one() {
-    let faults = [libc::ENOSPC, libc::EIO].into_iter().flat_map(|error| sample(0..24, 4).map(move |n| (error, n)));
+    let faults = [libc::ENOSPC, libc::EIO]
+        .into_iter()
+        .flat_map(|error| sample(0..24, 4).map(move |n| (error, n)));
     for (error, passing) in faults {
         let place = Place::new();
-        let (mut engine, mut rounds) = (place.open(false).unwrap(), 0);
+        let mut engine = place.open(false).unwrap();
+        let mut rounds = 0;
         // Some faults meet the first commit, up to its manifest, and the others the compaction too.
-        let writes = (0..KEYS).filter(|number| mix(0, *number).is_multiple_of(3)).count() as u32 * 2;
-        let passing = if passing < 14 { writes + passing } else { writes * passing / 2 + passing };
-        FAULTS.lock().unwrap().insert(place.0.clone(), (passing, error));
+        let writes = (0..KEYS)
+            .filter(|number| mix(0, *number).is_multiple_of(3))
+            .count() as u32
+            * 2;
+        let passing = if passing < 14 {
+            writes + passing
+        } else {
+            writes * passing / 2 + passing
+        };
+        FAULTS
+            .lock()
+            .unwrap()
+            .insert(place.0.clone(), (passing, error));
         while FAULTS.lock().unwrap().contains_key(&place.0) || rounds < 2 {
             match commit(&engine, rounds) {
                 Ok(()) => rounds += 1,
@@ -269,9 +354,15 @@ fn a_failed_write_or_sync_loses_no_commit_and_a_full_disk_only_delays_one() {
                 }
             }
         }
-        assert!(has_rounds(&*engine.version(), rounds), "error {error} after {passing} writes");
+        assert!(
+            has_rounds(&*engine.version(), rounds),
+            "error {error} after {passing} writes"
+        );
         drop(engine);
-        assert!(has_rounds(&*place.open(false).unwrap().version(), rounds), "error {error} after {passing} writes");
+        assert!(
+            has_rounds(&*place.open(false).unwrap().version(), rounds),
+            "error {error} after {passing} writes"
+        );
     }
 }
 
@@ -295,7 +386,9 @@ fn filled(byte: u8) -> Place {
     for step in [1, 3] {
         let pair = |number| (key(number), Some(vec![byte + step as u8; 200].into()));
         let pairs = BTreeMap::from_iter((0..KEYS / 2).step_by(step).map(pair));
-        engine.commit(&mut |batch| batch.write(1, &mut pairs.clone().into_iter())).unwrap();
+        engine
+            .commit(&mut |batch| batch.write(1, &mut pairs.clone().into_iter()))
+            .unwrap();
     }
     place
 }
@@ -303,18 +396,29 @@ fn filled(byte: u8) -> Place {
 /// Writes each of the `damages` of a file over it in turn, and returns how many gave a read an
 /// error.
 fn count_errors(place: &Place, damages: impl Fn(&Path, &[u8]) -> Vec<(usize, Vec<u8>)>) -> usize {
-    let (expected, mut errors) = (contents(&*place.open(true).unwrap().version(), 0).unwrap(), 0);
+    let expected = contents(&*place.open(true).unwrap().version(), 0).unwrap();
+    let mut errors = 0;
     for (path, bytes) in place.files() {
         let file = fs::File::options().write(true).open(&path).unwrap();
-        for (at, damage) in damages(&path, &bytes).into_iter().filter(|(at, it)| !bytes[*at..].starts_with(it)) {
+        for (at, damage) in damages(&path, &bytes)
+            .into_iter()
+            .filter(|(at, it)| !bytes[*at..].starts_with(it))
+        {
             file.write_all_at(&damage, at as u64).unwrap();
             let engine = place.open(true);
-            match engine.as_ref().map_err(Clone::clone).and_then(|engine| contents(&*engine.version(), 0)) {
+            match engine
+                .as_ref()
+                .map_err(Clone::clone)
+                .and_then(|engine| contents(&*engine.version(), 0))
+            {
                 Ok(found) => assert!(found == expected, "byte {at} of {path:?}"),
                 Err(StorageError::Damaged(_)) => errors += 1,
                 Err(other) => panic!("byte {at} of {path:?}: {other}"),
             }
-            assert!(matches!(engine.and_then(|engine| scrub(&engine)), Err(StorageError::Damaged(_))));
+            assert!(matches!(
+                engine.and_then(|engine| scrub(&engine)),
+                Err(StorageError::Damaged(_))
+            ));
             file.write_all_at(&bytes, 0).unwrap();
         }
     }
@@ -325,8 +429,11 @@ fn count_errors(place: &Place, damages: impl Fn(&Path, &[u8]) -> Vec<(usize, Vec
 fn a_flipped_bit_gives_an_error_or_changes_no_reply_and_the_scrub_finds_it() {
     let errors = count_errors(&filled(1), |_, bytes| {
         // Index, filter and metadata are at the end.
-        let places = (0..bytes.len()).filter(|at| at % if at + 1500 > bytes.len() { 13 } else { 1009 } == 0);
-        places.map(|at| (at, vec![bytes[at] ^ 1 << (at % 8)])).collect()
+        let places =
+            (0..bytes.len()).filter(|at| at % if at + 1500 > bytes.len() { 13 } else { 1009 } == 0);
+        places
+            .map(|at| (at, vec![bytes[at] ^ 1 << (at % 8)]))
+            .collect()
     });
     assert!(errors > 100, "{errors}");
 }
@@ -334,21 +441,34 @@ fn a_flipped_bit_gives_an_error_or_changes_no_reply_and_the_scrub_finds_it() {
 #[test]
 fn a_flipped_bit_in_a_count_of_the_footer_does_not_abort_the_process() {
     let highest_bits = |_: &Path, bytes: &[u8]| {
-        (bytes.len().saturating_sub(300)..bytes.len()).map(|at| (at, vec![bytes[at] ^ 0x80])).collect()
+        (bytes.len().saturating_sub(300)..bytes.len())
+            .map(|at| (at, vec![bytes[at] ^ 0x80]))
+            .collect()
     };
     assert!(count_errors(&filled(1), highest_bits) >= 600);
 }
 
 #[test]
 fn a_lost_write_gives_an_error_also_if_the_disk_shows_intact_blocks_of_another_file() {
-    let (place, other) = (filled(1), filled(10));
+    let place = filled(1);
+    let other = filled(10);
     let errors = count_errors(&place, |path, bytes| {
         let mut stale = fs::read(other.0.join(path.file_name().unwrap())).unwrap();
         // At worst both files have the same padding.
         stale.splice(..0, vec![0; bytes.len().saturating_sub(stale.len())]);
-        let (stale, len) = (&stale[stale.len() - bytes.len()..], bytes.len());
-        let stretches = (0..len).step_by(4096).flat_map(|at| [4096, 16_384, len].map(|long| at..len.min(at + long)));
-        stretches.flat_map(|of| [(of.start, vec![0; of.len()]), (of.start, stale[of].to_vec())]).collect()
+        let stale = &stale[stale.len() - bytes.len()..];
+        let len = bytes.len();
+        let stretches = (0..len)
+            .step_by(4096)
+            .flat_map(|at| [4096, 16_384, len].map(|long| at..len.min(at + long)));
+        stretches
+            .flat_map(|of| {
+                [
+                    (of.start, vec![0; of.len()]),
+                    (of.start, stale[of].to_vec()),
+                ]
+            })
+            .collect()
     });
     assert!(errors > 50, "{errors}");
 }

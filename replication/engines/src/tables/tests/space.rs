@@ -5,7 +5,10 @@ use hovercraft_core::storage::DiskSpace;
 use super::*;
 
 /// A quarter of the minimum disk. All limits scale with it, so the tests write less.
-const DISK: DiskSpace = DiskSpace { available: 0, size: DiskSpace::SIZE_MIN / 4 };
+const DISK: DiskSpace = DiskSpace {
+    available: 0,
+    size: DiskSpace::SIZE_MIN / 4,
+};
 
 static DISKS: Mutex<BTreeMap<PathBuf, Disk>> = Mutex::new(BTreeMap::new());
 
@@ -21,13 +24,22 @@ struct Disk {
 pub(in crate::tables) fn measure(path: &Path) -> Option<DiskSpace> {
     let mut disks = DISKS.lock().unwrap();
     let disk = disks.get_mut(path)?;
-    let space = DiskSpace { available: disk.usable.saturating_sub(used(path)), ..DISK };
-    disk.lowest = disk.lowest.min(disk.activity.with_working_space(space).available);
+    let space = DiskSpace {
+        available: disk.usable.saturating_sub(used(path)),
+        ..DISK
+    };
+    disk.lowest = disk
+        .lowest
+        .min(disk.activity.with_working_space(space).available);
     Some(space)
 }
 
 fn used(path: &Path) -> u64 {
-    fs::read_dir(path).unwrap().filter_map(|entry| entry.ok()?.metadata().ok()).map(|file| file.len()).sum()
+    fs::read_dir(path)
+        .unwrap()
+        .filter_map(|entry| entry.ok()?.metadata().ok())
+        .map(|file| file.len())
+        .sum()
 }
 
 /// One table whose keys are numbers, and whose values have the same length.
@@ -46,10 +58,23 @@ impl Table {
         let place = Place::new();
         let activity = Arc::default();
         let engine = Lsm::open(&place.0, &activity, false, FILE_BYTES).unwrap();
-        DISKS.lock().unwrap().insert(place.0.clone(), Disk { activity, usable: DISK.size, lowest: u64::MAX });
+        DISKS.lock().unwrap().insert(
+            place.0.clone(),
+            Disk {
+                activity,
+                usable: DISK.size,
+                lowest: u64::MAX,
+            },
+        );
         let rows = bytes / (value_len as u64 + 32);
-        let mut table =
-            Self { engine, place, value: vec![1; value_len].into(), keys: BTreeSet::new(), rows, changes: 0 };
+        let mut table = Self {
+            engine,
+            place,
+            value: vec![1; value_len].into(),
+            keys: BTreeSet::new(),
+            rows,
+            changes: 0,
+        };
         if rows > 0 {
             table.checkpoint(rows, Some(table.value.clone()));
         }
@@ -59,7 +84,9 @@ impl Table {
 
     /// Sets or deletes `count` rows, which are spread over the whole table.
     fn checkpoint(&mut self, count: u64, value: Option<Bytes>) {
-        let keys = BTreeSet::from_iter((self.changes..self.changes + count).map(|change| change * 7919 % self.rows));
+        let keys = BTreeSet::from_iter(
+            (self.changes..self.changes + count).map(|change| change * 7919 % self.rows),
+        );
         self.changes += count;
         match value {
             Some(_) => self.keys.extend(&keys),
@@ -67,8 +94,17 @@ impl Table {
         }
         let len = self.keys.len() as u64;
         let mut write = |batch: &mut dyn Batch| {
-            batch.retain(&[TableSize { id: 1, len, bytes: len * (8 + self.value.len() as u64) }]);
-            batch.write(1, &mut keys.iter().map(|key| (key.to_be_bytes().to_vec(), value.clone())))
+            batch.retain(&[TableSize {
+                id: 1,
+                len,
+                bytes: len * (8 + self.value.len() as u64),
+            }]);
+            batch.write(
+                1,
+                &mut keys
+                    .iter()
+                    .map(|key| (key.to_be_bytes().to_vec(), value.clone())),
+            )
         };
         self.engine.commit(&mut write).unwrap();
     }
@@ -83,7 +119,8 @@ impl Table {
 
     /// Lets another process take all but `available` bytes.
     fn leave(&self, available: u64) {
-        DISKS.lock().unwrap().get_mut(&self.place.0).unwrap().usable = used(&self.place.0) + available;
+        DISKS.lock().unwrap().get_mut(&self.place.0).unwrap().usable =
+            used(&self.place.0) + available;
     }
 
     fn await_idle(&self) {
@@ -96,7 +133,11 @@ impl Table {
         let guard = Duration::from_secs(120);
         tree.observe(guard, || self.available() < bytes);
         self.await_idle();
-        assert!(self.available() >= bytes, "{} bytes are free", self.available());
+        assert!(
+            self.available() >= bytes,
+            "{} bytes are free",
+            self.available()
+        );
     }
 
     fn available(&self) -> u64 {
@@ -116,7 +157,11 @@ fn overwriting_data_that_takes_most_of_the_disk_keeps_the_reserve() {
         // The WAL takes its share too.
         table.leave(table.available() - DISK.floor());
         table.overwrite(24);
-        assert!(table.lowest() >= DISK.reserve(), "{} bytes with values of {value_len}", table.lowest());
+        assert!(
+            table.lowest() >= DISK.reserve(),
+            "{} bytes with values of {value_len}",
+            table.lowest()
+        );
     }
 }
 
@@ -128,7 +173,10 @@ fn overwriting_many_runs_keeps_the_reserve() {
     table.rows = DISK.size * 65 / 100 / 15_000;
     table.leave(DISK.size - DISK.floor() * 3 / 2);
     while table.changes < table.rows * 3 / 2 {
-        table.checkpoint(DISK.checkpoint_bytes_max() / 15_000, Some(table.value.clone()));
+        table.checkpoint(
+            DISK.checkpoint_bytes_max() / 15_000,
+            Some(table.value.clone()),
+        );
     }
     assert!(table.lowest() >= DISK.reserve(), "{} bytes", table.lowest());
 }
@@ -143,7 +191,11 @@ fn overwrites_and_deletes_need_no_more_than_the_floor() {
         table.overwrite(5);
         table.checkpoint(table.rows / 4, None);
         table.await_available(DISK.floor() + DISK.floor() / 3);
-        assert!(table.lowest() >= DISK.floor(), "{} bytes with values of {value_len}", table.lowest());
+        assert!(
+            table.lowest() >= DISK.floor(),
+            "{} bytes with values of {value_len}",
+            table.lowest()
+        );
     }
 }
 
@@ -166,7 +218,11 @@ fn a_start_below_the_floor_waits_until_garbage_is_freed() {
     table.await_idle();
     table.leave(0);
     table.engine.reclaim();
-    assert_eq!(table.available(), 0, "without working space the start must not hang");
+    assert_eq!(
+        table.available(),
+        0,
+        "without working space the start must not hang"
+    );
 
     table.leave(DISK.floor() / 2);
     table.engine.reclaim();
@@ -204,9 +260,14 @@ fn an_import_fails_above_the_floor() {
     table.leave(DISK.reserve());
     let import = |key: u64| {
         let row = (key.to_be_bytes().to_vec(), Some(table.value.clone()));
-        table.engine.commit(&mut |batch| batch.write(1, &mut [row.clone()].into_iter()))
+        table
+            .engine
+            .commit(&mut |batch| batch.write(1, &mut [row.clone()].into_iter()))
     };
-    assert!(matches!((0..1000).try_for_each(import), Err(StorageError::Full(_))));
+    assert!(matches!(
+        (0..1000).try_for_each(import),
+        Err(StorageError::Full(_))
+    ));
     assert!((DISK.floor()..DISK.floor() * 5 / 4).contains(&table.available()));
     assert!(table.engine.is_unfinished_import());
 }

@@ -66,7 +66,11 @@ impl Sample {
 
     /// Returns the time that stands for the end of each operation's execution.
     fn executed(&self) -> Instant {
-        Instant::from_nanos(self.first_executed.as_nanos().midpoint(self.last_executed.as_nanos()))
+        Instant::from_nanos(
+            self.first_executed
+                .as_nanos()
+                .midpoint(self.last_executed.as_nanos()),
+        )
     }
 }
 
@@ -102,13 +106,19 @@ impl Recorder {
     /// when it was received, ordered and committed; without them it is not measured.
     #[inline]
     pub(crate) fn executed(&mut self, now: Instant, stage_times: Option<StageTimes>) {
-        let Some(stage_times) = stage_times else { return };
+        let Some(stage_times) = stage_times else {
+            return;
+        };
         match self.unanswered.last_mut() {
             Some(sample) if sample.can_merge(&stage_times, now) => {
                 sample.stage_times.operations += stage_times.operations;
                 sample.last_executed = now;
             }
-            _ => self.unanswered.push(Sample { stage_times, first_executed: now, last_executed: now }),
+            _ => self.unanswered.push(Sample {
+                stage_times,
+                first_executed: now,
+                last_executed: now,
+            }),
         }
     }
 
@@ -117,16 +127,33 @@ impl Recorder {
     pub(crate) fn answered(&mut self, now: Instant) {
         for sample in &self.unanswered {
             let stage_times = &sample.stage_times;
-            let times = [stage_times.received, stage_times.ordered, stage_times.committed, sample.executed(), now];
+            let times = [
+                stage_times.received,
+                stage_times.ordered,
+                stage_times.committed,
+                sample.executed(),
+                now,
+            ];
             if stage_times.is_traced {
-                let times = if stage_times.is_replier { &times[..] } else { &times[..4] };
+                let times = if stage_times.is_replier {
+                    &times[..]
+                } else {
+                    &times[..4]
+                };
                 let trace = Trace::new(stage_times.cluster, stage_times.index, self.clock.now());
-                trace.node(self.node, (stage_times.is_leader, stage_times.is_replier), &STAGES, times);
+                trace.node(
+                    self.node,
+                    (stage_times.is_leader, stage_times.is_replier),
+                    &STAGES,
+                    times,
+                );
             }
             if !stage_times.is_replier {
                 continue;
             }
-            let nanos = |from: usize, to: usize| times[to].as_nanos().saturating_sub(times[from].as_nanos());
+            let nanos = |from: usize, to: usize| {
+                times[to].as_nanos().saturating_sub(times[from].as_nanos())
+            };
             for (stage, histogram) in self.stages.iter_mut().enumerate() {
                 histogram.record_many(nanos(stage, stage + 1), stage_times.operations);
             }
@@ -169,13 +196,26 @@ mod tests {
         for (slow_ms, slow) in [(15, 1), (16, 0)] {
             let mut recorder = Recorder::new(NodeId(1), Clock::new(), slow_ms);
             for is_replier in [true, false] {
-                let stage_times =
-                    StageTimes { received, ordered, committed, operations: 1, is_replier, ..StageTimes::default() };
+                let stage_times = StageTimes {
+                    received,
+                    ordered,
+                    committed,
+                    operations: 1,
+                    is_replier,
+                    ..StageTimes::default()
+                };
                 recorder.executed(executed, Some(stage_times));
                 recorder.answered(answered);
             }
-            let sums: Vec<f64> = recorder.histograms().iter().map(|histogram| histogram.sum_ns / 1e6).collect();
-            assert_eq!((sums, recorder.counters.slow), (vec![1.0, 2.0, 4.0, 8.0, 15.0], slow));
+            let sums: Vec<f64> = recorder
+                .histograms()
+                .iter()
+                .map(|histogram| histogram.sum_ns / 1e6)
+                .collect();
+            assert_eq!(
+                (sums, recorder.counters.slow),
+                (vec![1.0, 2.0, 4.0, 8.0, 15.0], slow)
+            );
         }
     }
 
@@ -185,13 +225,20 @@ mod tests {
         for executed in 1..=20 {
             recorder.executed(at(executed), Some(operation()));
         }
-        let weights: Vec<_> = recorder.unanswered.iter().map(|sample| sample.stage_times.operations).collect();
+        let weights: Vec<_> = recorder
+            .unanswered
+            .iter()
+            .map(|sample| sample.stage_times.operations)
+            .collect();
         assert_eq!(weights, [8, 8, 4]);
 
         recorder.answered(at(1000));
         let histograms = recorder.histograms();
         assert!(histograms.iter().all(|histogram| histogram.count() == 20));
-        let sums_us: Vec<f64> = histograms.iter().map(|histogram| histogram.sum_ns / 1e3).collect();
+        let sums_us: Vec<f64> = histograms
+            .iter()
+            .map(|histogram| histogram.sum_ns / 1e3)
+            .collect();
         assert_eq!(sums_us, [0.0, 0.0, 210.0, 19_790.0, 20_000.0]);
         assert_eq!(recorder.counters.slow, 20);
     }
@@ -200,11 +247,41 @@ mod tests {
     fn slow_traced_and_unrelated_operations_are_not_merged() {
         let cases = [
             (Instant::ZERO + SLICE, operation()),
-            (at(1), StageTimes { is_traced: true, ..operation() }),
-            (at(1), StageTimes { is_replier: false, ..operation() }),
-            (at(1), StageTimes { received: at(1), ..operation() }),
-            (at(1), StageTimes { ordered: at(1), ..operation() }),
-            (at(1), StageTimes { committed: at(1), ..operation() }),
+            (
+                at(1),
+                StageTimes {
+                    is_traced: true,
+                    ..operation()
+                },
+            ),
+            (
+                at(1),
+                StageTimes {
+                    is_replier: false,
+                    ..operation()
+                },
+            ),
+            (
+                at(1),
+                StageTimes {
+                    received: at(1),
+                    ..operation()
+                },
+            ),
+            (
+                at(1),
+                StageTimes {
+                    ordered: at(1),
+                    ..operation()
+                },
+            ),
+            (
+                at(1),
+                StageTimes {
+                    committed: at(1),
+                    ..operation()
+                },
+            ),
         ];
         for (executed, next) in cases {
             let mut recorder = Recorder::new(NodeId(1), Clock::new(), 1);
@@ -220,6 +297,10 @@ mod tests {
 
     /// An operation that was received, ordered and committed at time zero.
     fn operation() -> StageTimes {
-        StageTimes { operations: 1, is_replier: true, ..StageTimes::default() }
+        StageTimes {
+            operations: 1,
+            is_replier: true,
+            ..StageTimes::default()
+        }
     }
 }

@@ -37,7 +37,11 @@ impl StageTimes {
     /// operations). Only the last operation is traced, because a trace is identified by the log
     /// index, which the whole bundle shares.
     pub(crate) fn of_operation(self, is_last: bool) -> Self {
-        Self { operations: 1, is_traced: self.is_traced && is_last, ..self }
+        Self {
+            operations: 1,
+            is_traced: self.is_traced && is_last,
+            ..self
+        }
     }
 }
 
@@ -51,7 +55,10 @@ pub(crate) struct Stopwatch {
 
 impl Stopwatch {
     pub(crate) fn new(trace_one_in: u64) -> Self {
-        Self { ends: VecDeque::new(), trace_one_in }
+        Self {
+            ends: VecDeque::new(),
+            trace_one_in,
+        }
     }
 
     /// Records that the log ends at index `last` at the time `now`. Call it each time the node core
@@ -71,10 +78,24 @@ impl Stopwatch {
     /// node replies to it or traces it.
     #[inline]
     pub(crate) fn time(&mut self, now: Instant, node: &Node, work: &Work) -> Option<StageTimes> {
-        let base = StageTimes { committed: now, operations: 1, is_replier: true, ..StageTimes::default() };
+        let base = StageTimes {
+            committed: now,
+            operations: 1,
+            is_replier: true,
+            ..StageTimes::default()
+        };
         match *work {
-            Work::Query(DirectRead { received, .. }) => Some(StageTimes { received, ordered: received, ..base }),
-            Work::Apply(Committed { index, ref entry, replayed, .. }) => {
+            Work::Query(DirectRead { received, .. }) => Some(StageTimes {
+                received,
+                ordered: received,
+                ..base
+            }),
+            Work::Apply(Committed {
+                index,
+                ref entry,
+                replayed,
+                ..
+            }) => {
                 let ordered = self.ordered(index).unwrap_or(now);
                 let is_replier = entry.replier == node.me().node();
                 let is_traced = is_sampled(index, self.trace_one_in);
@@ -82,10 +103,17 @@ impl Stopwatch {
                     return None;
                 }
                 // An unreplicated node has no log.
-                let received = node.consensus().log().get(index).map_or(now, |record| record.at);
+                let received = node
+                    .consensus()
+                    .log()
+                    .get(index)
+                    .map_or(now, |record| record.at);
                 let ordered = ordered.max(received);
-                let (cluster, is_leader) =
-                    if is_traced { (node.cluster().0, node.role() == Role::Leader) } else { (0, false) };
+                let (cluster, is_leader) = if is_traced {
+                    (node.cluster().0, node.role() == Role::Leader)
+                } else {
+                    (0, false)
+                };
                 let operations = entry.request.operations();
                 Some(StageTimes {
                     received,
@@ -130,9 +158,13 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_while_nothing_is_executed() {
-        let (mut stopwatch, limit) = (Stopwatch::new(0), ENDS_MAX as u64);
+        let mut stopwatch = Stopwatch::new(0);
+        let limit = ENDS_MAX as u64;
         (1..=limit + 1).for_each(|last| stopwatch.note_log(Instant::from_nanos(last), last));
         assert_eq!(stopwatch.ends.len(), ENDS_MAX);
-        assert_eq!(stopwatch.ordered(limit + 1), Some(Instant::from_nanos(limit)));
+        assert_eq!(
+            stopwatch.ordered(limit + 1),
+            Some(Instant::from_nanos(limit))
+        );
     }
 }

@@ -46,27 +46,48 @@ pub(super) struct Trace {
 impl Trace {
     #[cold]
     pub(super) fn new(cluster: u64, index: LogIndex, now: Instant) -> Self {
-        let zero_unix_ns = wall_time().saturating_mul(1000).saturating_sub(now.as_nanos());
-        Self { id: format!("{cluster:016x}{:016x}", scrambled(index)), index, zero_unix_ns }
+        let zero_unix_ns = wall_time()
+            .saturating_mul(1000)
+            .saturating_sub(now.as_nanos());
+        Self {
+            id: format!("{cluster:016x}{:016x}", scrambled(index)),
+            index,
+            zero_unix_ns,
+        }
     }
 
     /// Creates the tracing span for one node's work on the traced operation. The span records
     /// whether the node is the leader (`leads`) and whether it answers the client (`replies`). Each
     /// of the `stages` gets a child span: stage i lasts from `times[i]` to `times[i + 1]`.
-    pub(super) fn node(&self, node: NodeId, (leads, replies): (bool, bool), stages: &[&str], times: &[Instant]) {
+    pub(super) fn node(
+        &self,
+        node: NodeId,
+        (leads, replies): (bool, bool),
+        stages: &[&str],
+        times: &[Instant],
+    ) {
         let id = u64::from(node.0) << 8;
         let role = if leads { "leader" } else { "follower" };
-        let span = self.span(role, (id, CLIENT_SPAN), times[0], times[times.len() - 1]).entered();
+        let span = self
+            .span(role, (id, CLIENT_SPAN), times[0], times[times.len() - 1])
+            .entered();
         span.record("node", node.0).record("replier", replies);
         let mut durations = Vec::new();
         for ((stage, ends), child) in stages.iter().zip(times.windows(2)).zip(id + 1..) {
-            self.span(stage, (child, id), ends[0], ends[1]).record("node", node.0);
+            self.span(stage, (child, id), ends[0], ends[1])
+                .record("node", node.0);
             durations.push(format!("{stage} {:?}", ends[1].since(ends[0])));
         }
         tracing::debug!(target: TRACE_TARGET, "{}", durations.join(", "));
     }
 
-    fn span(&self, name: &str, (span_id, parent_id): (u64, u64), start: Instant, end: Instant) -> Span {
+    fn span(
+        &self,
+        name: &str,
+        (span_id, parent_id): (u64, u64),
+        start: Instant,
+        end: Instant,
+    ) -> Span {
         tracing::info_span!(
             target: TRACE_TARGET,
             "operation",
@@ -97,7 +118,10 @@ impl ClientTracer {
     /// Creates the tracer of a client that traces one in `one_in` operations. `None` if it traces
     /// none.
     pub(crate) fn new(one_in: u64, direct_reads: bool) -> Option<Self> {
-        (one_in != 0).then(|| Self { one_in, direct_reads: direct_reads.then(BTreeSet::new) })
+        (one_in != 0).then(|| Self {
+            one_in,
+            direct_reads: direct_reads.then(BTreeSet::new),
+        })
     }
 
     pub(crate) fn submitted(&mut self, ticket: Ticket, class: Class) {
@@ -107,9 +131,20 @@ impl ClientTracer {
     }
 
     pub(crate) fn completed(&mut self, now: Instant, cluster: u64, completion: &Completion) {
-        let is_direct = self.direct_reads.as_mut().is_some_and(|reads| reads.remove(&completion.ticket));
-        if let Some(index) = completion.entry_index.filter(|index| !is_direct && is_sampled(*index, self.one_in)) {
-            let span = Trace::new(cluster, index, now).span("client", (CLIENT_SPAN, 0), completion.submitted, now);
+        let is_direct = self
+            .direct_reads
+            .as_mut()
+            .is_some_and(|reads| reads.remove(&completion.ticket));
+        if let Some(index) = completion
+            .entry_index
+            .filter(|index| !is_direct && is_sampled(*index, self.one_in))
+        {
+            let span = Trace::new(cluster, index, now).span(
+                "client",
+                (CLIENT_SPAN, 0),
+                completion.submitted,
+                now,
+            );
             span.record("attempts", completion.attempts);
             tracing::debug!(target: TRACE_TARGET, parent: &span, "answered");
         }
@@ -123,7 +158,11 @@ mod tests {
     #[test]
     fn each_step_of_a_periodic_workload_gets_its_share() {
         for step in 0..4 {
-            let sampled = |one_in| (0..10_000).filter(|round| is_sampled(4 * round + step, one_in)).count();
+            let sampled = |one_in| {
+                (0..10_000)
+                    .filter(|round| is_sampled(4 * round + step, one_in))
+                    .count()
+            };
             assert_eq!((sampled(0), sampled(1)), (0, 10_000));
             assert!((95..=105).contains(&sampled(100)), "{}", sampled(100));
         }

@@ -21,8 +21,13 @@ impl Destinations {
     /// Creates the destinations from the configuration. With unicast, there are none until
     /// [`Destinations::set_members`] is called.
     pub(super) fn new(config: &ClusterConfig) -> Self {
-        let addresses = Vec::from_iter((config.fan_out == FanOut::Auto).then_some(config.peer_group));
-        Self { fan_out: config.fan_out, addresses, aggregator: config.aggregator() }
+        let addresses =
+            Vec::from_iter((config.fan_out == FanOut::Auto).then_some(config.peer_group));
+        Self {
+            fan_out: config.fan_out,
+            addresses,
+            aggregator: config.aggregator(),
+        }
     }
 
     /// The addresses that each need one copy of a message.
@@ -32,7 +37,9 @@ impl Destinations {
 
     /// Updates the destinations after the aggregator has moved.
     pub(super) fn set_aggregator(&mut self, aggregator: Option<Address>) {
-        if let (FanOut::Unicast, Some(last), Some(aggregator)) = (self.fan_out, self.addresses.last_mut(), aggregator) {
+        if let (FanOut::Unicast, Some(last), Some(aggregator)) =
+            (self.fan_out, self.addresses.last_mut(), aggregator)
+        {
             *last = aggregator;
         }
         self.aggregator = aggregator;
@@ -42,7 +49,10 @@ impl Destinations {
     pub(super) fn set_members(&mut self, me: MemberId, members: &Membership) {
         if self.fan_out == FanOut::Unicast {
             let others = members.members.iter().filter(|(id, _)| **id != me);
-            self.addresses = others.map(|(_, member)| member.addresses.peers).chain(self.aggregator).collect();
+            self.addresses = others
+                .map(|(_, member)| member.addresses.peers)
+                .chain(self.aggregator)
+                .collect();
         }
     }
 }

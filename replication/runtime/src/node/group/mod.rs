@@ -88,14 +88,30 @@ impl Group {
         local: LocalReplica,
         endpoint: &mut Endpoint,
     ) -> Result<Self, StartError> {
-        let Startup { identity: Identity { member, boot_id, membership, cluster, .. }, stale_store, .. } = startup;
-        let (id, clock) = (member.node(), endpoint.clock());
+        let Startup {
+            identity:
+                Identity {
+                    member,
+                    boot_id,
+                    membership,
+                    cluster,
+                    ..
+                },
+            stale_store,
+            ..
+        } = startup;
+        let id = member.node();
+        let clock = endpoint.clock();
         // The node core and the applier send feedback to gateways independently, so each has its
         // own epoch.
         let feedback_epoch = entropy::draw();
         let cluster_seed = entropy::draw();
         // Without a log, nothing else names the cluster.
-        let cluster = if config.mode == Mode::Unreplicated { cluster.drawn(cluster_seed) } else { cluster };
+        let cluster = if config.mode == Mode::Unreplicated {
+            cluster.drawn(cluster_seed)
+        } else {
+            cluster
+        };
         let mut node_config = NodeConfig {
             stale_store,
             build: build_id(),
@@ -107,43 +123,71 @@ impl Group {
             digest_key: endpoint.digest_key(),
             ..config.node_config(member, boot_id, membership)
         };
-        let directory = (config.durability() != Durability::Memory).then(|| config.node_dir(id)).transpose()?;
+        let directory = (config.durability() != Durability::Memory)
+            .then(|| config.node_dir(id))
+            .transpose()?;
         if let Some(directory) = &directory
             && let Some(disk) = crate::storage::files().space(directory)
         {
-            node_config.set_aside = crate::storage::describe_set_aside(directory, stored.has_lost_state());
+            node_config.set_aside =
+                crate::storage::describe_set_aside(directory, stored.has_lost_state());
             node_config.limits = node_config.limits.within_disk(disk);
         }
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let workers = config.workers.unwrap_or(default_workers(cores));
         node_config.workers = service.partitions().map_or(0, |_| workers);
-        let mut applier_config =
-            ApplierConfig { workers, feedback_epoch: !feedback_epoch, ..config.applier_config(id) };
-        (node_config.settings.cluster, applier_config.settings.cluster) = (cluster, cluster);
+        let mut applier_config = ApplierConfig {
+            workers,
+            feedback_epoch: !feedback_epoch,
+            ..config.applier_config(id)
+        };
+        (
+            node_config.settings.cluster,
+            applier_config.settings.cluster,
+        ) = (cluster, cluster);
         applier_config.settings.service = Arc::new(node_config.service.own().with_version(0));
         let resignation = node_config.timing.election_min();
         let records: &mut dyn Journal = match &mut durable {
             Some((journal, _)) => journal,
             None => &mut MemoryJournal::default(),
         };
-        let mut node = Node::restart(clock.now(), node_config, service.classifier(), stored, records)?;
+        let mut node = Node::restart(
+            clock.now(),
+            node_config,
+            service.classifier(),
+            stored,
+            records,
+        )?;
         for entry in &config.nodes {
             node.handle_address(entry.node(), &[entry.addresses()]);
         }
         node.set_host_name(config.names.host_of(id));
 
-        let store = durable.as_ref().map(|(_, tables)| Arc::clone(tables.store()));
-        let snapshot_store =
-            SnapshotThread::spawn(snapshot_store, durable, endpoint.waker(), id).map_err(StartError::Thread)?;
+        let store = durable
+            .as_ref()
+            .map(|(_, tables)| Arc::clone(tables.store()));
+        let snapshot_store = SnapshotThread::spawn(snapshot_store, durable, endpoint.waker(), id)
+            .map_err(StartError::Thread)?;
         // Without a group, there is no leader that could decide to skip an entry.
-        let on_panic = if config.mode == Mode::Unreplicated { OnPanic::Stop } else { OnPanic::Halt };
+        let on_panic = if config.mode == Mode::Unreplicated {
+            OnPanic::Stop
+        } else {
+            OnPanic::Halt
+        };
         let recorder = Recorder::new(id, clock, config.telemetry.slow_operation_ms);
-        let (mut applier, waker) = (Applier::new(service, applier_config), endpoint.waker());
-        let reads_disk = store.as_ref().is_some_and(|store| store.checkpoint().is_some() || applier.has_tables());
+        let mut applier = Applier::new(service, applier_config);
+        let waker = endpoint.waker();
+        let reads_disk = store
+            .as_ref()
+            .is_some_and(|store| store.checkpoint().is_some() || applier.has_tables());
         if let Some(store) = store {
             applier = applier.with_store(store);
-            let logged = Some(node.consensus().log().settings()).filter(|logged| logged.service_version() > 0);
-            if let Some(warning) = config.limits.memory_warning(logged.unwrap_or(applier.settings()), reads_disk) {
+            let logged = Some(node.consensus().log().settings())
+                .filter(|logged| logged.service_version() > 0);
+            if let Some(warning) = config
+                .limits
+                .memory_warning(logged.unwrap_or(applier.settings()), reads_disk)
+            {
                 tracing::warn!(node = %id, "{warning}");
             }
         }
@@ -160,7 +204,10 @@ impl Group {
             recorder,
         };
         let execution: Box<dyn Execution> = if has_apply_thread {
-            Box::new(Threaded::spawn(setup, endpoint.take_replies(config)).map_err(StartError::Thread)?)
+            Box::new(
+                Threaded::spawn(setup, endpoint.take_replies(config))
+                    .map_err(StartError::Thread)?,
+            )
         } else {
             Box::new(Inline::new(setup))
         };
@@ -210,11 +257,22 @@ impl Group {
         }
         self.report_progress(now);
         for received in from_clients.iter() {
-            let via = if received.socket == REQUESTS { Via::Unicast } else { Via::Group };
-            self.node.handle_client_packet(now, received.arrived.unwrap_or(now), via, received.from, received.bytes);
+            let via = if received.socket == REQUESTS {
+                Via::Unicast
+            } else {
+                Via::Group
+            };
+            self.node.handle_client_packet(
+                now,
+                received.arrived.unwrap_or(now),
+                via,
+                received.from,
+                received.bytes,
+            );
         }
         for received in from_peers.iter() {
-            self.node.handle_peer_packet(now, received.from, received.bytes);
+            self.node
+                .handle_peer_packet(now, received.from, received.bytes);
         }
         self.stale_store.follow(&self.node);
         for (member, boot_id) in ended {
@@ -227,19 +285,27 @@ impl Group {
     /// work.
     ///
     /// If only datagrams have arrived since the last call, does only the work that they cause.
-    pub(super) fn advance(&mut self, mut now: Instant, process: &mut Process) -> Result<Instant, RunError> {
+    pub(super) fn advance(
+        &mut self,
+        mut now: Instant,
+        process: &mut Process,
+    ) -> Result<Instant, RunError> {
         // This precedes the timers, so that a read that has finished does not time out.
         if self.local.has_events() {
             self.take_local_events(now);
         }
         // An unreplicated node may have no timeouts.
-        let is_rare = process.has_news() || now >= self.timeout || process.is_network_check_due(now);
+        let is_rare =
+            process.has_news() || now >= self.timeout || process.is_network_check_due(now);
         if is_rare {
             self.report_news(now, process);
         }
         self.report_persisted(now, process);
         self.settle(now, process)?;
-        if self.execution.advance(process.answers(), self.node.load())? {
+        if self
+            .execution
+            .advance(process.answers(), self.node.load())?
+        {
             process.transmit(self.node.load())?;
             now = process.now();
             self.execution.answered(now);
@@ -274,7 +340,10 @@ impl Group {
             self.follow_network(now, process);
         }
         if now >= self.timeout {
-            process.take_disk_space().into_iter().for_each(|room| self.node.handle_disk_space(room));
+            process
+                .take_disk_space()
+                .into_iter()
+                .for_each(|room| self.node.handle_disk_space(room));
             self.node.handle_timeout(now);
         }
         loop {
@@ -289,8 +358,15 @@ impl Group {
     /// Answers the waiting status requests, once the applier has delivered its part of the status
     /// or the wait for it has timed out.
     #[inline(never)]
-    fn answer_status_requests(&mut self, now: Instant, process: &mut Process) -> Result<(), RunError> {
-        if !self.status_requests.are_due(now, self.execution.take_report()) {
+    fn answer_status_requests(
+        &mut self,
+        now: Instant,
+        process: &mut Process,
+    ) -> Result<(), RunError> {
+        if !self
+            .status_requests
+            .are_due(now, self.execution.take_report())
+        {
             return Ok(());
         }
         let status = self.status(now, process);
@@ -307,14 +383,23 @@ impl Group {
     /// arrives, probes network paths, and updates the node's readiness.
     #[inline(never)]
     fn look_around(&mut self, now: Instant, process: &mut Process) -> Result<(), RunError> {
-        let fetched = self.node.consensus().leader().map(|_| self.node.counters().bodies_fetched);
+        let fetched = self
+            .node
+            .consensus()
+            .leader()
+            .map(|_| self.node.counters().bodies_fetched);
         process.report_silent_addresses(now, fetched, self.is_leader());
         if self.node.probe_paths(now) {
             self.settle(now, process)?;
         }
         self.ready_until = self.node.ready_until();
-        let not_ready = if self.ready_until.is_none() { self.node.not_ready() } else { None };
-        self.publisher.explain(not_ready.map_or(Unready::Lagging, Unready::Protocol));
+        let not_ready = if self.ready_until.is_none() {
+            self.node.not_ready()
+        } else {
+            None
+        };
+        self.publisher
+            .explain(not_ready.map_or(Unready::Lagging, Unready::Protocol));
         Ok(())
     }
 
@@ -344,7 +429,11 @@ impl Group {
     /// stores that hash. After a restart, the node checks its log replay against the hash. Returns
     /// `true` if there is nothing left to wait for, because the hash is stored or cannot be
     /// confirmed.
-    pub(super) fn store_last_hash(&mut self, now: Instant, process: &mut Process) -> Result<bool, RunError> {
+    pub(super) fn store_last_hash(
+        &mut self,
+        now: Instant,
+        process: &mut Process,
+    ) -> Result<bool, RunError> {
         let is_done = self.node.store_last_hash();
         self.settle(now, process).map(|()| is_done)
     }
@@ -352,7 +441,11 @@ impl Group {
     /// Begins to transfer leadership, because the node stops. Returns the time until which the node
     /// should wait for a successor.
     pub(super) fn resign(&mut self, now: Instant, process: &mut Process) -> Instant {
-        let until = if self.node.resign(now) { now + self.resignation } else { now };
+        let until = if self.node.resign(now) {
+            now + self.resignation
+        } else {
+            now
+        };
         // Sends the remaining messages. A socket error does not matter, because the node stops
         // anyway.
         _ = self.settle(now, process);
@@ -370,10 +463,16 @@ impl Group {
             let output = self.node.poll_output(now);
             let is_urgent = output.is_urgent();
             match output {
-                Output::Peers { to: Destination::Group, packet } => {
+                Output::Peers {
+                    to: Destination::Group,
+                    packet,
+                } => {
                     process.send_to_peers(self.destinations.addresses(), packet, is_urgent);
                 }
-                Output::Peers { to: Destination::Peer { at, .. } | Destination::Aggregator { at }, packet } => {
+                Output::Peers {
+                    to: Destination::Peer { at, .. } | Destination::Aggregator { at },
+                    packet,
+                } => {
                     process.send_to_peer(at, packet, is_urgent);
                 }
                 Output::Members(members) => {
@@ -404,7 +503,8 @@ impl Group {
                 }
                 Output::Timeout(at, _) => {
                     self.timeout = at;
-                    self.stopwatch.note_log(now, self.node.consensus().log().last());
+                    self.stopwatch
+                        .note_log(now, self.node.consensus().log().last());
                     return process.transmit(self.node.load());
                 }
             }
@@ -415,11 +515,21 @@ impl Group {
     /// the packet size.
     fn follow_network(&mut self, now: Instant, process: &mut Process) {
         let misses_a_member = self.node.misses_a_member(now);
-        for change in process.take_network_changes(now, (self.node.me(), self.node.membership()), misses_a_member) {
+        for change in process.take_network_changes(
+            now,
+            (self.node.me(), self.node.membership()),
+            misses_a_member,
+        ) {
             match change {
-                NetworkChange::PacketLimit { packet_max, seal_len } => self.node.set_packet_limit(packet_max, seal_len),
+                NetworkChange::PacketLimit {
+                    packet_max,
+                    seal_len,
+                } => self.node.set_packet_limit(packet_max, seal_len),
                 NetworkChange::Node { id, addresses } => self.node.handle_address(id, &addresses),
-                NetworkChange::Roles { aggregator, forwarders } => {
+                NetworkChange::Roles {
+                    aggregator,
+                    forwarders,
+                } => {
                     self.node.handle_role_addresses(aggregator, forwarders);
                     self.destinations.set_aggregator(aggregator);
                 }
@@ -429,7 +539,15 @@ impl Group {
 
     /// Reports the progress of the applier to the node core. Returns whether there was any.
     fn report_progress(&mut self, now: Instant) -> bool {
-        let Some(Progress { applied, at, apply_report, reads, digest, halt }) = self.execution.take_progress() else {
+        let Some(Progress {
+            applied,
+            at,
+            apply_report,
+            reads,
+            digest,
+            halt,
+        }) = self.execution.take_progress()
+        else {
             return false;
         };
         self.node.handle_halted(halt);
@@ -455,7 +573,8 @@ impl Group {
 
     /// Returns the status of the node core, the applier and the process.
     fn status(&mut self, now: Instant, process: &mut Process) -> StatusReport {
-        let (mut status, report) = (self.node.status(now), self.status_requests.report());
+        let mut status = self.node.status(now);
+        let report = self.status_requests.report();
         status.durability = self.durability.name().to_owned();
         status.service.clone_from(&self.service);
         status.premature_pair.clone_from(&report.premature_pair);
@@ -469,7 +588,11 @@ impl Group {
         counters.extend(self.snapshot_store.counters());
         counters.extend(self.status_requests.counters());
         counters.extend(process.counters(now));
-        status.counters.extend(counters.into_iter().map(|(name, value)| CounterValue { name, value }));
+        status.counters.extend(
+            counters
+                .into_iter()
+                .map(|(name, value)| CounterValue { name, value }),
+        );
         status.histograms.clone_from(&report.histograms);
         status.histograms.extend(process.sync_durations());
         status
@@ -478,7 +601,10 @@ impl Group {
 
 /// Returns the wall-clock time of this machine. The members agree on a common time of day before
 /// services see it.
-#[expect(clippy::disallowed_methods, reason = "the node core alone decides what enters replicated state")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the node core alone decides what enters replicated state"
+)]
 fn time_of_day() -> UnixTime {
     // A clock that is set before 1970 counts as wrong, like any other that disagrees with the
     // members.

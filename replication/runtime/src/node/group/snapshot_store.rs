@@ -23,8 +23,8 @@ use hovercraft_core::applier::{Applier, Frozen, RestoreError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{
-    MemorySnapshotStore, Opened, Received, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
-    SnapshotWanted, keep,
+    MemorySnapshotStore, Opened, Received, SnapshotInfo, SnapshotStore, SnapshotStoreEvent,
+    SnapshotStoreWork, SnapshotWanted, keep,
 };
 use hovercraft_core::storage::{Journal, MemoryJournal, StorageError};
 use hovercraft_core::table::carry_out;
@@ -99,17 +99,48 @@ impl SnapshotThread {
     ) -> io::Result<Self> {
         let (jobs, to_do) = unbounded();
         let (to_network, events) = unbounded();
-        let ((journal, tables), (checkpoints, to_save)) = (durable.unzip(), unbounded());
-        let handle =
-            SnapshotStoreHandle { jobs, checkpoints, tables, to_network, waker, shared: Arc::new(Shared::default()) };
-        let thread = handle.spawn(format!("{node}-snapshots"), snapshot_store, MemoryJournal::default(), to_do)?;
-        let mut spawned = Self { handle, events, node, thread: Some(thread), reader: None, saver: None };
+        let (journal, tables) = durable.unzip();
+        let (checkpoints, to_save) = unbounded();
+        let handle = SnapshotStoreHandle {
+            jobs,
+            checkpoints,
+            tables,
+            to_network,
+            waker,
+            shared: Arc::new(Shared::default()),
+        };
+        let thread = handle.spawn(
+            format!("{node}-snapshots"),
+            snapshot_store,
+            MemoryJournal::default(),
+            to_do,
+        )?;
+        let mut spawned = Self {
+            handle,
+            events,
+            node,
+            thread: Some(thread),
+            reader: None,
+            saver: None,
+        };
         if let Some(journal) = journal {
             let (jobs, to_do) = unbounded();
-            let (name, no_snapshot_store) = (format!("{node}-reader"), Box::new(MemorySnapshotStore::new()));
-            spawned.reader = Some((spawned.handle.spawn(name, no_snapshot_store, journal, to_do)?, jobs));
-            let (name, no_snapshot_store) = (format!("{node}-checkpoint"), Box::new(MemorySnapshotStore::new()));
-            spawned.saver = Some(spawned.handle.spawn(name, no_snapshot_store, MemoryJournal::default(), to_save)?);
+            let name = format!("{node}-reader");
+            let no_snapshot_store = Box::new(MemorySnapshotStore::new());
+            spawned.reader = Some((
+                spawned
+                    .handle
+                    .spawn(name, no_snapshot_store, journal, to_do)?,
+                jobs,
+            ));
+            let name = format!("{node}-checkpoint");
+            let no_snapshot_store = Box::new(MemorySnapshotStore::new());
+            spawned.saver = Some(spawned.handle.spawn(
+                name,
+                no_snapshot_store,
+                MemoryJournal::default(),
+                to_save,
+            )?);
         }
         Ok(spawned)
     }
@@ -122,7 +153,10 @@ impl SnapshotThread {
     /// Queues `work`, such as reading or writing a snapshot, for a background thread.
     pub(super) fn push(&self, work: SnapshotStoreWork) {
         match (&work, &self.reader) {
-            (SnapshotStoreWork::ReadJournal { .. } | SnapshotStoreWork::ScrubJournal, Some((_, jobs))) => {
+            (
+                SnapshotStoreWork::ReadJournal { .. } | SnapshotStoreWork::ScrubJournal,
+                Some((_, jobs)),
+            ) => {
                 self.handle.push_to(jobs, Job::Work(work));
             }
             _ => self.handle.push(Job::Work(work)),
@@ -148,7 +182,14 @@ impl SnapshotThread {
         let reader = self.reader.take().map(|(thread, _)| thread);
         let joined = [self.thread.take(), reader, self.saver.take()]
             .map(|thread| thread.is_none_or(|thread| thread.join().is_ok()));
-        if joined.contains(&false) { Err(RunError::Panicked { node: self.node, thread: "snapshot" }) } else { Ok(()) }
+        if joined.contains(&false) {
+            Err(RunError::Panicked {
+                node: self.node,
+                thread: "snapshot",
+            })
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
@@ -161,8 +202,15 @@ impl SnapshotThread {
             snapshot_chunks_received: value(&shared.received),
             snapshot_chunks_refused: value(&shared.refused),
         };
-        let gauges = SnapshotStoreGauges { jobs_waiting: value(&shared.pushed).saturating_sub(value(&shared.done)) };
-        let tables = self.handle.tables.as_ref().map(Tables::counters).unwrap_or_default();
+        let gauges = SnapshotStoreGauges {
+            jobs_waiting: value(&shared.pushed).saturating_sub(value(&shared.done)),
+        };
+        let tables = self
+            .handle
+            .tables
+            .as_ref()
+            .map(Tables::counters)
+            .unwrap_or_default();
         of_part("snapshot_store", counters.iter().chain(gauges.iter()))
             .chain(of_part("tables", tables.iter()))
             .collect()
@@ -180,7 +228,11 @@ impl Drop for SnapshotThread {
 impl SnapshotStoreHandle {
     /// Queues a job that writes the `frozen` state, as a checkpoint or as a snapshot file.
     pub(super) fn save(&self, wanted: SnapshotWanted, frozen: Frozen) {
-        if self.tables.as_ref().is_some_and(|tables| frozen.belongs_in(tables.store())) {
+        if self
+            .tables
+            .as_ref()
+            .is_some_and(|tables| frozen.belongs_in(tables.store()))
+        {
             self.push_to(&self.checkpoints, Job::Save(wanted, Box::new(frozen)));
         } else {
             self.push(Job::Take(wanted, Box::new(frozen)));
@@ -195,20 +247,29 @@ impl SnapshotStoreHandle {
     /// Returns an error if a read of a table has failed. After such an error, the node must send no
     /// further reply.
     pub(super) fn check_tables(&self) -> Result<(), StorageError> {
-        self.tables.as_ref().map_or(Ok(()), |tables| tables.store().check())
+        self.tables
+            .as_ref()
+            .map_or(Ok(()), |tables| tables.store().check())
     }
 
     /// Opens a snapshot. The channel stays empty if the snapshot store fails or the node stops; the
     /// network thread notices both.
     pub(super) fn open(&self, info: SnapshotInfo) -> Receiver<Opened> {
         let (give, opened) = bounded(1);
-        self.push(Job::Open(info, Box::new(move |opened| _ = give.send(opened))));
+        self.push(Job::Open(
+            info,
+            Box::new(move |opened| _ = give.send(opened)),
+        ));
         opened
     }
 
     /// Restores an applier from a snapshot on the snapshot thread and returns it through the
     /// channel. The channel stays empty if the snapshot store fails or the node stops.
-    pub(super) fn install(&self, info: SnapshotInfo, mut applier: Applier) -> Receiver<Result<Applier, RestoreError>> {
+    pub(super) fn install(
+        &self,
+        info: SnapshotInfo,
+        mut applier: Applier,
+    ) -> Receiver<Result<Applier, RestoreError>> {
         let (give, installed) = bounded(1);
         let handle = self.clone();
         let restore = move |opened| {
@@ -225,10 +286,21 @@ impl SnapshotStoreHandle {
     /// Loads the snapshot `opened` into `applier`, which executes the log on the service's state,
     /// and notifies the node's protocol logic. Returns false if the node begins to shut down
     /// meanwhile. In that case `applier` must not be used again.
-    pub(super) fn restore(&self, opened: Opened, applier: &mut Applier) -> Result<bool, RestoreError> {
-        let mut state = Interrupted { inner: opened.state, handle: self, len: 0 };
-        let restored =
-            if self.is_in_store(&opened.info) { applier.resume(&opened.info) } else { applier.restore(&mut state) };
+    pub(super) fn restore(
+        &self,
+        opened: Opened,
+        applier: &mut Applier,
+    ) -> Result<bool, RestoreError> {
+        let mut state = Interrupted {
+            inner: opened.state,
+            handle: self,
+            len: 0,
+        };
+        let restored = if self.is_in_store(&opened.info) {
+            applier.resume(&opened.info)
+        } else {
+            applier.restore(&mut state)
+        };
         if self.is_stopping() {
             return Ok(false);
         }
@@ -243,7 +315,9 @@ impl SnapshotStoreHandle {
     /// Whether the node's tables on disk already contain the state of this snapshot, so that the
     /// applier need not read a snapshot file.
     fn is_in_store(&self, info: &SnapshotInfo) -> bool {
-        self.tables.as_ref().is_some_and(|tables| tables.store().has(info))
+        self.tables
+            .as_ref()
+            .is_some_and(|tables| tables.store().has(info))
     }
 
     /// Whether the node is stopping, so that jobs are cancelled.
@@ -261,7 +335,11 @@ impl SnapshotStoreHandle {
         jobs: Receiver<Job>,
     ) -> io::Result<JoinHandle<()>> {
         let own = self.clone();
-        let work = move || own.shared.failure.watch(&own.waker, || run_jobs(snapshot_store, &mut journal, &jobs, &own));
+        let work = move || {
+            own.shared.failure.watch(&own.waker, || {
+                run_jobs(snapshot_store, &mut journal, &jobs, &own)
+            })
+        };
         crate::node::service_thread(name).spawn(work)
     }
 
@@ -295,21 +373,36 @@ fn run_jobs(
         let durable = || store.expect("only a durable node has checkpoints");
         let event = match job {
             Job::Take(wanted, view) => {
-                let view = Interruptible { view, handle: handle.clone() };
+                let view = Interruptible {
+                    view,
+                    handle: handle.clone(),
+                };
                 with_low_priority(|| keep(&mut *snapshot_store, &wanted, Box::new(view))).map(Some)
             }
             Job::Work(work) => carry_out(&mut *snapshot_store, (journal, store), work),
             Job::Save(wanted, frozen) => frozen.save(durable(), &wanted).map(Some),
             Job::Open(info, give) if handle.is_in_store(&info) => {
-                give(Opened { info, meta: Bytes::new(), state: Box::new(io::empty()) });
+                give(Opened {
+                    info,
+                    meta: Bytes::new(),
+                    state: Box::new(io::empty()),
+                });
                 Ok(None)
             }
             Job::Open(info, give) => {
-                let missing = || StorageError::Damaged(format!("the snapshot of entry {} is missing", info.index));
-                snapshot_store.open(info.id).and_then(|opened| opened.ok_or_else(missing)).map(|opened| {
-                    give(opened);
-                    None
-                })
+                let missing = || {
+                    StorageError::Damaged(format!(
+                        "the snapshot of entry {} is missing",
+                        info.index
+                    ))
+                };
+                snapshot_store
+                    .open(info.id)
+                    .and_then(|opened| opened.ok_or_else(missing))
+                    .map(|opened| {
+                        give(opened);
+                        None
+                    })
             }
             Job::End => break,
         };
@@ -326,7 +419,10 @@ fn run_jobs(
                     Some(&shared.taken)
                 }
                 SnapshotStoreEvent::Read { .. } => Some(&shared.read),
-                SnapshotStoreEvent::Received { received: Received::Refused(_), .. } => Some(&shared.refused),
+                SnapshotStoreEvent::Received {
+                    received: Received::Refused(_),
+                    ..
+                } => Some(&shared.refused),
                 SnapshotStoreEvent::Received { .. } => Some(&shared.received),
                 _ => None,
             };
@@ -352,7 +448,12 @@ fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
             set_priority(Priority::Low);
             run()
         });
-        Some(thread.ok()?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        Some(
+            thread
+                .ok()?
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+        )
     });
     // The system may have no further thread.
     done.unwrap_or_else(run)
@@ -367,7 +468,11 @@ struct Interruptible {
 
 impl SnapshotView for Interruptible {
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
-        self.view.write(&mut Interrupted { inner: to, handle: &self.handle, len: 0 })
+        self.view.write(&mut Interrupted {
+            inner: to,
+            handle: &self.handle,
+            len: 0,
+        })
     }
 }
 
@@ -381,7 +486,11 @@ struct Interrupted<'a, T> {
 
 impl<T> Interrupted<'_, T> {
     fn check(&self) -> io::Result<()> {
-        if self.handle.is_stopping() { Err(io::Error::other("the node is stopping")) } else { Ok(()) }
+        if self.handle.is_stopping() {
+            Err(io::Error::other("the node is stopping"))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -395,7 +504,8 @@ impl<T: Read> Read for Interrupted<'_, T> {
 impl<T: Write> Write for Interrupted<'_, T> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.check()?;
-        let (before, written) = (self.len, self.inner.write(bytes)?);
+        let before = self.len;
+        let written = self.inner.write(bytes)?;
         self.len += written as u64;
         if before / REPORT_EVERY < self.len / REPORT_EVERY {
             self.handle.report(SnapshotStoreEvent::Saving(self.len));
@@ -443,14 +553,31 @@ mod tests {
     #[test]
     fn a_restore_cancelled_by_a_stopping_node_is_not_an_error() {
         let datapath = loopback_datapath(Clock::new());
-        let mut snapshot_store =
-            SnapshotThread::spawn(Box::new(MemorySnapshotStore::new()), None, datapath.waker(), NodeId(1)).unwrap();
+        let mut snapshot_store = SnapshotThread::spawn(
+            Box::new(MemorySnapshotStore::new()),
+            None,
+            datapath.waker(),
+            NodeId(1),
+        )
+        .unwrap();
         let handle = snapshot_store.handle();
         let mut applier = Applier::new(EmptyService, ApplierConfig::new(NodeId(1)));
-        let info = SnapshotInfo { id: 1, index: 9, term: 1, len: 100 };
-        let opened = || Opened { info, meta: Bytes::new(), state: Box::new(io::empty()) };
+        let info = SnapshotInfo {
+            id: 1,
+            index: 9,
+            term: 1,
+            len: 100,
+        };
+        let opened = || Opened {
+            info,
+            meta: Bytes::new(),
+            state: Box::new(io::empty()),
+        };
         let broken = handle.restore(opened(), &mut applier);
-        assert!(matches!(broken, Err(RestoreError::Snapshot(_))), "{broken:?}");
+        assert!(
+            matches!(broken, Err(RestoreError::Snapshot(_))),
+            "{broken:?}"
+        );
 
         snapshot_store.finish().unwrap();
         assert!(matches!(handle.restore(opened(), &mut applier), Ok(false)));

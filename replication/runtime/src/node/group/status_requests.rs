@@ -26,7 +26,12 @@ pub(super) struct StatusRequests {
 impl StatusRequests {
     pub(super) fn new() -> Self {
         let (report, counters) = Default::default();
-        Self { waiting: Vec::new(), deadline: Instant::FAR_FUTURE, report, counters }
+        Self {
+            waiting: Vec::new(),
+            deadline: Instant::FAR_FUTURE,
+            report,
+            counters,
+        }
     }
 
     /// Counts a request of an operator that the node core has answered by itself.

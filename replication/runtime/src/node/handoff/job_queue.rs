@@ -29,8 +29,18 @@ const UNPOISONED: &str = "no code panics while it holds this lock";
 
 impl<T> Default for JobQueue<T> {
     fn default() -> Self {
-        let waiting = Mutex::new(Waiting { jobs: VecDeque::new(), pollers: 0, sleepers: 0, is_closed: false });
-        Self { waiting, has_job: Condvar::new(), len: AtomicU64::new(0), finished: Mutex::new(Vec::new()) }
+        let waiting = Mutex::new(Waiting {
+            jobs: VecDeque::new(),
+            pollers: 0,
+            sleepers: 0,
+            is_closed: false,
+        });
+        Self {
+            waiting,
+            has_job: Condvar::new(),
+            len: AtomicU64::new(0),
+            finished: Mutex::new(Vec::new()),
+        }
     }
 }
 
@@ -41,7 +51,8 @@ impl<T> JobQueue<T> {
         waiting.jobs.push_back(job);
         self.len.store(waiting.jobs.len() as u64, Ordering::Relaxed);
         // Polling workers take the first jobs. Each further job wakes one sleeper.
-        let wakes = (1..=waiting.sleepers).contains(&waiting.jobs.len().saturating_sub(waiting.pollers));
+        let wakes =
+            (1..=waiting.sleepers).contains(&waiting.jobs.len().saturating_sub(waiting.pollers));
         drop(waiting);
         if wakes {
             self.has_job.notify_one();
@@ -114,14 +125,17 @@ mod loom_tests {
             let workers = [Arc::clone(&shared), Arc::clone(&shared)].map(|shared| {
                 thread::spawn(move || {
                     let mut polls = 0..1;
-                    for job in std::iter::from_fn(|| shared.0.take(|| polls.next().is_some())).take(share) {
+                    for job in
+                        std::iter::from_fn(|| shared.0.take(|| polls.next().is_some())).take(share)
+                    {
                         if shared.0.finish(job) {
                             shared.1.notify();
                         }
                     }
                 })
             });
-            let ((queue, bell), mut finished) = (&*shared, Vec::new());
+            let (queue, bell) = &*shared;
+            let mut finished = Vec::new();
             queue.push(1);
             queue.push(2);
             while finished.len() < 2 {
@@ -131,7 +145,9 @@ mod loom_tests {
             finished.sort_unstable();
             assert_eq!(finished, [1, 2]);
             queue.close();
-            workers.into_iter().for_each(|worker| worker.join().unwrap());
+            workers
+                .into_iter()
+                .for_each(|worker| worker.join().unwrap());
         });
     }
 

@@ -21,8 +21,17 @@ use super::sync::Mutex;
 #[must_use]
 pub fn return_ring<T: Send>(slots: usize) -> (Returner<T>, Returns<T>) {
     assert!(slots > 0, "a ring needs at least one slot");
-    let slots: Arc<[Mutex<Option<T>>]> = (0..slots).map(|_| Mutex::new(None)).collect::<Vec<_>>().into();
-    (Returner { slots: Arc::clone(&slots), next: 0 }, Returns { slots, next: 0 })
+    let slots: Arc<[Mutex<Option<T>>]> = (0..slots)
+        .map(|_| Mutex::new(None))
+        .collect::<Vec<_>>()
+        .into();
+    (
+        Returner {
+            slots: Arc::clone(&slots),
+            next: 0,
+        },
+        Returns { slots, next: 0 },
+    )
 }
 
 /// The end of the ring through which a thread hands used buffers back to the thread that allocates
@@ -48,7 +57,9 @@ impl<T: Send> Returner<T> {
     pub fn give(&mut self, buffer: T) -> Result<(), T> {
         // A locked slot is being emptied, and a poisoned one is never used again. Both count as
         // full.
-        let Ok(mut slot) = self.slots[self.next].try_lock() else { return Err(buffer) };
+        let Ok(mut slot) = self.slots[self.next].try_lock() else {
+            return Err(buffer);
+        };
         if slot.is_some() {
             return Err(buffer);
         }
@@ -118,7 +129,9 @@ mod loom_tests {
     fn check_every_buffer_returns_once(slots: usize, buffers: u32) {
         let (mut returner, mut returns) = return_ring(slots);
         let giver = thread::spawn(move || {
-            let refused: Vec<Box<u32>> = (0..buffers).filter_map(|n| returner.give(Box::new(n)).err()).collect();
+            let refused: Vec<Box<u32>> = (0..buffers)
+                .filter_map(|n| returner.give(Box::new(n)).err())
+                .collect();
             (returner, refused)
         });
         let mut taken: Vec<u32> = Vec::new();
@@ -130,7 +143,10 @@ mod loom_tests {
             taken.push(*buffer);
         }
         assert!(taken.is_sorted(), "{taken:?}");
-        let mut all: Vec<u32> = taken.into_iter().chain(refused.into_iter().map(|buffer| *buffer)).collect();
+        let mut all: Vec<u32> = taken
+            .into_iter()
+            .chain(refused.into_iter().map(|buffer| *buffer))
+            .collect();
         all.sort_unstable();
         assert_eq!(all, (0..buffers).collect::<Vec<_>>());
     }

@@ -58,11 +58,18 @@ impl WakeFlag {
     /// `note_progress` also counts as a wake-up. Only the sleeping thread may call this.
     #[must_use = "sleeping after `false` misses a wake-up"]
     pub fn prepare_sleep(&self, awaits_progress: bool) -> bool {
-        let (sleep, ends) =
-            if awaits_progress { (ASLEEP | AWAITS_PROGRESS, WOKEN | PROGRESS) } else { (ASLEEP, WOKEN) };
+        let (sleep, ends) = if awaits_progress {
+            (ASLEEP | AWAITS_PROGRESS, WOKEN | PROGRESS)
+        } else {
+            (ASLEEP, WOKEN)
+        };
         // Relaxed is sufficient, because `awake` makes the items visible.
         let before = self.0.fetch_or(sleep, Ordering::Relaxed);
-        debug_assert_eq!(before & ASLEEP, 0, "`awake` must be called after each sleep");
+        debug_assert_eq!(
+            before & ASLEEP,
+            0,
+            "`awake` must be called after each sleep"
+        );
         if before & ends != 0 {
             self.awake();
         }
@@ -101,7 +108,10 @@ mod tests {
     fn a_wake_up_before_the_sleep_prevents_one_sleep() {
         let flag = WakeFlag::new();
         assert!(!flag.wake(), "the thread is awake");
-        assert!(!flag.prepare_sleep(false), "the thread must process its queues again");
+        assert!(
+            !flag.prepare_sleep(false),
+            "the thread must process its queues again"
+        );
         assert!(flag.prepare_sleep(false), "there was no further wake-up");
     }
 
@@ -112,7 +122,10 @@ mod tests {
         assert!(flag.wake());
         assert!(!flag.wake(), "another caller already wakes the thread");
         flag.awake();
-        assert!(flag.prepare_sleep(false), "`awake` has cleared the earlier wake-ups");
+        assert!(
+            flag.prepare_sleep(false),
+            "`awake` has cleared the earlier wake-ups"
+        );
         assert!(flag.wake());
     }
 
@@ -122,7 +135,10 @@ mod tests {
         assert!(!flag.note_progress() && flag.prepare_sleep(false) && !flag.note_progress());
         assert!(flag.wake(), "progress hides no wake-up");
         flag.awake();
-        assert!(!flag.note_progress() && !flag.prepare_sleep(true), "the awaited progress has come already");
+        assert!(
+            !flag.note_progress() && !flag.prepare_sleep(true),
+            "the awaited progress has come already"
+        );
         assert!(flag.prepare_sleep(true) && flag.note_progress() && !flag.note_progress());
     }
 
@@ -174,7 +190,11 @@ mod loom_tests {
                     // Each queue has one writer, so load and store need not be atomic together.
                     let before = shared.queues[waker].load(Ordering::Relaxed);
                     shared.queues[waker].store(before + 1, Ordering::Relaxed);
-                    let must_write = if waker == 0 { shared.flag.note_progress() } else { shared.flag.wake() };
+                    let must_write = if waker == 0 {
+                        shared.flag.note_progress()
+                    } else {
+                        shared.flag.wake()
+                    };
                     if must_write {
                         shared.event.notify();
                     }
@@ -183,7 +203,11 @@ mod loom_tests {
         }
         let expected: u64 = items_per_waker.iter().sum();
         loop {
-            let seen: u64 = shared.queues.iter().map(|queue| queue.load(Ordering::Relaxed)).sum();
+            let seen: u64 = shared
+                .queues
+                .iter()
+                .map(|queue| queue.load(Ordering::Relaxed))
+                .sum();
             if seen == expected {
                 break;
             }

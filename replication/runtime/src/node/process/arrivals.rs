@@ -62,13 +62,21 @@ impl Arrivals {
     /// other nodes. Pass `None` while no leader is known: nodes then send only unicast, so that
     /// interval is ignored. If `is_leader`, the multicast address for messages between nodes is not
     /// checked, because followers send only unicast to the leader.
-    pub(super) fn report(&mut self, now: Instant, sockets: &Sockets, fetched: Option<u64>, is_leader: bool) {
+    pub(super) fn report(
+        &mut self,
+        now: Instant,
+        sockets: &Sockets,
+        fetched: Option<u64>,
+        is_leader: bool,
+    ) {
         if is_leader {
             // Followers send it only unicast, and it may not receive its own multicast.
             self.messages.skip_interval();
         }
         let Some(bodies_fetched) = fetched else {
-            [&mut self.requests, &mut self.messages].into_iter().for_each(Shared::skip_interval);
+            [&mut self.requests, &mut self.messages]
+                .into_iter()
+                .for_each(Shared::skip_interval);
             return;
         };
         if now < self.next {
@@ -79,19 +87,31 @@ impl Arrivals {
         let address = |socket| sockets.datapath().local_address(socket);
         // Without multicast, clients on other machines send everything to `requests`
         // (docs/internals/protocol/networks.md#clients-behind-nat).
-        let requests = received(GROUP_REQUESTS) + if sockets.has(PEER_GROUP) { 0 } else { received(REQUESTS) };
-        if address(GROUP_REQUESTS).port() != 0 && self.requests.is_silent(now, requests, bodies_fetched) {
+        let requests = received(GROUP_REQUESTS)
+            + if sockets.has(PEER_GROUP) {
+                0
+            } else {
+                received(REQUESTS)
+            };
+        if address(GROUP_REQUESTS).port() != 0
+            && self.requests.is_silent(now, requests, bodies_fetched)
+        {
             tracing::warn!(
                 address = %address(GROUP_REQUESTS),
-                "requests of clients reach other nodes, but not this one, which fetches each of them; check firewalls, and \
-                 with multicast `interface` and the switches (IGMP snooping)"
+                "requests of clients reach other nodes, but not this one, which fetches each of \
+                 them; check firewalls, and with multicast `interface` and the switches (IGMP \
+                 snooping)"
             );
         }
-        if sockets.has(PEER_GROUP) && self.messages.is_silent(now, received(PEER_GROUP), received(PEERS)) {
+        if sockets.has(PEER_GROUP)
+            && self
+                .messages
+                .is_silent(now, received(PEER_GROUP), received(PEERS))
+        {
             tracing::warn!(
                 address = %address(PEER_GROUP),
-                "multicast from other nodes does not reach this one; check `interface`, firewalls and switches (IGMP \
-                 snooping), or set fan_out = \"unicast\""
+                "multicast from other nodes does not reach this one; check `interface`, firewalls \
+                 and switches (IGMP snooping), or set fan_out = \"unicast\""
             );
         }
     }
@@ -106,7 +126,9 @@ mod tests {
         let at = |second| Instant::ZERO + Duration::from_secs(second);
         let reported = |here: fn(u64) -> u64, elsewhere: fn(u64) -> u64| {
             let mut address = Shared::default();
-            (1..20).filter(|second| address.is_silent(at(*second), here(*second), elsewhere(*second))).count()
+            (1..20)
+                .filter(|second| address.is_silent(at(*second), here(*second), elsewhere(*second)))
+                .count()
         };
         assert_eq!(reported(|_| 0, |second| second), 1);
         assert_eq!(reported(|second| second, |second| second), 0);

@@ -68,10 +68,20 @@ impl Disk {
                 // thread's lock.
                 run_soon(realtime);
             }
-            thread_shared.failure.watch(&waker, || write_all(store, &thread_shared, &waker));
+            thread_shared
+                .failure
+                .watch(&waker, || write_all(store, &thread_shared, &waker));
         };
-        let thread = thread::Builder::new().name(format!("{node}-disk")).spawn(write)?;
-        Ok(Self { pushed: 0, reported: 0, shared, node, thread: Some(thread) })
+        let thread = thread::Builder::new()
+            .name(format!("{node}-disk"))
+            .spawn(write)?;
+        Ok(Self {
+            pushed: 0,
+            reported: 0,
+            shared,
+            node,
+            thread: Some(thread),
+        })
     }
 
     /// Queues the next batch for the WAL. [`Disk::progress`] reports when it is persisted.
@@ -93,7 +103,11 @@ impl Disk {
     }
 
     pub(super) fn sync_durations(&self) -> Histogram {
-        self.shared.sync_durations.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared
+            .sync_durations
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
@@ -101,15 +115,22 @@ impl Disk {
             batches_written: self.shared.batches.load(Ordering::Relaxed),
             syncs: self.shared.syncs.load(Ordering::Relaxed),
         };
-        let gauges = DiskGauges { batches_waiting: self.pushed - self.reported };
+        let gauges = DiskGauges {
+            batches_waiting: self.pushed - self.reported,
+        };
         of_part("disk", counters.iter().chain(gauges.iter())).collect()
     }
 
     /// Waits until all batches are written and the thread has ended.
     pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.shared.queue.close();
-        let Some(thread) = self.thread.take() else { return Ok(()) };
-        thread.join().map_err(|_| RunError::Panicked { node: self.node, thread: "disk" })
+        let Some(thread) = self.thread.take() else {
+            return Ok(());
+        };
+        thread.join().map_err(|_| RunError::Panicked {
+            node: self.node,
+            thread: "disk",
+        })
     }
 }
 
@@ -170,7 +191,11 @@ impl Queue {
         let is_idle = |waiting: &mut Waiting| waiting.batches.is_empty() && !waiting.is_closed;
         let mut waiting = self.lock();
         waiting.is_asleep = true;
-        waiting = self.changed.wait_timeout_while(waiting, timeout, is_idle).unwrap_or_else(PoisonError::into_inner).0;
+        waiting = self
+            .changed
+            .wait_timeout_while(waiting, timeout, is_idle)
+            .unwrap_or_else(PoisonError::into_inner)
+            .0;
         waiting.is_asleep = false;
         std::mem::swap(&mut waiting.batches, batches);
         !waiting.is_closed
@@ -196,12 +221,18 @@ fn write_all(mut store: impl Storage, shared: &Shared, waker: &Waker) -> Result<
         commit(&mut store, &batches)?;
         let nanos = began.now().as_nanos();
         shared.syncs.fetch_add(1, Ordering::Relaxed);
-        shared.batches.fetch_add(batches.len() as u64, Ordering::Relaxed);
+        shared
+            .batches
+            .fetch_add(batches.len() as u64, Ordering::Relaxed);
         shared.safe.store(number, Ordering::Release);
         waker.wake();
 
         batches.clear();
-        shared.sync_durations.lock().unwrap_or_else(PoisonError::into_inner).record(nanos);
+        shared
+            .sync_durations
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .record(nanos);
         // A waiting batch would overwrite the marker immediately, and states the same.
         if shared.queue.is_empty() {
             store.mark_safe()?;
@@ -230,7 +261,11 @@ mod tests {
         fn write(&mut self, batch: &Persist) -> Result<(), StorageError> {
             let mut seen = self.seen.lock().unwrap();
             seen.push(batch.number);
-            if batch.number == self.fails_at { Err(StorageError::Io("full".into())) } else { Ok(()) }
+            if batch.number == self.fails_at {
+                Err(StorageError::Io("full".into()))
+            } else {
+                Ok(())
+            }
         }
 
         fn sync(&mut self) -> Result<(), StorageError> {
@@ -243,7 +278,11 @@ mod tests {
     }
 
     fn batch(number: u64) -> Persist {
-        Persist { number, first: 1, ..Persist::default() }
+        Persist {
+            number,
+            first: 1,
+            ..Persist::default()
+        }
     }
 
     /// The numbers of the batches that a store has written.
@@ -252,7 +291,10 @@ mod tests {
     fn spawn(clock: Clock, fails_at: u64) -> (Box<dyn Datapath>, Disk, Seen) {
         let sockets = loopback_datapath(clock);
         let seen = Arc::default();
-        let store = TestStore { seen: Arc::clone(&seen), fails_at };
+        let store = TestStore {
+            seen: Arc::clone(&seen),
+            fails_at,
+        };
         let disk = Disk::spawn(store, sockets.waker(), NodeId(1), false).unwrap();
         (sockets, disk, seen)
     }
@@ -261,8 +303,10 @@ mod tests {
     fn every_batch_is_written_once_and_in_order() {
         let clock = Clock::new();
         let (mut sockets, mut disk, seen) = spawn(clock, 0);
-        let (end, total) = (clock.now() + GUARD, 3000);
-        let (mut next, mut safe) = (1, 0);
+        let end = clock.now() + GUARD;
+        let total = 3000;
+        let mut next = 1;
+        let mut safe = 0;
         while safe < total {
             // Bursts of different lengths, so that the disk thread falls asleep in some of the
             // pauses.
@@ -273,7 +317,10 @@ mod tests {
             }
             if let Some(number) = disk.progress().unwrap() {
                 assert!(safe < number && number < next, "{safe}, {number}");
-                assert!(seen.lock().unwrap().len() as u64 >= number, "a batch is reported before it is written");
+                assert!(
+                    seen.lock().unwrap().len() as u64 >= number,
+                    "a batch is reported before it is written"
+                );
                 safe = number;
             } else if next % 3 == 0 || next > total {
                 sockets.wait(Some(end)).unwrap();
@@ -304,7 +351,10 @@ mod tests {
                 }
                 assert!(clock.now() < end, "no progress beyond batch {safe}");
             };
-            assert_eq!((error, safe), (StorageError::Io("full".into()), fails_at - 1));
+            assert_eq!(
+                (error, safe),
+                (StorageError::Io("full".into()), fails_at - 1)
+            );
         }
     }
 }

@@ -69,14 +69,18 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Loads the keys, and opens the sockets at the addresses of `entry`.
-    pub fn open(config: &ClusterConfig, entry: NodeEntry, datapath: &Provider) -> Result<Self, StartError> {
+    pub fn open(
+        config: &ClusterConfig,
+        entry: NodeEntry,
+        datapath: &Provider,
+    ) -> Result<Self, StartError> {
         let clock = Clock::new();
         let keys = config.key_source().load()?;
         if keys.is_none() {
             tracing::warn!(
                 node = %entry.node(),
-                "insecure = true: nothing is authenticated or encrypted, so every process that can reach this node can \
-                 read and change everything"
+                "insecure = true: nothing is authenticated or encrypted, so every process that can \
+                 reach this node can read and change everything"
             );
         }
         let [protector, replies_protector] = match &keys {
@@ -84,7 +88,13 @@ impl Endpoint {
             None => [None, None],
         };
         let (sockets, attached) = open_sockets(config, &entry, datapath, clock, protector)?;
-        Ok(Self { entry, keys, sockets, attached, replies_protector })
+        Ok(Self {
+            entry,
+            keys,
+            sockets,
+            attached,
+            replies_protector,
+        })
     }
 
     /// The clock of the process. All its threads measure time from the same start.
@@ -104,7 +114,10 @@ impl Endpoint {
 
     /// The secrets with which members prove their membership on TCP connections.
     fn secrets(&self) -> Vec<Secret> {
-        self.keys.as_ref().map(Keys::connections).unwrap_or_default()
+        self.keys
+            .as_ref()
+            .map(Keys::connections)
+            .unwrap_or_default()
     }
 
     /// The key of the digests that identify requests.
@@ -115,7 +128,8 @@ impl Endpoint {
     /// Returns the sender through which the thread that executes requests replies to clients. The
     /// encryption state for replies moves into it, so there can be only one such sender.
     pub(super) fn take_replies(&mut self, config: &ClusterConfig) -> ReplySender {
-        self.sockets.answers(config, &self.entry, self.replies_protector.take())
+        self.sockets
+            .answers(config, &self.entry, self.replies_protector.take())
     }
 }
 
@@ -163,15 +177,40 @@ impl Process {
         tables: Option<Arc<Activity>>,
         process_counters: ExtraCounters,
     ) -> Result<Self, StartError> {
-        let (secrets, clock, node) = (endpoint.secrets(), endpoint.clock(), me.node());
-        let Endpoint { entry, sockets, attached, .. } = endpoint;
-        let directory = journal.is_some().then(|| config.node_dir(node)).transpose()?;
-        let network_changes = NetworkChanges::spawn(config, entry, attached).map_err(StartError::Thread)?;
-        let disk = journal.map(|journal| Disk::spawn(journal, sockets.waker(), node, config.realtime));
+        let secrets = endpoint.secrets();
+        let clock = endpoint.clock();
+        let node = me.node();
+        let Endpoint {
+            entry,
+            sockets,
+            attached,
+            ..
+        } = endpoint;
+        let directory = journal
+            .is_some()
+            .then(|| config.node_dir(node))
+            .transpose()?;
+        let network_changes =
+            NetworkChanges::spawn(config, entry, attached).map_err(StartError::Thread)?;
+        let disk =
+            journal.map(|journal| Disk::spawn(journal, sockets.waker(), node, config.realtime));
         let disk = disk.transpose().map_err(StartError::Thread)?;
         let vitals = Vitals::spawn(directory.zip(tables)).map_err(StartError::Thread)?;
-        let (hello, local) = (Hello { group: GroupId(config.group), member: me, boot_id }, entry.local(entry.peers));
-        let watch = Watch::spawn(hello, secrets, entry.peers, local, clock, sockets.waker(), config.realtime);
+        let hello = Hello {
+            group: GroupId(config.group),
+            member: me,
+            boot_id,
+        };
+        let local = entry.local(entry.peers);
+        let watch = Watch::spawn(
+            hello,
+            secrets,
+            entry.peers,
+            local,
+            clock,
+            sockets.waker(),
+            config.realtime,
+        );
         Ok(Self {
             watch: watch.map_err(StartError::Thread)?,
             sockets,
@@ -198,7 +237,10 @@ impl Process {
 
     /// Returns the time at which the last [`Process::receive`] read its datagrams.
     pub(super) fn received_at(&self) -> Instant {
-        self.from_clients.read_at().or(self.from_peers.read_at()).unwrap_or_else(|| self.now())
+        self.from_clients
+            .read_at()
+            .or(self.from_peers.read_at())
+            .unwrap_or_else(|| self.now())
     }
 
     /// Whether other threads may have queued events for the network thread. Those threads wake the
@@ -210,7 +252,11 @@ impl Process {
     /// Returns the members whose processes have ended since the last call, each with its boot id,
     /// the random id of its copy of the data.
     pub(super) fn ended_peers(&self) -> Vec<(MemberId, u64)> {
-        if self.has_news { self.watch.ended().collect() } else { Vec::new() }
+        if self.has_news {
+            self.watch.ended().collect()
+        } else {
+            Vec::new()
+        }
     }
 
     /// Reads datagrams at the start of an event loop iteration. The sockets for other nodes are
@@ -220,21 +266,41 @@ impl Process {
     /// Reads only the sockets that the last wait reported as readable, or all of them if
     /// `everything` is set. With `expects_appends`, a message from another node also makes it read
     /// the socket for multicast requests.
-    pub(super) fn receive(&mut self, everything: bool, expects_appends: bool) -> Result<Unread, RunError> {
+    pub(super) fn receive(
+        &mut self,
+        everything: bool,
+        expects_appends: bool,
+    ) -> Result<Unread, RunError> {
         self.counters.iterations += 1;
         let sockets = &mut self.sockets;
-        let [peers, peer_group, group_requests, requests] = [PEERS, PEER_GROUP, GROUP_REQUESTS, REQUESTS]
-            .map(|socket| sockets.has(socket) && (everything || sockets.datapath().readable(socket)));
+        let [peers, peer_group, group_requests, requests] =
+            [PEERS, PEER_GROUP, GROUP_REQUESTS, REQUESTS].map(|socket| {
+                sockets.has(socket) && (everything || sockets.datapath().readable(socket))
+            });
         let mut has_more = |is_read: bool, socket, budget, batch: &mut ReceiveBatch| {
-            Ok::<_, RunError>(is_read && sockets.receive(socket, budget, batch).map_err(RunError::Sockets)? >= budget)
+            Ok::<_, RunError>(
+                is_read
+                    && sockets
+                        .receive(socket, budget, batch)
+                        .map_err(RunError::Sockets)?
+                        >= budget,
+            )
         };
         let from_peers = has_more(peers, PEERS, PEER_BUDGET, &mut self.from_peers)?
             | has_more(peer_group, PEER_GROUP, PEER_BUDGET, &mut self.from_peers)?;
         // An Append may refer to a body that has arrived only after the wait.
         let group_requests = group_requests || expects_appends && !self.from_peers.is_empty();
-        let from_clients = has_more(group_requests, GROUP_REQUESTS, CLIENT_BUDGET, &mut self.from_clients)?
-            | has_more(requests, REQUESTS, CLIENT_BUDGET, &mut self.from_clients)?;
-        Ok(Unread { from_clients, from_peers })
+        let from_clients =
+            has_more(
+                group_requests,
+                GROUP_REQUESTS,
+                CLIENT_BUDGET,
+                &mut self.from_clients,
+            )? | has_more(requests, REQUESTS, CLIENT_BUDGET, &mut self.from_clients)?;
+        Ok(Unread {
+            from_clients,
+            from_peers,
+        })
     }
 
     /// The datagrams of clients that the last [`Process::receive`] has read.
@@ -250,13 +316,21 @@ impl Process {
     /// Queues a datagram for another node or the aggregator; [`Process::transmit`] sends it. Urgent
     /// datagrams, such as heartbeats and votes, are sent before the others.
     pub(super) fn send_to_peer(&mut self, to: Address, packet: Bytes, is_urgent: bool) {
-        let batch = if is_urgent { &mut self.urgent } else { &mut self.to_peers };
+        let batch = if is_urgent {
+            &mut self.urgent
+        } else {
+            &mut self.to_peers
+        };
         batch.push(PEERS, to, packet);
     }
 
     /// Queues one copy of a datagram for each address, until [`Process::transmit`].
     pub(super) fn send_to_peers(&mut self, to: &[Address], packet: Bytes, is_urgent: bool) {
-        let batch = if is_urgent { &mut self.urgent } else { &mut self.to_peers };
+        let batch = if is_urgent {
+            &mut self.urgent
+        } else {
+            &mut self.to_peers
+        };
         batch.push_many(PEERS, to, packet);
     }
 
@@ -270,12 +344,16 @@ impl Process {
     pub(super) fn transmit(&mut self, load: Mark) -> Result<(), RunError> {
         for (batch, is_urgent) in [(&mut self.urgent, true), (&mut self.to_peers, false)] {
             if !batch.is_empty() {
-                self.sockets.transmit_to_peers(batch, is_urgent).map_err(RunError::Sockets)?;
+                self.sockets
+                    .transmit_to_peers(batch, is_urgent)
+                    .map_err(RunError::Sockets)?;
             }
         }
         if !self.to_clients.is_empty() {
             self.to_clients.stamp(self.clock.now(), load);
-            self.sockets.transmit(&mut self.to_clients).map_err(RunError::Sockets)?;
+            self.sockets
+                .transmit(&mut self.to_clients)
+                .map_err(RunError::Sockets)?;
         }
         Ok(())
     }
@@ -286,13 +364,20 @@ impl Process {
     /// Without a deadline, only finds out which sockets are readable.
     ///
     /// With `can_bodies_wait`, client requests sent to all nodes do not end the wait.
-    pub(super) fn wait(&mut self, deadline: Option<Instant>, can_bodies_wait: bool) -> Result<(), RunError> {
+    pub(super) fn wait(
+        &mut self,
+        deadline: Option<Instant>,
+        can_bodies_wait: bool,
+    ) -> Result<(), RunError> {
         self.counters.sleeps += u64::from(deadline.is_some());
         // The datapath may have lent their memory, and needs it for the next datagrams.
         self.from_peers.clear();
         self.from_clients.clear();
         self.sockets.defer(GROUP_REQUESTS, can_bodies_wait);
-        let wake = self.sockets.wait(Some(deadline.unwrap_or(Instant::ZERO))).map_err(RunError::Sockets)?;
+        let wake = self
+            .sockets
+            .wait(Some(deadline.unwrap_or(Instant::ZERO)))
+            .map_err(RunError::Sockets)?;
         self.has_news = deadline.is_none() || wake != Wake::Readable;
         Ok(())
     }
@@ -336,13 +421,20 @@ impl Process {
         (me, members): (MemberId, &Membership),
         misses_a_member: bool,
     ) -> Vec<NetworkChange> {
-        self.network_changes.take(now, (me, members), misses_a_member, &mut self.sockets)
+        self.network_changes
+            .take(now, (me, members), misses_a_member, &mut self.sockets)
     }
 
     /// Warns about addresses at which nothing arrives. `bodies_fetched` is the number of requests
     /// that the node had to fetch from other nodes so far, or `None` while it knows no leader.
-    pub(super) fn report_silent_addresses(&mut self, now: Instant, bodies_fetched: Option<u64>, is_leader: bool) {
-        self.arrivals.report(now, &self.sockets, bodies_fetched, is_leader);
+    pub(super) fn report_silent_addresses(
+        &mut self,
+        now: Instant,
+        bodies_fetched: Option<u64>,
+        is_leader: bool,
+    ) {
+        self.arrivals
+            .report(now, &self.sockets, bodies_fetched, is_leader);
     }
 
     /// Returns the names and values of the counters of the process, for a status report.

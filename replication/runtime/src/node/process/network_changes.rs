@@ -58,11 +58,17 @@ pub(crate) enum NetworkChange {
     /// authentication take `seal_len` of these bytes.
     PacketLimit { packet_max: usize, seal_len: usize },
     /// The host name of a node has these addresses, the preferred ones first.
-    Node { id: NodeId, addresses: Vec<Addresses> },
+    Node {
+        id: NodeId,
+        addresses: Vec<Addresses>,
+    },
     /// The current addresses of the helper processes. `aggregator` merges the followers'
     /// acknowledgements. `forwarders` are the gateway or router, which forward the requests of
     /// clients.
-    Roles { aggregator: Option<Address>, forwarders: Vec<Address> },
+    Roles {
+        aggregator: Option<Address>,
+        forwarders: Vec<Address>,
+    },
 }
 
 /// The network thread's handle on the background threads that watch for changes of host name
@@ -82,13 +88,24 @@ pub(super) struct NetworkChanges {
 }
 
 impl NetworkChanges {
-    pub(super) fn spawn(config: &ClusterConfig, entry: NodeEntry, mut attached: Vec<Attachment>) -> io::Result<Self> {
+    pub(super) fn spawn(
+        config: &ClusterConfig,
+        entry: NodeEntry,
+        mut attached: Vec<Attachment>,
+    ) -> io::Result<Self> {
         let peers = config.nodes.iter().map(|entry| entry.peers).collect();
         let names = config.names.clone();
-        let shared = Shared { peers, listeners: listeners(config, &entry, &[]), names, ..Shared::default() };
-        let (shared, mut threads) = (Arc::new(Mutex::new(shared)), Vec::new());
+        let shared = Shared {
+            peers,
+            listeners: listeners(config, &entry, &[]),
+            names,
+            ..Shared::default()
+        };
+        let shared = Arc::new(Mutex::new(shared));
+        let mut threads = Vec::new();
         if !config.names.is_empty() || config.leaves_this_machine() {
-            let (shared, mut turns) = (Arc::clone(&shared), (0..LOOK_UP_EVERY).cycle());
+            let shared = Arc::clone(&shared);
+            let mut turns = (0..LOOK_UP_EVERY).cycle();
             let look = move || {
                 if turns.next() == Some(0) || lock(&shared).misses_a_member {
                     let names = lock(&shared).names.clone();
@@ -99,33 +116,63 @@ impl NetworkChanges {
             threads.push(Periodic::spawn(format!("{}-names", entry.node()), look)?.detached());
         }
         if config.leaves_this_machine() {
-            let (shared, mut turns) = (Arc::clone(&shared), (0..LOOK_AGAIN_EVERY).cycle());
-            let (mut watch, mut before) = (InterfaceWatch::start(), None);
-            threads.push(Periodic::spawn(format!("{}-interfaces", entry.node()), move || {
-                let (others, is_urgent) = {
-                    let shared = lock(&shared);
-                    ((shared.peers.clone(), shared.listeners.clone()), shared.misses_a_member)
-                };
-                let has_changed =
-                    watch.has_changed(&mut |index| attached.iter_mut().for_each(|of| of.note_removed(index)));
-                if turns.next() == Some(0) || has_changed || is_urgent || before.as_ref() != Some(&others) {
-                    let (peers, listeners) = before.insert(others);
-                    let Some(machine) = Machine::toward(peers) else {
-                        // Keeps the known addresses, and makes the next check scan again.
-                        before = None;
-                        return;
+            let shared = Arc::clone(&shared);
+            let mut turns = (0..LOOK_AGAIN_EVERY).cycle();
+            let mut watch = InterfaceWatch::start();
+            let mut before = None;
+            threads.push(Periodic::spawn(
+                format!("{}-interfaces", entry.node()),
+                move || {
+                    let (others, is_urgent) = {
+                        let shared = lock(&shared);
+                        (
+                            (shared.peers.clone(), shared.listeners.clone()),
+                            shared.misses_a_member,
+                        )
                     };
-                    attached.iter_mut().for_each(Attachment::renew);
-                    // Behind a NAT, nodes of one host advertise an address that no interface has.
-                    let is_here = |ip: &IpAddr| machine.may_have(*ip) || *ip == entry.peers.ip();
-                    attached.iter().for_each(|attachment| attachment.set_loopback(listeners.iter().any(is_here)));
-                    lock(&shared).machine = Some(machine);
-                }
-            })?);
+                    let has_changed = watch.has_changed(&mut |index| {
+                        attached.iter_mut().for_each(|of| of.note_removed(index))
+                    });
+                    if turns.next() == Some(0)
+                        || has_changed
+                        || is_urgent
+                        || before.as_ref() != Some(&others)
+                    {
+                        let (peers, listeners) = before.insert(others);
+                        let Some(machine) = Machine::toward(peers) else {
+                            // Keeps the known addresses, and makes the next check scan again.
+                            before = None;
+                            return;
+                        };
+                        attached.iter_mut().for_each(Attachment::renew);
+                        // Behind a NAT, nodes of one host advertise an address that no interface
+                        // has.
+                        let is_here =
+                            |ip: &IpAddr| machine.may_have(*ip) || *ip == entry.peers.ip();
+                        attached.iter().for_each(|attachment| {
+                            attachment.set_loopback(listeners.iter().any(is_here))
+                        });
+                        lock(&shared).machine = Some(machine);
+                    }
+                },
+            )?);
         }
-        let next = if threads.is_empty() { Instant::FAR_FUTURE } else { Instant::ZERO };
-        let (config, own) = (Box::new(config.clone()), vec![entry.addresses()]);
-        Ok(Self { config, entry, own, ips: Vec::new(), shared, next, _threads: threads })
+        let next = if threads.is_empty() {
+            Instant::FAR_FUTURE
+        } else {
+            Instant::ZERO
+        };
+        let config = Box::new(config.clone());
+        let own = vec![entry.addresses()];
+        Ok(Self {
+            config,
+            entry,
+            own,
+            ips: Vec::new(),
+            shared,
+            next,
+            _threads: threads,
+        })
     }
 
     /// Whether it is time to call [`NetworkChanges::take`].
@@ -156,7 +203,10 @@ impl NetworkChanges {
         let mut changes = Vec::new();
         if let Some(machine) = machine {
             let packet_max = machine.packet_max.min(self.config.packet_max());
-            changes.push(NetworkChange::PacketLimit { packet_max, seal_len: self.config.seal_len() });
+            changes.push(NetworkChange::PacketLimit {
+                packet_max,
+                seal_len: self.config.seal_len(),
+            });
             self.ips = machine.ips;
         }
         if let Some(found) = found {
@@ -179,8 +229,9 @@ impl NetworkChanges {
                         tracing::warn!(
                             node = %id,
                             address = %all[0].peers,
-                            "the name of this node has another address than its sockets; restart the node, and set \
-                             listen = \"0.0.0.0\" so that it can move while it runs"
+                            "the name of this node has another address than its sockets; restart \
+                             the node, and set listen = \"0.0.0.0\" so that it can move while it \
+                             runs"
                         );
                     }
                     continue;
@@ -200,14 +251,27 @@ impl NetworkChanges {
         if let Some((router, address)) = config.router.as_mut().zip(found.router) {
             router.address = address;
         }
-        changes.push(NetworkChange::Roles { aggregator: config.aggregator(), forwarders: config.forwarders() });
+        changes.push(NetworkChange::Roles {
+            aggregator: config.aggregator(),
+            forwarders: config.forwarders(),
+        });
     }
 }
 
 /// Returns the hosts of the other `members`, of the other configured nodes, and of the aggregator.
 fn listeners(config: &ClusterConfig, me: &NodeEntry, members: &[Address]) -> Vec<IpAddr> {
-    let configured = config.nodes.iter().filter(|entry| entry.id != me.id).map(|entry| entry.peers);
-    members.iter().copied().chain(configured).chain(config.aggregator()).map(|address| address.ip()).collect()
+    let configured = config
+        .nodes
+        .iter()
+        .filter(|entry| entry.id != me.id)
+        .map(|entry| entry.peers);
+    members
+        .iter()
+        .copied()
+        .chain(configured)
+        .chain(config.aggregator())
+        .map(|address| address.ip())
+        .collect()
 }
 
 impl Machine {
@@ -223,11 +287,23 @@ impl Machine {
             Err(error) if is_out_of_descriptors(&error) => return None,
             interfaces => interfaces.unwrap_or_default(),
         };
-        let routes: Vec<Route> = peers.iter().filter_map(|peer| Route::to(*peer).ok()).collect();
-        let all = interfaces.into_iter().flat_map(|interface| interface.addresses);
+        let routes: Vec<Route> = peers
+            .iter()
+            .filter_map(|peer| Route::to(*peer).ok())
+            .collect();
+        let all = interfaces
+            .into_iter()
+            .flat_map(|interface| interface.addresses);
         let mut ips: Vec<IpAddr> = all.collect();
         ips.sort_by_key(|ip| (routes.iter().all(|route| route.source != *ip), *ip));
-        Some(Self { ips, packet_max: routes.iter().map(|route| route.packet_max).min().unwrap_or(usize::MAX) })
+        Some(Self {
+            ips,
+            packet_max: routes
+                .iter()
+                .map(|route| route.packet_max)
+                .min()
+                .unwrap_or(usize::MAX),
+        })
     }
 }
 

@@ -13,7 +13,9 @@ use r2p2::{Address, Instant};
 use r2p2_seal::{PacketProtector, ProtectorConfig, SocketRole};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch, Wake};
 use r2p2_udp::fault::{Faults, Faulty};
-use r2p2_udp::{Clock, Protected, Provider, Queues, Sender, Setup, SetupError, SocketOptions, Waker};
+use r2p2_udp::{
+    Clock, Protected, Provider, Queues, Sender, Setup, SetupError, SocketOptions, Waker,
+};
 use socket2::{Domain, Socket, Type};
 
 use crate::metrics::of_part;
@@ -61,16 +63,32 @@ enum Network<D> {
 
 /// Returns the configurations of a node's two packet protectors, which encrypt and authenticate
 /// datagrams: for the network thread, and for the apply thread.
-pub fn protectors(config: &ClusterConfig, entry: &NodeEntry, keys: &Keys) -> Result<[ProtectorConfig; 2], KeyError> {
+pub fn protectors(
+    config: &ClusterConfig,
+    entry: &NodeEntry,
+    keys: &Keys,
+) -> Result<[ProtectorConfig; 2], KeyError> {
     let group_requests = match config.fan_out {
         FanOut::Auto => entry.requests,
         FanOut::Unicast => entry.group_requests.unwrap_or(entry.requests),
     };
     let sockets = [
-        SocketRole { address: entry.requests, answers: REQUESTS.0 },
-        SocketRole { address: group_requests, answers: REQUESTS.0 },
-        SocketRole { address: entry.peers, answers: PEERS.0 },
-        SocketRole { address: entry.peers, answers: PEERS.0 },
+        SocketRole {
+            address: entry.requests,
+            answers: REQUESTS.0,
+        },
+        SocketRole {
+            address: group_requests,
+            answers: REQUESTS.0,
+        },
+        SocketRole {
+            address: entry.peers,
+            answers: PEERS.0,
+        },
+        SocketRole {
+            address: entry.peers,
+            answers: PEERS.0,
+        },
     ];
     let protector = || keys.node(sockets.to_vec(), config.sessionless_clients);
     Ok([protector()?, protector()?])
@@ -87,25 +105,46 @@ pub fn open(
 ) -> Result<(Sockets, Vec<Attachment>), StartError> {
     let in_field = |field| move |error| StartError::Join { field, error };
     let sender = |field| move |error: SenderError| StartError::Sender { field, error };
-    let system = |source| StartError::Setup(SetupError::System { what: "open a socket", source });
-    let (request_group, peer_group) = (config.request_fan_out(), config.peer_fan_out());
+    let system = |source| {
+        StartError::Setup(SetupError::System {
+            what: "open a socket",
+            source,
+        })
+    };
+    let request_group = config.request_fan_out();
+    let peer_group = config.peer_fan_out();
 
     // A port in `listen` moves all sockets, so errors have to name that key.
     let has_own_ports = entry.listen.is_some_and(|listen| listen.port() != 0);
-    let bind_local = |field, address| bind(if has_own_ports { "listen" } else { field }, entry.local(address));
+    let bind_local = |field, address| {
+        bind(
+            if has_own_ports { "listen" } else { field },
+            entry.local(address),
+        )
+    };
 
     let requests = bind_local("requests", entry.requests)?;
     let group_requests = match (config.fan_out, entry.group_requests) {
         (FanOut::Unicast, Some(address)) => bind_local("group_requests", address)?,
         // Requests for all nodes arrive at `requests`. A socket without a port keeps the numbers of
         // the others.
-        (FanOut::Unicast, None) => Socket::new(Domain::IPV4, Type::DGRAM, None).map_err(system)?.into(),
-        (FanOut::Auto, _) => request_group.join(entry.requests).map_err(in_field("request_group"))?,
+        (FanOut::Unicast, None) => Socket::new(Domain::IPV4, Type::DGRAM, None)
+            .map_err(system)?
+            .into(),
+        (FanOut::Auto, _) => request_group
+            .join(entry.requests)
+            .map_err(in_field("request_group"))?,
     };
     let peers = bind_local("peers", entry.peers)?;
-    peer_group.configure_sender(&peers, config.ttl).map_err(sender("peer_group"))?;
+    peer_group
+        .configure_sender(&peers, config.ttl)
+        .map_err(sender("peer_group"))?;
     let joined = match config.fan_out {
-        FanOut::Auto => Some(peer_group.join(entry.peers).map_err(in_field("peer_group"))?),
+        FanOut::Auto => Some(
+            peer_group
+                .join(entry.peers)
+                .map_err(in_field("peer_group"))?,
+        ),
         FanOut::Unicast => None,
     };
 
@@ -120,8 +159,14 @@ pub fn open(
         }
     }
 
-    let options = SocketOptions { receive_buffer: config.limits.receive_buffer, ..SocketOptions::default() };
-    let internal = SocketOptions { datagram_max: options.datagram_max.max(config.packet_max()), ..options };
+    let options = SocketOptions {
+        receive_buffer: config.limits.receive_buffer,
+        ..SocketOptions::default()
+    };
+    let internal = SocketOptions {
+        datagram_max: options.datagram_max.max(config.packet_max()),
+        ..options
+    };
     let mut setup = Setup::new(clock);
     setup.set_spin(config.spin());
     assert_eq!(setup.add_socket(requests, options), REQUESTS);
@@ -136,9 +181,21 @@ pub fn open(
         tracing::warn!(node = entry.id, "{advice}");
     }
     let sender = datapath.sender();
-    let queues =
-        Protected::new(Network::new(datapath, config, u64::from(entry.id)), protector.map(PacketProtector::new));
-    Ok((Sockets { queues, sender, name: provider.name(), clock, count, is_marked: false }, attached))
+    let queues = Protected::new(
+        Network::new(datapath, config, u64::from(entry.id)),
+        protector.map(PacketProtector::new),
+    );
+    Ok((
+        Sockets {
+            queues,
+            sender,
+            name: provider.name(),
+            clock,
+            count,
+            is_marked: false,
+        },
+        attached,
+    ))
 }
 
 impl<D> Network<D> {
@@ -149,11 +206,23 @@ impl<D> Network<D> {
         if !config.faults.any() {
             return Self::Plain(inner);
         }
-        let (loss, duplicate) = (config.faults.loss, config.faults.duplicate);
-        let receiving = Faults { receive_loss: loss, receive_duplication: duplicate, ..Faults::NONE };
+        let loss = config.faults.loss;
+        let duplicate = config.faults.duplicate;
+        let receiving = Faults {
+            receive_loss: loss,
+            receive_duplication: duplicate,
+            ..Faults::NONE
+        };
         let seed = stream.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut faulty = Faulty::new(inner, seed, receiving);
-        faulty.set(REQUESTS, Faults { transmit_loss: loss, transmit_duplication: duplicate, ..receiving });
+        faulty.set(
+            REQUESTS,
+            Faults {
+                transmit_loss: loss,
+                transmit_duplication: duplicate,
+                ..receiving
+            },
+        );
         Self::Faulty(Box::new(faulty))
     }
 
@@ -177,8 +246,16 @@ impl Sockets {
     /// encryption.
     #[cfg(test)]
     pub(crate) fn plain(datapath: Box<dyn Datapath>, clock: Clock) -> Self {
-        let (sender, queues) = (datapath.sender(), Protected::new(Network::Plain(datapath), None));
-        Self { queues, sender, name: "", clock, count: 1, is_marked: false }
+        let sender = datapath.sender();
+        let queues = Protected::new(Network::Plain(datapath), None);
+        Self {
+            queues,
+            sender,
+            name: "",
+            clock,
+            count: 1,
+            is_marked: false,
+        }
     }
 
     pub(super) fn datapath(&self) -> &(dyn Datapath + 'static) {
@@ -189,7 +266,12 @@ impl Sockets {
         self.name
     }
 
-    pub(super) fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+    pub(super) fn receive(
+        &mut self,
+        socket: SocketId,
+        budget: usize,
+        batch: &mut ReceiveBatch,
+    ) -> io::Result<usize> {
         self.queues.receive(socket, budget, batch)
     }
 
@@ -206,8 +288,15 @@ impl Sockets {
     /// `ips`. Also chooses the source address from which those wildcard sockets send.
     pub(super) fn set_addresses(&mut self, advertised: &[Addresses], ips: &[IpAddr]) {
         // A NAT drops replies from another address than the one to which its client has sent.
-        let is_wildcard = self.datapath().local_address(REQUESTS).ip().is_unspecified();
-        let source = advertised.first().map(|of| of.requests.ip()).filter(|ip| is_wildcard && ips.contains(ip));
+        let is_wildcard = self
+            .datapath()
+            .local_address(REQUESTS)
+            .ip()
+            .is_unspecified();
+        let source = advertised
+            .first()
+            .map(|of| of.requests.ip())
+            .filter(|ip| is_wildcard && ips.contains(ip));
         self.sender.set_source(REQUESTS, source);
         // Nodes that have never met know each other only by their advertised addresses.
         let source = advertised.first().map(|of| of.peers.ip());
@@ -216,9 +305,14 @@ impl Sockets {
         for socket in [REQUESTS, GROUP_REQUESTS, PEERS] {
             let local = self.datapath().local_address(socket);
             let bound = [local.ip()];
-            let ips = if local.ip().is_unspecified() { ips } else { &bound };
-            let stated =
-                advertised.iter().filter_map(|of| [Some(of.requests), of.group_requests, Some(of.peers)][socket.0]);
+            let ips = if local.ip().is_unspecified() {
+                ips
+            } else {
+                &bound
+            };
+            let stated = advertised
+                .iter()
+                .filter_map(|of| [Some(of.requests), of.group_requests, Some(of.peers)][socket.0]);
             // Every host has the loopback addresses, so a packet for them could be replayed to
             // another node.
             let own = ips.iter().filter(|ip| !ip.is_loopback() || socket != PEERS);
@@ -255,10 +349,16 @@ impl Sockets {
     ///
     /// The socket keeps its DSCP value until a batch needs the other one, so an idle node never
     /// changes it.
-    pub(super) fn transmit_to_peers(&mut self, batch: &mut TransmitBatch, is_urgent: bool) -> io::Result<()> {
+    pub(super) fn transmit_to_peers(
+        &mut self,
+        batch: &mut TransmitBatch,
+        is_urgent: bool,
+    ) -> io::Result<()> {
         if std::mem::replace(&mut self.is_marked, is_urgent) != is_urgent {
             // If the system refuses the mark, the datagrams are still worth sending.
-            _ = self.sender.set_dscp(PEERS, if is_urgent { URGENT_DSCP } else { 0 });
+            _ = self
+                .sender
+                .set_dscp(PEERS, if is_urgent { URGENT_DSCP } else { 0 });
         }
         self.transmit(batch)
     }
@@ -285,8 +385,14 @@ impl Sockets {
         entry: &NodeEntry,
         protector: Option<ProtectorConfig>,
     ) -> ReplySender {
-        let network = Network::new(Arc::clone(&self.sender), config, u64::from(entry.id) | 1 << 32);
-        ReplySender { datapath: Protected::new(network, protector.map(PacketProtector::new)) }
+        let network = Network::new(
+            Arc::clone(&self.sender),
+            config,
+            u64::from(entry.id) | 1 << 32,
+        );
+        ReplySender {
+            datapath: Protected::new(network, protector.map(PacketProtector::new)),
+        }
     }
 
     /// Returns the names and values of all counters of the sockets, and of the layer that encrypts
@@ -297,11 +403,18 @@ impl Sockets {
             let socket = SocketId(index);
             all.extend(of_socket("socket", name, self.datapath().measured(socket)));
             if let Network::Faulty(faulty) = self.queues.inner() {
-                all.extend(of_socket("faults", name, faulty.fault_counters(socket).iter()));
+                all.extend(of_socket(
+                    "faults",
+                    name,
+                    faulty.fault_counters(socket).iter(),
+                ));
             }
         }
         all.extend(
-            self.queues.protector().into_iter().flat_map(|protector| of_part("protector", protector.counters().iter())),
+            self.queues
+                .protector()
+                .into_iter()
+                .flat_map(|protector| of_part("protector", protector.counters().iter())),
         );
         all
     }
@@ -317,7 +430,12 @@ fn of_socket(
 }
 
 impl<D: Queues> Queues for Network<D> {
-    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+    fn receive(
+        &mut self,
+        socket: SocketId,
+        budget: usize,
+        batch: &mut ReceiveBatch,
+    ) -> io::Result<usize> {
         match self {
             Self::Plain(inner) => inner.receive(socket, budget, batch),
             Self::Faulty(faulty) => faulty.receive(socket, budget, batch),
@@ -347,7 +465,9 @@ impl ReplySender {
     pub(crate) fn counters(&self) -> Vec<(String, u64)> {
         match self.datapath.inner() {
             Network::Plain(_) => Vec::new(),
-            Network::Faulty(faulty) => of_socket("faults", "replies", faulty.fault_counters(REQUESTS).iter()).collect(),
+            Network::Faulty(faulty) => {
+                of_socket("faults", "replies", faulty.fault_counters(REQUESTS).iter()).collect()
+            }
         }
     }
 }

@@ -44,22 +44,33 @@ impl Vitals {
     pub(super) fn spawn(disk: Option<(PathBuf, Arc<Activity>)>) -> io::Result<Self> {
         let (newest, measurements) = bounded(1);
         let (stop, stopped) = bounded(0);
-        let vitals = Self { measurements: measurements.clone(), raw: None, _stop: stop };
-        let Some((directory, tables)) = disk else { return Ok(vitals) };
+        let vitals = Self {
+            measurements: measurements.clone(),
+            raw: None,
+            _stop: stop,
+        };
+        let Some((directory, tables)) = disk else {
+            return Ok(vitals);
+        };
 
         let measure = move || {
             let raw = files().space(&directory)?;
             _ = measurements.try_recv();
-            _ = newest.try_send(Measurement { raw, for_core: tables.with_working_space(raw) });
+            _ = newest.try_send(Measurement {
+                raw,
+                for_core: tables.with_working_space(raw),
+            });
             Some(raw)
         };
         let raw = measure();
-        thread::Builder::new().name("disk-space".to_owned()).spawn(move || {
-            let mut last = raw;
-            while stopped.recv_timeout(interval_after(last)) == Err(RecvTimeoutError::Timeout) {
-                last = measure();
-            }
-        })?;
+        thread::Builder::new()
+            .name("disk-space".to_owned())
+            .spawn(move || {
+                let mut last = raw;
+                while stopped.recv_timeout(interval_after(last)) == Err(RecvTimeoutError::Timeout) {
+                    last = measure();
+                }
+            })?;
         Ok(Self { raw, ..vitals })
     }
 
@@ -71,18 +82,27 @@ impl Vitals {
     }
 
     pub(super) fn counters(&self, now: Instant) -> impl Iterator<Item = (String, u64)> {
-        let counters = ProcessCounters { cpu_us: process::own_time().as_micros() as u64 };
+        let counters = ProcessCounters {
+            cpu_us: process::own_time().as_micros() as u64,
+        };
         let gauges = ProcessGauges {
             time_us: wall_time(),
             uptime_us: now.as_nanos() / 1000,
             resident_memory_bytes: process::own_memory(),
         };
-        let space = self.raw.map(|raw| SpaceGauges { available_bytes: raw.available, size_bytes: raw.size });
+        let space = self.raw.map(|raw| SpaceGauges {
+            available_bytes: raw.available,
+            size_bytes: raw.size,
+        });
         let space = of_part("disk", space.into_iter().flat_map(|space| space.iter()));
         of_part("process", counters.iter().chain(gauges.iter())).chain(space)
     }
 }
 
 fn interval_after(last: Option<DiskSpace>) -> Duration {
-    if last.is_some_and(|space| space.missing_for(NEAR_FLOOR_BYTES) > 0) { INTERVAL_NEAR_FLOOR } else { INTERVAL }
+    if last.is_some_and(|space| space.missing_for(NEAR_FLOOR_BYTES) > 0) {
+        INTERVAL_NEAR_FLOOR
+    } else {
+        INTERVAL
+    }
 }

@@ -34,7 +34,12 @@ impl<'a> WaitingSockets<'a> {
     pub fn new(config: &ClusterConfig, endpoint: &'a mut Endpoint) -> io::Result<Self> {
         Ok(Self {
             network_changes: NetworkChanges::spawn(config, endpoint.entry, Vec::new())?,
-            configured: Membership::of_voters(config.nodes.iter().map(|entry| (entry.member(), entry.addresses()))),
+            configured: Membership::of_voters(
+                config
+                    .nodes
+                    .iter()
+                    .map(|entry| (entry.member(), entry.addresses())),
+            ),
             addresses: endpoint.entry.addresses(),
             batch: ReceiveBatch::new(),
             received: VecDeque::new(),
@@ -50,10 +55,14 @@ impl<'a> WaitingSockets<'a> {
     /// Reads the datagrams that have arrived, without blocking. Client requests that were multicast
     /// to the whole group are dropped.
     pub fn read(&mut self) -> io::Result<()> {
-        let (sockets, me) = (&mut self.endpoint.sockets, self.endpoint.entry.member());
+        let sockets = &mut self.endpoint.sockets;
+        let me = self.endpoint.entry.member();
         let now = sockets.clock().now();
         if self.network_changes.is_due(now) {
-            for change in self.network_changes.take(now, (me, &self.configured), false, sockets) {
+            for change in self
+                .network_changes
+                .take(now, (me, &self.configured), false, sockets)
+            {
                 if let NetworkChange::Node { id, addresses } = change
                     && id == me.node()
                 {
@@ -62,12 +71,20 @@ impl<'a> WaitingSockets<'a> {
             }
         }
         sockets.wait(Some(Instant::ZERO))?;
-        let (requests, peers) = (Some(Socket::Requests), Some(Socket::Peers));
-        for (id, socket) in [(REQUESTS, requests), (GROUP_REQUESTS, None), (PEERS, peers), (PEER_GROUP, peers)] {
+        let requests = Some(Socket::Requests);
+        let peers = Some(Socket::Peers);
+        for (id, socket) in [
+            (REQUESTS, requests),
+            (GROUP_REQUESTS, None),
+            (PEERS, peers),
+            (PEER_GROUP, peers),
+        ] {
             if sockets.has(id) {
                 sockets.receive(id, PEER_BUDGET, &mut self.batch)?;
-                let copies =
-                    self.batch.iter().filter_map(|got| Some((socket?, got.from, Bytes::copy_from_slice(got.bytes))));
+                let copies = self
+                    .batch
+                    .iter()
+                    .filter_map(|got| Some((socket?, got.from, Bytes::copy_from_slice(got.bytes))));
                 self.received.extend(copies);
                 self.batch.clear();
             }
@@ -84,7 +101,15 @@ impl<'a> WaitingSockets<'a> {
     /// Sends a datagram. A failure counts as its loss.
     pub fn send(&mut self, socket: Socket, to: Address, packet: Bytes) {
         let mut batch = TransmitBatch::new();
-        batch.push(if socket == Socket::Peers { PEERS } else { REQUESTS }, to, packet);
+        batch.push(
+            if socket == Socket::Peers {
+                PEERS
+            } else {
+                REQUESTS
+            },
+            to,
+            packet,
+        );
         _ = self.endpoint.sockets.transmit(&mut batch);
     }
 }

@@ -7,7 +7,9 @@ use std::io::Read;
 
 use bytes::Bytes;
 use hovercraft_core::id::NodeId;
-use hovercraft_core::snapshot::{CHUNK_LEN, MemorySnapshotStore, Reader, SnapshotStoreEvent, SnapshotStoreWork};
+use hovercraft_core::snapshot::{
+    CHUNK_LEN, MemorySnapshotStore, Reader, SnapshotStoreEvent, SnapshotStoreWork,
+};
 use hovercraft_core::storage::MemoryJournal;
 use hovercraft_core::table::carry_out;
 use hovercraft_simulated_disk::SimulatedDisk;
@@ -43,28 +45,48 @@ impl TestSnapshotStore {
 
 /// Returns a state of `len` bytes that differ from their neighbours.
 pub(super) fn state(len: usize) -> Vec<u8> {
-    (0..len as u32).map(|at| (at.wrapping_mul(0x9e37_79b9) >> 24) as u8).collect()
+    (0..len as u32)
+        .map(|at| (at.wrapping_mul(0x9e37_79b9) >> 24) as u8)
+        .collect()
 }
 
 /// Reads the metadata and the whole state of a snapshot.
-pub(super) fn content(snapshot_store: &mut dyn SnapshotStore, id: u64) -> Result<(Bytes, Vec<u8>), StorageError> {
-    let mut opened = snapshot_store.open(id)?.expect("the snapshot store has the snapshot");
+pub(super) fn content(
+    snapshot_store: &mut dyn SnapshotStore,
+    id: u64,
+) -> Result<(Bytes, Vec<u8>), StorageError> {
+    let mut opened = snapshot_store
+        .open(id)?
+        .expect("the snapshot store has the snapshot");
     let mut bytes = Vec::new();
-    opened.state.read_to_end(&mut bytes).map_err(|error| StorageError::Damaged(error.to_string()))?;
+    opened
+        .state
+        .read_to_end(&mut bytes)
+        .map_err(|error| StorageError::Damaged(error.to_string()))?;
     Ok((opened.meta, bytes))
 }
 
 fn both(directory: &TestSnapshotStore) -> [Box<dyn SnapshotStore>; 2] {
-    [Box::new(MemorySnapshotStore::new()), Box::new(directory.open())]
+    [
+        Box::new(MemorySnapshotStore::new()),
+        Box::new(directory.open()),
+    ]
 }
 
 fn all_chunks(snapshot_store: &mut dyn SnapshotStore, info: &SnapshotInfo) -> Vec<Chunk> {
-    (0..info.chunks()).map(|number| snapshot_store.read(info.id, number).unwrap().unwrap()).collect()
+    (0..info.chunks())
+        .map(|number| snapshot_store.read(info.id, number).unwrap().unwrap())
+        .collect()
 }
 
 #[test]
 fn a_snapshot_name_is_parsed_back() {
-    let info = SnapshotInfo { id: 1, index: 2, term: 3, len: u64::MAX };
+    let info = SnapshotInfo {
+        id: 1,
+        index: 2,
+        term: 3,
+        len: u64::MAX,
+    };
     assert_eq!(SnapshotInfo::parse(&info.emit()), info);
     assert_eq!(info.emit()[7..16], [1, 0, 0, 0, 0, 0, 0, 0, 2]);
     assert_eq!((info.chunks(), info.chunk_len(u64::MAX)), (1 << 51, 0));
@@ -77,13 +99,23 @@ fn snapshots_stay_until_they_are_removed() {
         let lens = [0, 1, CHUNK_LEN - 8, CHUNK_LEN - 7, 5 * CHUNK_LEN];
         let infos: Vec<SnapshotInfo> = (1..)
             .zip(lens)
-            .map(|(index, len)| snapshot_store.put(index, 9, b"meta", Box::new(state(len))).unwrap())
+            .map(|(index, len)| {
+                snapshot_store
+                    .put(index, 9, b"meta", Box::new(state(len)))
+                    .unwrap()
+            })
             .collect();
-        assert_eq!(infos.iter().map(SnapshotInfo::chunks).collect::<Vec<_>>(), [1, 1, 1, 2, 6]);
+        assert_eq!(
+            infos.iter().map(SnapshotInfo::chunks).collect::<Vec<_>>(),
+            [1, 1, 1, 2, 6]
+        );
         assert_eq!(snapshot_store.list(), infos);
         for (info, len) in infos.iter().zip(lens) {
             assert_eq!(info.len, 8 + len as u64);
-            assert_eq!(content(&mut *snapshot_store, info.id), Ok((Bytes::from_static(b"meta"), state(len))));
+            assert_eq!(
+                content(&mut *snapshot_store, info.id),
+                Ok((Bytes::from_static(b"meta"), state(len)))
+            );
             assert_eq!(snapshot_store.read(info.id, info.chunks()), Ok(None));
         }
         assert_eq!(
@@ -92,7 +124,13 @@ fn snapshots_stay_until_they_are_removed() {
             "an identical snapshot is not stored twice"
         );
         assert_eq!(snapshot_store.list(), infos);
-        let ids = [infos[1].id, snapshot_store.put(2, 8, b"meta", Box::new(state(1))).unwrap().id];
+        let ids = [
+            infos[1].id,
+            snapshot_store
+                .put(2, 8, b"meta", Box::new(state(1)))
+                .unwrap()
+                .id,
+        ];
         assert_ne!(ids[0], ids[1], "a snapshot of another term has another id");
         let mut opened = snapshot_store.open(infos[0].id).unwrap().unwrap();
         snapshot_store.remove_before(3).unwrap();
@@ -171,7 +209,9 @@ fn a_snapshot_is_not_sealed_while_a_chunk_is_missing() {
     let directory = TestSnapshotStore::new();
     for mut snapshot_store in both(&directory) {
         let mut source = MemorySnapshotStore::new();
-        let info = source.put(7, 3, b"meta", Box::new(state(CHUNK_LEN))).unwrap();
+        let info = source
+            .put(7, 3, b"meta", Box::new(state(CHUNK_LEN)))
+            .unwrap();
         let chunks = all_chunks(&mut source, &info);
         snapshot_store.begin(info).unwrap();
         snapshot_store.receive(&chunks[1]).unwrap();
@@ -187,7 +227,9 @@ fn chunks_of_another_snapshot_are_detected_at_the_end() {
     let directory = TestSnapshotStore::new();
     for mut snapshot_store in both(&directory) {
         let mut source = MemorySnapshotStore::new();
-        let right = source.put(7, 3, b"", Box::new(state(3 * CHUNK_LEN))).unwrap();
+        let right = source
+            .put(7, 3, b"", Box::new(state(3 * CHUNK_LEN)))
+            .unwrap();
         let mut other = state(3 * CHUNK_LEN);
         other[2 * CHUNK_LEN] ^= 1;
         let wrong = source.put(7, 3, b"", Box::new(other)).unwrap();
@@ -196,7 +238,10 @@ fn chunks_of_another_snapshot_are_detected_at_the_end() {
             assert_eq!(snapshot_store.receive(&chunk), Ok(Received::New));
         }
         assert_eq!(snapshot_store.seal(), Ok(Sealed::Another));
-        assert_eq!((snapshot_store.receiving(), snapshot_store.list()), (None, vec![]));
+        assert_eq!(
+            (snapshot_store.receiving(), snapshot_store.list()),
+            (None, vec![])
+        );
         // Chunks of one snapshot are not kept for another one.
         snapshot_store.begin(wrong).unwrap();
         let chunks = all_chunks(&mut source, &right);
@@ -204,48 +249,104 @@ fn chunks_of_another_snapshot_are_detected_at_the_end() {
         snapshot_store.begin(right).unwrap();
         assert_eq!(snapshot_store.missing(1), Some(1));
         snapshot_store.abandon().unwrap();
-        assert_eq!((snapshot_store.receiving(), snapshot_store.missing(0)), (None, None));
+        assert_eq!(
+            (snapshot_store.receiving(), snapshot_store.missing(0)),
+            (None, None)
+        );
     }
 }
 
 #[test]
 fn damage_in_the_memory_snapshot_store_is_detected() {
     let mut snapshot_store = MemorySnapshotStore::new();
-    let info = snapshot_store.put(7, 3, b"meta", Box::new(state(3 * CHUNK_LEN))).unwrap();
+    let info = snapshot_store
+        .put(7, 3, b"meta", Box::new(state(3 * CHUNK_LEN)))
+        .unwrap();
     snapshot_store.damage(info.id, 2, 5);
     assert!(snapshot_store.read(info.id, 1).is_ok());
-    assert!(matches!(snapshot_store.read(info.id, 2), Err(StorageError::Damaged(_))));
-    assert!(matches!(content(&mut snapshot_store, info.id), Err(StorageError::Damaged(_))));
+    assert!(matches!(
+        snapshot_store.read(info.id, 2),
+        Err(StorageError::Damaged(_))
+    ));
+    assert!(matches!(
+        content(&mut snapshot_store, info.id),
+        Err(StorageError::Damaged(_))
+    ));
 }
 
 #[test]
 fn work_is_carried_out_and_answered_with_events() {
-    let (mut source, mut snapshot_store) = (MemorySnapshotStore::new(), MemorySnapshotStore::new());
-    let info = source.put(7, 3, b"meta", Box::new(state(CHUNK_LEN))).unwrap();
+    let mut source = MemorySnapshotStore::new();
+    let mut snapshot_store = MemorySnapshotStore::new();
+    let info = source
+        .put(7, 3, b"meta", Box::new(state(CHUNK_LEN)))
+        .unwrap();
     let work = |snapshot_store: &mut MemorySnapshotStore, work| {
         carry_out(snapshot_store, (&mut MemoryJournal::default(), None), work).unwrap()
     };
     let to = NodeId(2);
-    assert_eq!(work(&mut snapshot_store, SnapshotStoreWork::Begin(info)), None);
+    assert_eq!(
+        work(&mut snapshot_store, SnapshotStoreWork::Begin(info)),
+        None
+    );
     for number in 0..info.chunks() {
-        let Some(SnapshotStoreEvent::Read { to: Reader::Peer(NodeId(2)), info: of, chunk }) =
-            work(&mut source, SnapshotStoreWork::Read { to: Reader::Peer(to), id: info.id, number })
+        let Some(SnapshotStoreEvent::Read {
+            to: Reader::Peer(NodeId(2)),
+            info: of,
+            chunk,
+        }) = work(
+            &mut source,
+            SnapshotStoreWork::Read {
+                to: Reader::Peer(to),
+                id: info.id,
+                number,
+            },
+        )
         else {
             panic!("the source has chunk {number}");
         };
         assert_eq!(of, info);
         let event = work(&mut snapshot_store, SnapshotStoreWork::Receive(chunk));
-        assert_eq!(event, Some(SnapshotStoreEvent::Received { number, received: Received::New }));
+        assert_eq!(
+            event,
+            Some(SnapshotStoreEvent::Received {
+                number,
+                received: Received::New
+            })
+        );
     }
-    let not_here = SnapshotStoreEvent::NotHere { to: Reader::Peer(to), id: info.id, number: 0 };
+    let not_here = SnapshotStoreEvent::NotHere {
+        to: Reader::Peer(to),
+        id: info.id,
+        number: 0,
+    };
     assert_eq!(
-        work(&mut snapshot_store, SnapshotStoreWork::Read { to: Reader::Peer(to), id: info.id, number: 0 }),
+        work(
+            &mut snapshot_store,
+            SnapshotStoreWork::Read {
+                to: Reader::Peer(to),
+                id: info.id,
+                number: 0
+            }
+        ),
         Some(not_here)
     );
-    let sealed = SnapshotStoreEvent::Sealed { sealed: Sealed::Whole(info), meta: Some(Bytes::from_static(b"meta")) };
-    assert_eq!(work(&mut snapshot_store, SnapshotStoreWork::Seal), Some(sealed));
-    let sealed = SnapshotStoreEvent::Sealed { sealed: Sealed::NothingBegun, meta: None };
-    assert_eq!(work(&mut snapshot_store, SnapshotStoreWork::Seal), Some(sealed));
+    let sealed = SnapshotStoreEvent::Sealed {
+        sealed: Sealed::Whole(info),
+        meta: Some(Bytes::from_static(b"meta")),
+    };
+    assert_eq!(
+        work(&mut snapshot_store, SnapshotStoreWork::Seal),
+        Some(sealed)
+    );
+    let sealed = SnapshotStoreEvent::Sealed {
+        sealed: Sealed::NothingBegun,
+        meta: None,
+    };
+    assert_eq!(
+        work(&mut snapshot_store, SnapshotStoreWork::Seal),
+        Some(sealed)
+    );
     work(&mut snapshot_store, SnapshotStoreWork::Begin(info));
     work(&mut snapshot_store, SnapshotStoreWork::Abandon);
     assert_eq!(snapshot_store.receiving(), None);

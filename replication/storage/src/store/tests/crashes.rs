@@ -22,15 +22,25 @@ fn a_partly_created_store_is_created_again() {
 /// and its entry in the manifest.
 #[test]
 fn batches_in_the_spare_file_never_return() {
-    let (directory, other_life) = (TestStore::new(), TestStore::new());
+    let directory = TestStore::new();
+    let other_life = TestStore::new();
     drop(three_segments(&other_life));
     drop(directory.load());
     directory.file("spare").write(other_life.segment(2).read());
     let (mut store, _) = directory.load();
     write_synced(&mut store, 1, &[1], 3000);
     directory.0.run_background();
-    assert!(directory.segment(2).exists(), "the next segment is prepared");
-    assert_eq!(directory.copy().try_load().map(|contents| contents.log.last()), Ok(1));
+    assert!(
+        directory.segment(2).exists(),
+        "the next segment is prepared"
+    );
+    assert_eq!(
+        directory
+            .copy()
+            .try_load()
+            .map(|contents| contents.log.last()),
+        Ok(1)
+    );
 }
 
 #[test]
@@ -44,16 +54,26 @@ fn a_crash_at_any_moment_leaves_a_prefix_of_the_written_batches() {
         compaction(5, 3),
         batch(6, &[3], 1500),
         // Compacts beyond the end of the log, with a new term.
-        Persist { hard_state: Some(HardState { term: 4, vote: None }), ..compaction(20, 4) },
+        Persist {
+            hard_state: Some(HardState {
+                term: 4,
+                vote: None,
+            }),
+            ..compaction(20, 4)
+        },
         batch(21, &[4], 1500),
         // Compacts an entry of another term than the one in the log.
-        Persist { compacted: Some((21, 5)), ..batch(22, &[5], 1500) },
+        Persist {
+            compacted: Some((21, 5)),
+            ..batch(22, &[5], 1500)
+        },
         batch(23, &[5], 3000),
         compaction(23, 5),
         batch(24, &[5], 10),
     ];
-    let changes =
-        crash_everywhere(Safety::Synced, &batches, |store, batch| store.write(batch).and_then(|()| store.sync()));
+    let changes = crash_everywhere(Safety::Synced, &batches, |store, batch| {
+        store.write(batch).and_then(|()| store.sync())
+    });
     assert!(changes > 80, "{changes}");
 }
 
@@ -68,7 +88,14 @@ fn an_incomplete_group_never_reappears() {
     // The batch ends at a page boundary, so writing another one of the same length does not add
     // zeros behind it.
     let mut empty = Vec::new();
-    record::put(&mut empty, 0, 0, 0, &store.contents.payload(&batch(2, &[2], 0))).unwrap();
+    record::put(
+        &mut empty,
+        0,
+        0,
+        0,
+        &store.contents.payload(&batch(2, &[2], 0)),
+    )
+    .unwrap();
     let len = (PAGE - (begin + empty.len() as u64) % PAGE) as usize;
     store.write(&batch(2, &[2], len)).unwrap();
     let end = store.current_mut().len();
@@ -76,7 +103,9 @@ fn an_incomplete_group_never_reappears() {
     write_synced(&mut store, 3, &[3], 100);
     let copy = directory.copy();
     drop(store);
-    change_file(&copy.segment(1), |bytes| bytes[begin as usize..end as usize].fill(0));
+    change_file(&copy.segment(1), |bytes| {
+        bytes[begin as usize..end as usize].fill(0)
+    });
     let (mut store, stored) = copy.load();
     assert_eq!(terms(&stored), [1]);
     // The new batch is as long as the missing one. The record behind it must not become valid
@@ -98,9 +127,15 @@ fn a_torn_write_does_not_complete_a_dropped_batch() {
         resize(&mut store, u64::MAX);
         let begin = store.current_mut().len() as usize;
         write_synced(&mut store, 2, &[2], PAGE as usize);
-        let (end, copy) = (store.current_mut().len() as usize, directory.copy());
+        let end = store.current_mut().len() as usize;
+        let copy = directory.copy();
         drop(store);
-        let (lost, mut lacked) = (if lacks_salt { begin..begin + 8 } else { PAGE as usize..end }, Vec::new());
+        let lost = if lacks_salt {
+            begin..begin + 8
+        } else {
+            PAGE as usize..end
+        };
+        let mut lacked = Vec::new();
         change_file(&copy.segment(1), |bytes| {
             lacked = bytes[lost.clone()].to_vec();
             bytes[lost.clone()].fill(0);
@@ -109,7 +144,9 @@ fn a_torn_write_does_not_complete_a_dropped_batch() {
         let (_store, stored) = copy.load();
         assert_eq!(terms(&stored), [1]);
         let copy = copy.copy();
-        change_file(&copy.segment(1), |bytes| bytes[lost.clone()].copy_from_slice(&lacked));
+        change_file(&copy.segment(1), |bytes| {
+            bytes[lost.clone()].copy_from_slice(&lacked)
+        });
         assert_eq!(terms(&copy.load().1), [1], "{lost:?}");
     }
 }
@@ -122,12 +159,24 @@ fn a_torn_write_does_not_complete_a_later_batch_of_a_dropped_group() {
     write_synced(&mut store, 1, &[1], 100);
     resize(&mut store, u64::MAX);
     // The header of the group's second batch spans two pages.
-    let (first, second, mut empty) = (store.current_mut().len() as usize, PAGE as usize - 8, Vec::new());
-    record::put(&mut empty, 0, 0, 0, &store.contents.payload(&batch(2, &[2], 0))).unwrap();
-    store.write(&batch(2, &[2], second - first - empty.len())).unwrap();
+    let first = store.current_mut().len() as usize;
+    let second = PAGE as usize - 8;
+    let mut empty = Vec::new();
+    record::put(
+        &mut empty,
+        0,
+        0,
+        0,
+        &store.contents.payload(&batch(2, &[2], 0)),
+    )
+    .unwrap();
+    store
+        .write(&batch(2, &[2], second - first - empty.len()))
+        .unwrap();
     assert_eq!(store.current_mut().len() as usize, second);
     write_synced(&mut store, 3, &[2], PAGE as usize);
-    let (end, copy) = (store.current_mut().len() as usize, directory.copy());
+    let end = store.current_mut().len() as usize;
+    let copy = directory.copy();
     drop(store);
     let whole = copy.segment(1).read();
     let lost = [first..second, 2 * PAGE as usize..end];
@@ -139,7 +188,9 @@ fn a_torn_write_does_not_complete_a_later_batch_of_a_dropped_group() {
     // The next process writes the first batch again, and the bytes that the second one lacks.
     let copy = copy.copy();
     for offsets in lost {
-        change_file(&copy.segment(1), |bytes| bytes[offsets.clone()].copy_from_slice(&whole[offsets]));
+        change_file(&copy.segment(1), |bytes| {
+            bytes[offsets.clone()].copy_from_slice(&whole[offsets])
+        });
     }
     assert_eq!(terms(&copy.load().1), [1, 2]);
 }

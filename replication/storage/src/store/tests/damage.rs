@@ -6,7 +6,10 @@ use super::*;
 #[track_caller]
 fn assert_damaged(directory: &TestStore, expected: &str) {
     let found = directory.try_load();
-    assert!(matches!(&found, Err(StorageError::Damaged(what)) if what.contains(expected)), "{found:?}");
+    assert!(
+        matches!(&found, Err(StorageError::Damaged(what)) if what.contains(expected)),
+        "{found:?}"
+    );
 }
 
 /// Appends `batch` to the first segment of a closed store, as a record with a valid checksum.
@@ -21,7 +24,8 @@ fn append_record(directory: &TestStore, number: u64, batch: &Persist) {
 
 #[test]
 fn a_segment_of_another_store_is_damage() {
-    let (directory, other) = (TestStore::new(), TestStore::with_seed(1));
+    let directory = TestStore::new();
+    let other = TestStore::with_seed(1);
     three_segments(&directory);
     three_segments(&other);
     directory.segment(2).write(other.segment(2).read());
@@ -33,32 +37,57 @@ fn any_changed_byte_costs_at_most_the_records_of_one_batch() {
     let directory = TestStore::new();
     three_segments(&directory);
     let expected = directory.load().1;
-    assert_eq!((expected.log.base(), terms(&expected)), ((1, 1), vec![1, 1, 2, 2, 3, 3]));
+    assert_eq!(
+        (expected.log.base(), terms(&expected)),
+        ((1, 1), vec![1, 1, 2, 2, 3, 3])
+    );
     for number in 1..=3 {
         let path = directory.segment(number);
         let end = *records_in(&path).1.last().unwrap();
-        for at in (0..end).step_by(if end > 1000 { 37 } else { 5 }).chain([end - 1]) {
+        for at in (0..end)
+            .step_by(if end > 1000 { 37 } else { 5 })
+            .chain([end - 1])
+        {
             let copy = directory.copy();
             change_file(&copy.segment(number), |bytes| bytes[at] ^= 1);
             let lost = expected.repair(&copy).unwrap();
-            assert!([&[][..], &[2, 3], &[4], &[5, 6], &[7]].contains(&&lost[..]), "{number} {at} of {end}: {lost:?}");
+            assert!(
+                [&[][..], &[2, 3], &[4], &[5, 6], &[7]].contains(&&lost[..]),
+                "{number} {at} of {end}: {lost:?}"
+            );
         }
     }
     let database = directory.database();
     for key in ["first", "identity", "last", "safe", "secret"] {
         let good = database.get(key).unwrap().unwrap();
         for at in (0..good.len()).step_by(3) {
-            database.put(&[(key, [&good[..at], &[good[at] ^ 1], &good[at + 1..]].concat())]).unwrap();
+            database
+                .put(&[(
+                    key,
+                    [&good[..at], &[good[at] ^ 1], &good[at + 1..]].concat(),
+                )])
+                .unwrap();
             let found = directory.try_load();
-            assert!(matches!(found, Err(StorageError::Damaged(_))), "{key} {at}: {found:?}");
+            assert!(
+                matches!(found, Err(StorageError::Damaged(_))),
+                "{key} {at}: {found:?}"
+            );
         }
         database.put(&[(key, good)]).unwrap();
         let copy = directory.copy();
         copy.file("registers/db").remove();
-        for other in ["first", "identity", "last", "safe", "secret"].into_iter().filter(|other| *other != key) {
-            copy.database().put(&[(other, database.get(other).unwrap().unwrap())]).unwrap();
+        for other in ["first", "identity", "last", "safe", "secret"]
+            .into_iter()
+            .filter(|other| *other != key)
+        {
+            copy.database()
+                .put(&[(other, database.get(other).unwrap().unwrap())])
+                .unwrap();
         }
-        assert!(matches!(copy.try_load(), Err(StorageError::Damaged(_))), "without {key}");
+        assert!(
+            matches!(copy.try_load(), Err(StorageError::Damaged(_))),
+            "without {key}"
+        );
     }
     assert_eq!(directory.load().1, expected);
 }
@@ -87,18 +116,34 @@ fn a_damaged_vote_fails_the_load_until_a_summary_follows() {
         let directory = TestStore::new();
         let (mut store, _) = directory.load();
         resize(&mut store, u64::MAX);
-        let plain = |first| Persist { boot_ids: Vec::new(), hard_state: None, ..batch(first, &[1], 200) };
+        let plain = |first| Persist {
+            boot_ids: Vec::new(),
+            hard_state: None,
+            ..batch(first, &[1], 200)
+        };
         store.write(&batch(1, &[1], 0)).unwrap();
         let at = store.current_mut().len() as usize;
-        let vote = HardState { term: 2, vote: Some(N1) };
-        store.write(&Persist { hard_state: Some(vote), first: 2, ..Persist::default() }).unwrap();
+        let vote = HardState {
+            term: 2,
+            vote: Some(N1),
+        };
+        store
+            .write(&Persist {
+                hard_state: Some(vote),
+                first: 2,
+                ..Persist::default()
+            })
+            .unwrap();
         for first in 2..2 + appended {
             store.write(&plain(first)).unwrap();
             store.sync().unwrap();
         }
         let copy = directory.copy();
         change_file(&copy.segment(1), |bytes| bytes[at + 50] ^= 1);
-        assert_eq!(copy.try_load().ok().map(|found| found.hard_state), is_known.then_some(vote));
+        assert_eq!(
+            copy.try_load().ok().map(|found| found.hard_state),
+            is_known.then_some(vote)
+        );
     }
 }
 
@@ -110,15 +155,20 @@ fn a_zeroed_or_unreadable_page_costs_only_its_batches() {
     resize(&mut store, u64::MAX);
     (1..=12).for_each(|first| store.write(&batch(first, &[1], 1800)).unwrap());
     drop(store);
-    let (expected, end) = (directory.load().1, *records_in(&directory.segment(1)).1.last().unwrap());
+    let expected = directory.load().1;
+    let end = *records_in(&directory.segment(1)).1.last().unwrap();
     for at in (0..end).step_by(PAGE as usize) {
         let [zeroed, bad] = [(); 2].map(|()| directory.copy());
-        change_file(&zeroed.segment(1), |bytes| bytes[at..at + PAGE as usize].fill(0));
+        change_file(&zeroed.segment(1), |bytes| {
+            bytes[at..at + PAGE as usize].fill(0)
+        });
         let lost = expected.repair(&zeroed).unwrap();
         assert!((1..=4).contains(&lost.len()), "{at}: {lost:?}");
         bad.0.spoil(&bad.segment(1).1, at as u64);
         match expected.repair(&bad) {
-            Err(StorageError::Io(_)) => assert!(at + 2 * PAGE as usize > end, "only at the end, not at {at}"),
+            Err(StorageError::Io(_)) => {
+                assert!(at + 2 * PAGE as usize > end, "only at the end, not at {at}")
+            }
             repaired => assert_eq!(repaired, Ok(lost)),
         }
     }
@@ -129,8 +179,18 @@ fn a_zeroed_or_unreadable_page_costs_only_its_batches() {
 fn an_idle_store_keeps_its_vote_without_its_last_page() {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
-    let (vote, at) = (HardState { term: 2, vote: Some(N1) }, store.current_mut().len() as usize);
-    store.write(&Persist { hard_state: Some(vote), first: 1, ..Persist::default() }).unwrap();
+    let vote = HardState {
+        term: 2,
+        vote: Some(N1),
+    };
+    let at = store.current_mut().len() as usize;
+    store
+        .write(&Persist {
+            hard_state: Some(vote),
+            first: 1,
+            ..Persist::default()
+        })
+        .unwrap();
     store.sync().and_then(|()| store.rest()).unwrap();
     let copy = directory.copy();
     change_file(&copy.segment(1), |bytes| bytes[at..].fill(0));
@@ -144,10 +204,21 @@ fn a_vote_that_a_start_has_recovered_survives_a_power_loss_without_syncs() {
     let directory = TestStore::new();
     let mut store = directory.open_as(Safety::Written).unwrap();
     store.load().unwrap();
-    let (vote, at) = (HardState { term: 2, vote: Some(N1) }, store.current_mut().len() as usize);
-    store.write(&Persist { hard_state: Some(vote), first: 1, ..Persist::default() }).unwrap();
+    let vote = HardState {
+        term: 2,
+        vote: Some(N1),
+    };
+    let at = store.current_mut().len() as usize;
+    store
+        .write(&Persist {
+            hard_state: Some(vote),
+            first: 1,
+            ..Persist::default()
+        })
+        .unwrap();
     store.sync().and_then(|()| store.mark_safe()).unwrap();
-    let (marker, damaged) = (store.current_mut().len() as usize, directory.copy());
+    let marker = store.current_mut().len() as usize;
+    let damaged = directory.copy();
     damaged.0.write_back();
     change_file(&damaged.segment(1), |bytes| bytes[at + 50] ^= 1);
     let mut restarted = damaged.open_as(Safety::Written).unwrap();
@@ -163,7 +234,13 @@ fn a_vote_that_a_start_has_recovered_survives_a_power_loss_without_syncs() {
 fn entries_that_are_given_up_stay_away() {
     let directory = TestStore::new();
     let mut store = three_segments(&directory);
-    store.write(&Persist { is_repair: true, first: 4, ..Persist::default() }).unwrap();
+    store
+        .write(&Persist {
+            is_repair: true,
+            first: 4,
+            ..Persist::default()
+        })
+        .unwrap();
     store.sync().unwrap();
     assert_eq!(terms(&directory.copy().load().1), [1, 1]);
     store.write(&batch(4, &[4], 0)).unwrap();
@@ -177,7 +254,9 @@ fn a_closed_store_knows_the_entries_of_a_lost_end() {
     let directory = TestStore::new();
     three_segments(&directory);
     let expected = directory.load().1;
-    change_file(&directory.segment(3), |bytes| bytes.truncate(SEGMENT_HEADER_LEN + 10));
+    change_file(&directory.segment(3), |bytes| {
+        bytes.truncate(SEGMENT_HEADER_LEN + 10)
+    });
     assert_eq!(expected.repair(&directory), Ok(vec![7]));
 }
 
@@ -200,9 +279,18 @@ fn a_missing_manifest_is_damage() {
             (2..=3).for_each(|number| directory.segment(number).remove());
         }
         directory.file("registers").remove();
-        assert!(matches!(directory.try_load(), Err(StorageError::Damaged(_))));
-        directory.files().create_directory(&manifest_path(data())).unwrap();
-        assert!(matches!(directory.try_load(), Err(StorageError::Damaged(_))));
+        assert!(matches!(
+            directory.try_load(),
+            Err(StorageError::Damaged(_))
+        ));
+        directory
+            .files()
+            .create_directory(&manifest_path(data()))
+            .unwrap();
+        assert!(matches!(
+            directory.try_load(),
+            Err(StorageError::Damaged(_))
+        ));
     }
 }
 
@@ -221,10 +309,16 @@ fn a_missing_batch_is_damage_if_a_later_one_states_that_it_was_safe() {
         let copy = directory.copy();
         drop(store);
         let (_, starts) = records_in(&copy.segment(1));
-        let [.., first, second, _, _] = starts[..] else { panic!("{starts:?}") };
+        let [.., first, second, _, _] = starts[..] else {
+            panic!("{starts:?}")
+        };
         change_file(&copy.segment(1), |bytes| bytes[first..second].fill(0));
         let found = copy.try_load();
-        assert_eq!(matches!(found, Err(StorageError::Damaged(_))), synced, "{found:?}");
+        assert_eq!(
+            matches!(found, Err(StorageError::Damaged(_))),
+            synced,
+            "{found:?}"
+        );
     }
 }
 
@@ -240,7 +334,9 @@ fn a_lost_batch_does_not_bring_back_the_entry_that_it_has_replaced() {
     drop(store);
     let expected = directory.load().1;
     assert_eq!(terms(&expected), [1, 2, 2]);
-    let [.., last, end] = records_in(&directory.segment(1)).1[..] else { panic!("the segment has records") };
+    let [.., last, end] = records_in(&directory.segment(1)).1[..] else {
+        panic!("the segment has records")
+    };
     change_file(&directory.segment(1), |bytes| bytes[last..end].fill(0));
     assert_eq!(expected.repair(&directory), Ok(vec![2]));
 }
@@ -258,7 +354,10 @@ fn a_segment_with_batches_that_is_not_in_the_manifest_is_damage() {
             .unwrap()
             .put(ManifestKey::Last, 2)
             .unwrap();
-        assert!(matches!(directory.try_load(), Err(StorageError::Damaged(_))));
+        assert!(matches!(
+            directory.try_load(),
+            Err(StorageError::Damaged(_))
+        ));
     }
 }
 
@@ -277,7 +376,11 @@ fn a_damaged_last_batch_is_repaired_if_it_is_marked() {
         drop(store);
         let last = records_in(&copy.segment(1)).1[1];
         change_file(&copy.segment(1), |bytes| bytes[last + 99] ^= 1);
-        let log = DiskStorage::inspect(&copy.files(), data(), GroupId(1), N1.node()).unwrap().unwrap().1.log;
+        let log = DiskStorage::inspect(&copy.files(), data(), GroupId(1), N1.node())
+            .unwrap()
+            .unwrap()
+            .1
+            .log;
         assert_eq!(Vec::from_iter(log.term_at(1)), expected);
     }
 }
@@ -287,11 +390,22 @@ fn a_damaged_last_batch_is_repaired_if_it_is_marked() {
 fn an_idle_store_knows_the_entries_of_a_truncated_end() {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
-    store.write(&batch(1, &[1], 10)).and_then(|()| store.sync()).and_then(|()| store.rest()).unwrap();
+    store
+        .write(&batch(1, &[1], 10))
+        .and_then(|()| store.sync())
+        .and_then(|()| store.rest())
+        .unwrap();
     let at = store.current_mut().len() as usize;
-    store.write(&Persist { boot_ids: Vec::new(), hard_state: None, ..batch(2, &[1], 10) }).unwrap();
+    store
+        .write(&Persist {
+            boot_ids: Vec::new(),
+            hard_state: None,
+            ..batch(2, &[1], 10)
+        })
+        .unwrap();
     store.sync().and_then(|()| store.rest()).unwrap();
-    let (copy, expected) = (directory.copy(), directory.copy().load().1);
+    let copy = directory.copy();
+    let expected = directory.copy().load().1;
     change_file(&copy.segment(1), |bytes| bytes.truncate(at + 40));
     assert_eq!(expected.repair(&copy), Ok(vec![2]));
 }
@@ -332,7 +446,9 @@ fn a_lost_vote_is_damage_if_the_summary_of_the_next_segment_is_lost_too() {
 
     let copy = directory.copy();
     change_file(&copy.segment(1), |bytes| bytes[at..].fill(0));
-    change_file(&copy.segment(2), |bytes| bytes[SEGMENT_HEADER_LEN..].fill(0));
+    change_file(&copy.segment(2), |bytes| {
+        bytes[SEGMENT_HEADER_LEN..].fill(0)
+    });
     assert_damaged(&copy, "batch 1 of the journal is missing");
 }
 

@@ -9,7 +9,9 @@ const MARK_AT: usize = 7 * PAGE as usize;
 fn marked() -> TestStore {
     let directory = TestStore::new();
     drop(directory.open().unwrap());
-    change_file(&directory.segment(1), |bytes| bytes.resize(MARK_AT + PAGE as usize, 0));
+    change_file(&directory.segment(1), |bytes| {
+        bytes.resize(MARK_AT + PAGE as usize, 0)
+    });
 
     let (mut store, _) = directory.load();
     write_synced(&mut store, 1, &[1], 100);
@@ -19,7 +21,12 @@ fn marked() -> TestStore {
 
 /// Writes the entry `index` and a safety marker. Returns a copy of the disk in which that batch is
 /// damaged.
-fn write_damaged(directory: &TestStore, store: &mut DiskStorage, index: LogIndex, len: usize) -> TestStore {
+fn write_damaged(
+    directory: &TestStore,
+    store: &mut DiskStorage,
+    index: LogIndex,
+    len: usize,
+) -> TestStore {
     let at = store.current_mut().len() as usize;
     write_synced(store, index, &[1], len);
     store.mark_safe().unwrap();
@@ -38,7 +45,9 @@ fn a_mark_before_the_last_intact_batch_is_ignored() {
     write_synced(&mut store, 2, &[1], 5000);
 
     let copy = write_damaged(&directory, &mut store, 3, 100);
-    change_file(&copy.segment(1), |bytes| bytes[MARK_AT..].copy_from_slice(&old[MARK_AT..]));
+    change_file(&copy.segment(1), |bytes| {
+        bytes[MARK_AT..].copy_from_slice(&old[MARK_AT..])
+    });
     assert_eq!(copy.open().unwrap().load().unwrap().log.last(), 3);
 }
 

@@ -6,9 +6,16 @@ use super::*;
 
 /// Generates valid sequences of batches, and whether a sync follows each.
 fn histories() -> impl Strategy<Value = Vec<(Persist, bool)>> {
-    let step = (0..10u8, 0..4u64, prop::collection::vec(0..2u64, 1..4), 0..1200usize, any::<bool>());
+    let step = (
+        0..10u8,
+        0..4u64,
+        prop::collection::vec(0..2u64, 1..4),
+        0..1200usize,
+        any::<bool>(),
+    );
     prop::collection::vec(step, 1..14).prop_map(|steps| {
-        let (mut stored, mut term) = (Contents::default(), 1);
+        let mut stored = Contents::default();
+        let mut term = 1;
         let one = |(kind, back, rises, len, sync): (u8, u64, Vec<u64>, usize, bool)| {
             let last = stored.log.last();
             let batch = if kind < 8 {
@@ -24,8 +31,15 @@ fn histories() -> impl Strategy<Value = Vec<(Persist, bool)>> {
                     .collect();
                 batch(first, &terms, len)
             } else {
-                let index = if kind == 8 { last.saturating_sub(back) } else { last + back };
-                compaction(index.max(stored.log.base().0), stored.log.term_at(index).unwrap_or(term))
+                let index = if kind == 8 {
+                    last.saturating_sub(back)
+                } else {
+                    last + back
+                };
+                compaction(
+                    index.max(stored.log.base().0),
+                    stored.log.term_at(index).unwrap_or(term),
+                )
             };
             if let Some(compacted) = batch.compacted {
                 stored.put_compacted(compacted);
@@ -33,7 +47,14 @@ fn histories() -> impl Strategy<Value = Vec<(Persist, bool)>> {
             for (record, index) in batch.records.iter().zip(batch.first..) {
                 stored.put_record(index, record.clone());
             }
-            (Persist { starts_afresh: len % 11 == 0, follows_checkpoint: len % 5 == 0, ..batch }, sync)
+            (
+                Persist {
+                    starts_afresh: len % 11 == 0,
+                    follows_checkpoint: len % 5 == 0,
+                    ..batch
+                },
+                sync,
+            )
         };
         steps.into_iter().map(one).collect()
     })
@@ -41,12 +62,16 @@ fn histories() -> impl Strategy<Value = Vec<(Persist, bool)>> {
 
 /// Writes a history. Returns the contents after each step, the positions that are safe now and that
 /// were safe before the last group, and a copy of the store that was not closed.
-fn play(directory: &TestStore, history: &[(Persist, bool)]) -> (Vec<Contents>, usize, usize, TestStore) {
+fn play(
+    directory: &TestStore,
+    history: &[(Persist, bool)],
+) -> (Vec<Contents>, usize, usize, TestStore) {
     let batches: Vec<Persist> = history.iter().map(|(batch, _)| batch.clone()).collect();
     let (states, after) = model(&batches);
     let (mut store, _) = directory.load();
     // Positions that are safe now and that were safe before the last group.
-    let (mut safe, mut before) = (0, 0);
+    let mut safe = 0;
+    let mut before = 0;
     let mut journal = store.journal();
     for (n, (batch, sync)) in history.iter().enumerate() {
         store.write(batch).unwrap();
@@ -55,7 +80,11 @@ fn play(directory: &TestStore, history: &[(Persist, bool)]) -> (Vec<Contents>, u
             (safe, before) = (after[n + 1], safe);
             let mut expected = states[safe].journal.clone();
             for first in 1..=expected.terms().last() + 1 {
-                assert_eq!(journal.read(first, usize::MAX), expected.read(first, usize::MAX), "from {first}");
+                assert_eq!(
+                    journal.read(first, usize::MAX),
+                    expected.read(first, usize::MAX),
+                    "from {first}"
+                );
             }
             journal.scrub().unwrap();
         }

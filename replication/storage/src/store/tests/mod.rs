@@ -35,10 +35,14 @@ struct Contents {
 impl Contents {
     /// Loads a store and reads its records.
     fn load(store: &mut DiskStorage) -> Result<Self, StorageError> {
-        let (stored, mut reader, mut journal) = (store.load()?, store.journal(), MemoryJournal::default());
+        let stored = store.load()?;
+        let mut reader = store.journal();
+        let mut journal = MemoryJournal::default();
         journal.put_compacted(stored.log.base());
         while let records @ [_, ..] = &reader.read(journal.terms().last() + 1, 4000)?[..] {
-            records.iter().for_each(|record| journal.put_record(journal.terms().last() + 1, record.clone()));
+            records
+                .iter()
+                .for_each(|record| journal.put_record(journal.terms().last() + 1, record.clone()));
         }
         if journal.terms() != &stored.log {
             return Err(StorageError::Damaged("entries are missing".to_owned()));
@@ -51,23 +55,43 @@ impl Contents {
     fn repair(&self, directory: &TestStore) -> Result<Vec<LogIndex>, StorageError> {
         let mut store = directory.open()?;
         assert_eq!(store.load()?, self.stored);
-        let (mut reader, mut lost) = (store.journal(), Vec::new());
+        let mut reader = store.journal();
+        let mut lost = Vec::new();
         for (record, first) in self.records().into_iter().zip(self.log.base().0 + 1..) {
-            if !reader.read(first, 1).is_ok_and(|found| found.first().is_some_and(|found| found.term == record.term)) {
-                store.write(&Persist { is_repair: true, first, records: vec![record], ..Persist::default() })?;
+            if !reader
+                .read(first, 1)
+                .is_ok_and(|found| found.first().is_some_and(|found| found.term == record.term))
+            {
+                store.write(&Persist {
+                    is_repair: true,
+                    first,
+                    records: vec![record],
+                    ..Persist::default()
+                })?;
                 store.sync()?;
                 lost.push(first);
             }
         }
         for (record, first) in self.records().into_iter().zip(self.log.base().0 + 1..) {
-            assert_eq!(reader.read(first, 1), Ok(vec![record]), "entry {first} after the repair of {lost:?}");
+            assert_eq!(
+                reader.read(first, 1),
+                Ok(vec![record]),
+                "entry {first} after the repair of {lost:?}"
+            );
         }
-        assert_eq!(directory.copy().try_load().as_ref(), Ok(self), "after the repair of {lost:?} and a crash");
+        assert_eq!(
+            directory.copy().try_load().as_ref(),
+            Ok(self),
+            "after the repair of {lost:?} and a crash"
+        );
         Ok(lost)
     }
 
     fn records(&self) -> Vec<StoredRecord> {
-        self.journal.clone().read(self.log.base().0 + 1, usize::MAX).unwrap()
+        self.journal
+            .clone()
+            .read(self.log.base().0 + 1, usize::MAX)
+            .unwrap()
     }
 
     fn put_compacted(&mut self, compacted: (LogIndex, u64)) {
@@ -117,7 +141,8 @@ impl TestStore {
     }
 
     fn config(&self, safety: Safety) -> StoreConfig {
-        StoreConfig::new(self.files(), safety, self.1.fetch_add(1, Ordering::Relaxed)).with_segment_bytes(4 << 10)
+        StoreConfig::new(self.files(), safety, self.1.fetch_add(1, Ordering::Relaxed))
+            .with_segment_bytes(4 << 10)
     }
 
     fn open(&self) -> Result<DiskStorage, StorageError> {
@@ -129,7 +154,14 @@ impl TestStore {
             Some(store) => Ok(store),
             None => {
                 let boot_id = self.1.load(Ordering::Relaxed);
-                DiskStorage::create(data(), Identity { boot_id, ..identity() }, &self.config(safety))
+                DiskStorage::create(
+                    data(),
+                    Identity {
+                        boot_id,
+                        ..identity()
+                    },
+                    &self.config(safety),
+                )
             }
         }
     }
@@ -176,12 +208,25 @@ fn resize(store: &mut DiskStorage, segment_bytes: u64) {
 
 fn identity() -> Identity {
     let cluster = hovercraft_core::ClusterId::UNKNOWN;
-    Identity { group: GroupId(1), member: N1, boot_id: 7, cluster, membership: membership() }
+    Identity {
+        group: GroupId(1),
+        member: N1,
+        boot_id: 7,
+        cluster,
+        membership: membership(),
+    }
 }
 
 fn membership() -> Membership {
     let address = "127.0.0.1:1".parse().unwrap();
-    Membership::of_voters([(N1, Addresses { peers: address, requests: address, group_requests: None })])
+    Membership::of_voters([(
+        N1,
+        Addresses {
+            peers: address,
+            requests: address,
+            group_requests: None,
+        },
+    )])
 }
 
 fn batch(first: u64, terms: &[u64], len: usize) -> Persist {
@@ -190,7 +235,10 @@ fn batch(first: u64, terms: &[u64], len: usize) -> Persist {
         entry: [*term as u8; ENTRY_LEN],
         body: Bytes::from(vec![*term as u8; len]),
     };
-    let hard_state = terms.last().map(|term| HardState { term: *term, vote: Some(N1) });
+    let hard_state = terms.last().map(|term| HardState {
+        term: *term,
+        vote: Some(N1),
+    });
     let records = terms.iter().map(record).collect();
     Persist {
         number: 7,
@@ -216,7 +264,12 @@ fn write_synced(store: &mut DiskStorage, first: u64, terms: &[u64], len: usize) 
 }
 
 fn compaction(index: LogIndex, term: u64) -> Persist {
-    Persist { compacted: Some((index, term)), hard_state: None, boot_ids: Vec::new(), ..batch(index + 1, &[], 0) }
+    Persist {
+        compacted: Some((index, term)),
+        hard_state: None,
+        boot_ids: Vec::new(),
+        ..batch(index + 1, &[], 0)
+    }
 }
 
 fn terms(stored: &Contents) -> Vec<u64> {
@@ -233,7 +286,8 @@ fn change_file(path: &TestFile, change: impl FnOnce(&mut Vec<u8>)) {
 fn records_in(path: &TestFile) -> (u64, Vec<usize>) {
     let bytes = path.read();
     let number = u64::from_be_bytes(bytes[12..20].try_into().unwrap());
-    let header = SegmentHeader::parse(&bytes, number, SegmentHeader::boot_id_in(&bytes).unwrap()).unwrap();
+    let header =
+        SegmentHeader::parse(&bytes, number, SegmentHeader::boot_id_in(&bytes).unwrap()).unwrap();
     let mut starts = vec![SEGMENT_HEADER_LEN];
     while let Some(record) = record::Record::at(&bytes[starts[starts.len() - 1]..], header.salt) {
         starts.push(starts[starts.len() - 1] + record.len());
@@ -247,14 +301,27 @@ fn synced_batches_are_there_after_reopening() {
     let (mut store, stored) = directory.load();
     assert_eq!(stored, Contents::default());
     let boot_id = store.identity().boot_id;
-    for batch in [batch(1, &[1, 1, 1], 10), batch(2, &[2, 2], 30_000), batch(4, &[2], 0)] {
+    for batch in [
+        batch(1, &[1, 1, 1], 10),
+        batch(2, &[2, 2], 30_000),
+        batch(4, &[2], 0),
+    ] {
         store.write(&batch).unwrap();
     }
     store.sync().unwrap();
     drop(store);
     let (mut store, stored) = directory.load();
-    assert_eq!((terms(&stored), store.identity().boot_id), (vec![1, 2, 2, 2], boot_id));
-    assert_eq!(stored.hard_state, HardState { term: 2, vote: Some(N1) });
+    assert_eq!(
+        (terms(&stored), store.identity().boot_id),
+        (vec![1, 2, 2, 2], boot_id)
+    );
+    assert_eq!(
+        stored.hard_state,
+        HardState {
+            term: 2,
+            vote: Some(N1)
+        }
+    );
     assert_eq!(stored.records()[1].body.len(), 30_000);
     assert_eq!(stored.boot_ids, [(N1, 1), (N1, 2), (N1, 4)]);
     write_synced(&mut store, 5, &[3], 0);
@@ -284,10 +351,26 @@ fn a_store_in_use_and_foreign_files_are_refused() {
     let store = directory.open().unwrap();
     assert!(matches!(directory.open(), Err(StorageError::InUse(_))));
     drop(store);
-    let other = DiskStorage::open(data(), GroupId(1), NodeId(2), &directory.config(Safety::Synced));
+    let other = DiskStorage::open(
+        data(),
+        GroupId(1),
+        NodeId(2),
+        &directory.config(Safety::Synced),
+    );
     let error = other.unwrap_err();
-    assert!(matches!(error, StorageError::Foreign { .. }) && error.to_string().contains("n1.1"), "{error}");
-    assert!(DiskStorage::open(data(), GroupId(2), NodeId(1), &directory.config(Safety::Synced)).is_err());
+    assert!(
+        matches!(error, StorageError::Foreign { .. }) && error.to_string().contains("n1.1"),
+        "{error}"
+    );
+    assert!(
+        DiskStorage::open(
+            data(),
+            GroupId(2),
+            NodeId(1),
+            &directory.config(Safety::Synced)
+        )
+        .is_err()
+    );
     let somewhere = TestStore::new();
     somewhere.files().create_directory(data()).unwrap();
     somewhere.file("letter").write("dear");
@@ -342,10 +425,21 @@ fn an_endless_log_needs_limited_disk_space() {
 fn the_hashes_behind_the_snapshot_survive_new_segments_and_restarts() {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
-    let hash = |index| hovercraft_core::message::StateHash { index, replies: !index, ..Default::default() };
+    let hash = |index| hovercraft_core::message::StateHash {
+        index,
+        replies: !index,
+        ..Default::default()
+    };
     for n in 1..60_u64 {
-        let (hashes, compacted) = ((1..n).map(hash).next_back().into_iter().collect(), (n == 50).then_some((40, 1)));
-        store.write(&Persist { hashes, compacted, ..batch(n, &[1], 500) }).unwrap();
+        let hashes = (1..n).map(hash).next_back().into_iter().collect();
+        let compacted = (n == 50).then_some((40, 1));
+        store
+            .write(&Persist {
+                hashes,
+                compacted,
+                ..batch(n, &[1], 500)
+            })
+            .unwrap();
         store.sync().unwrap();
         if n % 20 == 0 {
             drop(store);
@@ -362,10 +456,29 @@ fn the_hashes_behind_the_snapshot_survive_new_segments_and_restarts() {
 fn the_starts_outlive_their_segment() {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
-    let starts = Starts::from_iter([Start { process: 7, loaded: 0 }, Start { process: 8, loaded: 3 }]);
-    store.write(&Persist { starts: starts.clone(), ..batch(1, &[1], 500) }).unwrap();
+    let starts = Starts::from_iter([
+        Start {
+            process: 7,
+            loaded: 0,
+        },
+        Start {
+            process: 8,
+            loaded: 3,
+        },
+    ]);
+    store
+        .write(&Persist {
+            starts: starts.clone(),
+            ..batch(1, &[1], 500)
+        })
+        .unwrap();
     for n in 2..60_u64 {
-        store.write(&Persist { compacted: Some((n - 1, 1)), ..batch(n, &[1], 500) }).unwrap();
+        store
+            .write(&Persist {
+                compacted: Some((n - 1, 1)),
+                ..batch(n, &[1], 500)
+            })
+            .unwrap();
         store.sync().unwrap();
         if n % 20 == 0 {
             drop(store);
@@ -390,7 +503,11 @@ fn a_sync_reaches_the_disk_only_if_the_policy_requires_it() {
             let kept = |copy: TestStore| copy.try_load().is_ok_and(|stored| stored.log.last() == n);
             let without_power = directory.copy();
             without_power.0.lose_power(Loss::Everything);
-            assert_eq!((kept(directory.copy()), kept(without_power)), (true, safety == Safety::Synced), "{n}");
+            assert_eq!(
+                (kept(directory.copy()), kept(without_power)),
+                (true, safety == Safety::Synced),
+                "{n}"
+            );
         }
     }
 }
@@ -406,7 +523,10 @@ fn syncs_do_not_change_the_length_of_files() {
         let before = directory.segment(store.number).read().len();
         store.sync().unwrap();
         let after = directory.segment(store.number).read().len();
-        assert!(before == after || number != store.number || number == FIRST_SEGMENT, "{n}: {before} to {after}");
+        assert!(
+            before == after || number != store.number || number == FIRST_SEGMENT,
+            "{n}: {before} to {after}"
+        );
         number = store.number;
     }
     assert!(number > 10);
@@ -415,11 +535,16 @@ fn syncs_do_not_change_the_length_of_files() {
 /// Returns the valid contents of a store after each part of each batch, and the position in that
 /// list after each whole batch.
 fn model(batches: &[Persist]) -> (Vec<Contents>, Vec<usize>) {
-    let (mut states, mut after) = (vec![Contents::default()], vec![0]);
+    let mut states = vec![Contents::default()];
+    let mut after = vec![0];
     let mut stored = Contents::default();
     for batch in batches {
         stored.hard_state = batch.hard_state.unwrap_or(stored.hard_state);
-        let new: Vec<_> = batch.boot_ids.iter().filter(|boot_id| !stored.boot_ids.contains(boot_id)).collect();
+        let new: Vec<_> = batch
+            .boot_ids
+            .iter()
+            .filter(|boot_id| !stored.boot_ids.contains(boot_id))
+            .collect();
         stored.boot_ids.extend(new);
         states.push(stored.clone());
         if let Some(compacted) = batch.compacted {
@@ -448,21 +573,31 @@ fn crash_everywhere(
 ) -> u32 {
     let (states, after) = model(batches);
     let load = |directory: &TestStore| {
-        directory.open_as(safety).and_then(|mut store| Ok((Contents::load(&mut store)?, store)))
+        directory
+            .open_as(safety)
+            .and_then(|mut store| Ok((Contents::load(&mut store)?, store)))
     };
     for changes in 0.. {
         for variant in sample(0..8, 2) {
             let directory = TestStore::with_seed(u64::from(changes) << 8 | variant);
             directory.0.set_trap(Some((Trap::Crash, changes)));
             let done = load(&directory).map_or(0, |(_, mut store)| {
-                batches.iter().take_while(|batch| write(&mut store, batch).is_ok()).count()
+                batches
+                    .iter()
+                    .take_while(|batch| write(&mut store, batch).is_ok())
+                    .count()
             });
             if !directory.0.has_crashed() {
                 assert_eq!(done, batches.len());
                 return changes;
             }
-            let lose_power =
-                |loss| if safety == Safety::Synced { directory.0.lose_power(loss) } else { directory.0.end_process() };
+            let lose_power = |loss| {
+                if safety == Safety::Synced {
+                    directory.0.lose_power(loss)
+                } else {
+                    directory.0.end_process()
+                }
+            };
             match variant {
                 0 | 1 => directory.0.end_process(),
                 2 => lose_power(Loss::Everything),
@@ -474,9 +609,17 @@ fn crash_everywhere(
                 states[after[done]..=after[batches.len().min(done + 1)]].contains(&stored),
                 "{context}: {stored:?}"
             );
-            lose_power(if variant == 0 { Loss::Everything } else { Loss::Random });
+            lose_power(if variant == 0 {
+                Loss::Everything
+            } else {
+                Loss::Random
+            });
             let (again, reopened) = load(&directory).expect(&context);
-            assert_eq!((again, reopened.identity()), (stored, store.identity()), "{context}");
+            assert_eq!(
+                (again, reopened.identity()),
+                (stored, store.identity()),
+                "{context}"
+            );
         }
     }
     unreachable!("a store makes a limited number of changes")

@@ -13,7 +13,10 @@ fn a_segment_that_is_removed_during_a_read_is_not_damage() {
     let mut store = three_segments(&directory);
     store.sync().unwrap();
     let index = store.index.index();
-    let files = Arc::new(CompactsBeforeOpen { store: Mutex::new(store), up_to: (3, 1) });
+    let files = Arc::new(CompactsBeforeOpen {
+        store: Mutex::new(store),
+        up_to: (3, 1),
+    });
 
     let mut journal = DiskJournal::new(files, data().to_owned(), index);
     assert_eq!(journal.read(2, 1), Ok(Vec::new()));

@@ -14,7 +14,12 @@ fn write(store: &mut DiskStorage, batches: &[Persist]) {
 }
 
 fn terms_from(journal: &mut DiskJournal, first: LogIndex) -> Vec<u64> {
-    journal.read(first, usize::MAX).unwrap().iter().map(|record| record.term).collect()
+    journal
+        .read(first, usize::MAX)
+        .unwrap()
+        .iter()
+        .map(|record| record.term)
+        .collect()
 }
 
 /// Scrubs until a pass ends, and returns the number of steps.
@@ -37,7 +42,10 @@ fn only_safe_records_that_are_not_compacted_are_read() {
     store.sync().unwrap();
     assert_eq!(terms_from(&mut journal, 1), [1, 2]);
     write(&mut store, &[compaction(1, 1)]);
-    assert_eq!([1, 2, 3].map(|first| terms_from(&mut journal, first)), [vec![], vec![2], vec![]]);
+    assert_eq!(
+        [1, 2, 3].map(|first| terms_from(&mut journal, first)),
+        [vec![], vec![2], vec![]]
+    );
 }
 
 #[test]
@@ -45,10 +53,15 @@ fn long_and_short_batches_are_read_in_pieces_of_any_length() {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
     resize(&mut store, 1 << 20);
-    let (mut batches, mut first) = (Vec::new(), 1);
+    let mut batches = Vec::new();
+    let mut first = 1;
     for n in 0..150 {
         let count = if n % 50 == 20 { 400 } else { 3 };
-        batches.push(batch(first, &(0..count).map(|at| 1000 * n + at).collect::<Vec<_>>(), 900));
+        batches.push(batch(
+            first,
+            &(0..count).map(|at| 1000 * n + at).collect::<Vec<_>>(),
+            900,
+        ));
         first += count - n % 7 / 6;
     }
     write(&mut store, &batches);
@@ -58,7 +71,10 @@ fn long_and_short_batches_are_read_in_pieces_of_any_length() {
         let mut first = 1;
         while first <= expected.terms().last() {
             let found = journal.read(first, bytes_max).unwrap();
-            assert!(!found.is_empty() && expected.read(first, bytes_max).unwrap().starts_with(&found), "{first}");
+            assert!(
+                !found.is_empty() && expected.read(first, bytes_max).unwrap().starts_with(&found),
+                "{first}"
+            );
             first += found.len() as u64;
         }
     }
@@ -70,7 +86,9 @@ fn damage_ends_a_read_early_and_fails_only_the_read_that_begins_there() {
     let directory = TestStore::new();
     let mut store = three_segments(&directory);
     store.sync().unwrap();
-    let [.., last, _] = records_in(&directory.segment(2)).1[..] else { panic!("the segment has records") };
+    let [.., last, _] = records_in(&directory.segment(2)).1[..] else {
+        panic!("the segment has records")
+    };
     change_file(&directory.segment(2), |bytes| bytes[last + 500] ^= 1);
     let mut journal = store.journal();
     assert_eq!(terms_from(&mut journal, 2), [1, 1, 2]);
@@ -91,7 +109,11 @@ fn a_scrub_finds_damage_anywhere_in_the_safe_part() {
         for at in (0..end).filter(|at| *at < 200 && at % 4 == 0 || at % 211 == 0 || at + 1 == end) {
             let put = |byte| file.write_all_at(&[byte], at as u64).unwrap();
             put(good[at] ^ 4);
-            assert!(matches!(pass(&mut journal), Err(StorageError::Damaged(_))), "byte {at} of {:?}", path.1);
+            assert!(
+                matches!(pass(&mut journal), Err(StorageError::Damaged(_))),
+                "byte {at} of {:?}",
+                path.1
+            );
             put(good[at]);
         }
         path.write(&good[..end - 8]);
@@ -109,9 +131,14 @@ fn a_damaged_segment_is_gone_after_a_fresh_start_and_a_compaction() {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
     write(&mut store, &[batch(1, &[1, 1, 1, 1], 10)]);
-    change_file(&directory.segment(1), |bytes| bytes[SEGMENT_HEADER_LEN + 40] ^= 1);
+    change_file(&directory.segment(1), |bytes| {
+        bytes[SEGMENT_HEADER_LEN + 40] ^= 1
+    });
     let mut journal = store.journal();
-    let afresh = Persist { starts_afresh: true, ..batch(2, &[2, 2], 10) };
+    let afresh = Persist {
+        starts_afresh: true,
+        ..batch(2, &[2, 2], 10)
+    };
     write(&mut store, &[afresh]);
     assert!(pass(&mut journal).is_err());
     write(&mut store, &[compaction(2, 2)]);
@@ -125,7 +152,12 @@ fn bookmarked() -> (TestStore, Contents) {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
     for first in 1..=30 {
-        store.write(&Persist { follows_checkpoint: first == 25, ..batch(first, &[1], 40) }).unwrap();
+        store
+            .write(&Persist {
+                follows_checkpoint: first == 25,
+                ..batch(first, &[1], 40)
+            })
+            .unwrap();
         store.sync().unwrap();
     }
     directory.0.run_background();
@@ -144,7 +176,10 @@ fn a_start_reads_nothing_before_its_bookmark_and_a_reader_skips_damage_there() {
     // else.
     let unreadable = directory.copy();
     unreadable.segment(1).remove();
-    assert_eq!(unreadable.open().unwrap().load().as_ref(), Ok(&contents.stored));
+    assert_eq!(
+        unreadable.open().unwrap().load().as_ref(),
+        Ok(&contents.stored)
+    );
     directory.0.flip(&path, offsets.start + 50, 1);
     assert_eq!(contents.repair(&directory), Ok(vec![3]));
 }
@@ -162,12 +197,20 @@ fn a_bookmark_behind_the_end_of_the_journal_is_removed() {
 #[test]
 fn a_start_on_a_full_disk_gives_up_its_ballast_until_it_fits_above_the_reserve() {
     let directory = TestStore::new();
-    for (usable, has_ballast) in
-        [(1 << 20, true), (100_000, false), (130_000, false), (150_000, false), (200_000, true)]
-    {
+    for (usable, has_ballast) in [
+        (1 << 20, true),
+        (100_000, false),
+        (130_000, false),
+        (150_000, false),
+        (200_000, true),
+    ] {
         directory.0.set_size(1 << 20, usable);
         drop(directory.load());
-        assert_eq!(directory.file("ballast").exists(), has_ballast, "{usable} bytes");
+        assert_eq!(
+            directory.file("ballast").exists(),
+            has_ballast,
+            "{usable} bytes"
+        );
     }
 }
 
@@ -187,7 +230,10 @@ fn a_compaction_at_the_start_removes_all_covered_segments_and_keeps_the_batch_nu
         assert_eq!(directory.segment(current).exists(), covered < 6);
 
         let after = directory.copy().open().unwrap().load().unwrap();
-        assert_eq!((after.number, after.log.base(), after.log.last()), (before.number, (covered, 1), 6));
+        assert_eq!(
+            (after.number, after.log.base(), after.log.last()),
+            (before.number, (covered, 1), 6)
+        );
     }
 }
 
@@ -197,13 +243,33 @@ fn a_start_on_a_full_disk_compacts_only_a_log_that_has_the_entry_of_the_snapshot
         let directory = TestStore::new();
         let (mut store, _) = directory.load();
         write_synced(&mut store, 1, &[1, 1, 1], 10);
-        let no_tables = TableFiles::new(&directory.files(), data(), |_| unreachable!("the directory has no tables"));
+        let no_tables = TableFiles::new(&directory.files(), data(), |_| {
+            unreachable!("the directory has no tables")
+        });
         let tables = Store::open(no_tables, 0).unwrap();
-        let info = SnapshotInfo { id: 1, index: 2, term, len: 9 };
-        let mut stored = Stored { snapshot: Some((info, Bytes::new())), ..store.contents.stored().clone() };
+        let info = SnapshotInfo {
+            id: 1,
+            index: 2,
+            term,
+            len: 9,
+        };
+        let mut stored = Stored {
+            snapshot: Some((info, Bytes::new())),
+            ..store.contents.stored().clone()
+        };
 
         directory.0.set_size(1 << 20, 100_000);
-        space::free_at_start(&mut store, &mut MemorySnapshotStore::new(), &tables, &mut stored).unwrap();
-        assert_eq!((store.log().base(), stored.log.base()), (base, base), "snapshot of term {term}");
+        space::free_at_start(
+            &mut store,
+            &mut MemorySnapshotStore::new(),
+            &tables,
+            &mut stored,
+        )
+        .unwrap();
+        assert_eq!(
+            (store.log().base(), stored.log.base()),
+            (base, base),
+            "snapshot of term {term}"
+        );
     }
 }

@@ -49,7 +49,9 @@ fn a_damaged_last_batch_is_detected() {
     let copy = directory.copy();
     assert_eq!(terms(&load(&copy.copy()).unwrap().1), [1, 1]);
     drop(store);
-    let [.., last, _, _] = records_in(&copy.segment(1)).1[..] else { panic!("the segment has records") };
+    let [.., last, _, _] = records_in(&copy.segment(1)).1[..] else {
+        panic!("the segment has records")
+    };
     change_file(&copy.segment(1), |bytes| bytes[last + 99] ^= 1);
     assert!(matches!(load(&copy), Err(StorageError::Damaged(_))));
 }
@@ -63,7 +65,9 @@ fn second_batch() -> (TestStore, [Vec<u8>; 2], usize, usize) {
     let before = directory.segment(1).read();
     write(&mut store, &batch(2, &[2], 100));
     let copy = directory.copy();
-    let [.., begin, end, _] = records_in(&copy.segment(1)).1[..] else { panic!("the segment has records") };
+    let [.., begin, end, _] = records_in(&copy.segment(1)).1[..] else {
+        panic!("the segment has records")
+    };
     let after = copy.segment(1).read();
     (copy, [before, after], begin, end)
 }
@@ -74,7 +78,8 @@ fn a_truncated_batch_never_reappears() {
     let (directory, [before, after], begin, end) = second_batch();
     for cut in sample((begin..end).step_by(8), 8) {
         let copy = directory.copy();
-        copy.segment(1).write([&after[..cut], &before[cut..]].concat());
+        copy.segment(1)
+            .write([&after[..cut], &before[cut..]].concat());
         let (mut store, stored) = load(&copy).unwrap();
         assert_eq!(terms(&stored), [1], "cut at {cut}");
         write(&mut store, &batch(2, &[3], 0));
@@ -91,7 +96,11 @@ fn a_missing_safe_batch_is_damage() {
     // Both versions begin with the same eight bytes.
     for cut in (begin + 16..=end).step_by(8) {
         let copy = directory.copy();
-        copy.segment(1).write([&before[..cut], &after[cut..]].concat());
-        assert!(matches!(load(&copy), Err(StorageError::Damaged(_))), "cut at {cut}");
+        copy.segment(1)
+            .write([&before[..cut], &after[cut..]].concat());
+        assert!(
+            matches!(load(&copy), Err(StorageError::Damaged(_))),
+            "cut at {cut}"
+        );
     }
 }

@@ -7,7 +7,10 @@ fn a_newer_format_is_refused() {
     let directory = TestStore::new();
     drop(directory.load());
     let refused = |found: Result<Contents, StorageError>| {
-        assert!(matches!(found, Err(StorageError::Version { found: 99, .. })), "{found:?}");
+        assert!(
+            matches!(found, Err(StorageError::Version { found: 99, .. })),
+            "{found:?}"
+        );
     };
     for key in ["identity", "first", "last", "safe"] {
         let copy = directory.copy();
@@ -34,6 +37,12 @@ fn older_formats_are_refused_and_named() {
         let directory = TestStore::new();
         directory.files().create_directory(data()).unwrap();
         directory.file(file).write([1]);
-        assert_eq!(directory.try_load(), Err(StorageError::Version { found: version, known: 9 }));
+        assert_eq!(
+            directory.try_load(),
+            Err(StorageError::Version {
+                found: version,
+                known: 9
+            })
+        );
     }
 }

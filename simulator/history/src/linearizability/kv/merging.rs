@@ -7,12 +7,16 @@ use crate::Operation;
 /// Merges the orders of all keys into one order of the whole history. Each pair in `orders` is an
 /// index into `operations`, and whether that operation only reads the key. Returns `None` if the
 /// orders contradict each other or the recorded times.
-pub(super) fn merge<Op, Ret>(operations: &[&Operation<Op, Ret>], orders: &[Vec<(usize, bool)>]) -> Option<Vec<usize>> {
+pub(super) fn merge<Op, Ret>(
+    operations: &[&Operation<Op, Ret>],
+    orders: &[Vec<(usize, bool)>],
+) -> Option<Vec<usize>> {
     // Operations that must come before each operation: for a read the write that it saw, for a
     // write everything before it.
     let mut after: Vec<BTreeSet<usize>> = vec![BTreeSet::new(); operations.len()];
     for order in orders {
-        let (mut last_write, mut reads) = (None, Vec::new());
+        let mut last_write = None;
+        let mut reads = Vec::new();
         for &(index, observes) in order {
             after[index].extend(last_write);
             if observes {

@@ -33,8 +33,14 @@ fn value(value: &'static str) -> Ret {
 const NOTHING: Ret = Ret::Value(None);
 
 fn page(pairs: &[(&'static str, &'static str)], next: Option<&'static str>) -> Ret {
-    let pairs = pairs.iter().map(|&(key, value)| (key.into(), value.into())).collect();
-    Ret::Page(Page { pairs, next: next.map(Bytes::from) })
+    let pairs = pairs
+        .iter()
+        .map(|&(key, value)| (key.into(), value.into()))
+        .collect();
+    Ret::Page(Page {
+        pairs,
+        next: next.map(Bytes::from),
+    })
 }
 
 fn passes(history: &History<Op, Ret>) {
@@ -55,7 +61,12 @@ fn correct_answers_of_every_operation_pass() {
         (0, 1, Op::get("a"), NOTHING),
         (2, 3, Op::set("a", "x"), Ret::Stored),
         (4, 5, Op::get("a"), value("x")),
-        (6, 7, Op::cas("a", None, "y"), Ret::Mismatch(Some("x".into()))),
+        (
+            6,
+            7,
+            Op::cas("a", None, "y"),
+            Ret::Mismatch(Some("x".into())),
+        ),
         (8, 9, Op::cas("a", Some("x".into()), "y"), Ret::Swapped),
         (10, 11, Op::incr("a", 1), Ret::NotANumber),
         (12, 13, Op::del("a"), Ret::Deleted(true)),
@@ -66,13 +77,25 @@ fn correct_answers_of_every_operation_pass() {
         (22, 23, Op::incr("b", -7), Ret::Number(-7)),
         (24, 25, Op::set("c", "too long"), Ret::Refused),
         (26, 27, Op::get("c"), NOTHING),
-        (28, 29, Op::scan("", None, 9), page(&[("a", "42"), ("b", "-7")], None)),
+        (
+            28,
+            29,
+            Op::scan("", None, 9),
+            page(&[("a", "42"), ("b", "-7")], None),
+        ),
     ]));
 }
 
 #[test]
 fn only_canonical_decimal_values_are_numbers() {
-    for (text, is_number) in [("7", true), ("-7", true), ("+7", false), ("07", false), ("-0", false), ("", false)] {
+    for (text, is_number) in [
+        ("7", true),
+        ("-7", true),
+        ("+7", false),
+        ("07", false),
+        ("-0", false),
+        ("", false),
+    ] {
         assert_eq!(number(&Some(text.into())).is_some(), is_number, "{text}");
     }
     assert_eq!(number(&Some("-9223372036854775808".into())), Some(i64::MIN));
@@ -104,23 +127,38 @@ fn a_lost_update_fails() {
         (2, 10, Op::cas("a", Some("1".into()), "2"), Ret::Swapped),
         (3, 11, Op::cas("a", Some("1".into()), "3"), Ret::Swapped),
     ]));
-    fails(&answered([(0, 10, Op::incr("a", 1), Ret::Number(1)), (0, 10, Op::incr("a", 1), Ret::Number(1))]));
+    fails(&answered([
+        (0, 10, Op::incr("a", 1), Ret::Number(1)),
+        (0, 10, Op::incr("a", 1), Ret::Number(1)),
+    ]));
 }
 
 #[test]
 fn a_duplicated_increment_fails() {
-    fails(&answered([(0, 1, Op::incr("a", 1), Ret::Number(1)), (2, 3, Op::get("a"), value("2"))]));
+    fails(&answered([
+        (0, 1, Op::incr("a", 1), Ret::Number(1)),
+        (2, 3, Op::get("a"), value("2")),
+    ]));
     fails(&answered([(0, 1, Op::incr("a", 1), Ret::Number(2))]));
     // One increment with an unknown outcome explains one additional step.
-    let one_step = answered([(0, 1, Op::incr("a", 1), Ret::Number(1)), (2, 3, Op::get("a"), value("2"))]);
+    let one_step = answered([
+        (0, 1, Op::incr("a", 1), Ret::Number(1)),
+        (2, 3, Op::get("a"), value("2")),
+    ]);
     passes(&and_unknown(one_step, 0, Op::incr("a", 1)));
-    let two_steps = answered([(0, 1, Op::incr("a", 1), Ret::Number(1)), (2, 3, Op::get("a"), value("3"))]);
+    let two_steps = answered([
+        (0, 1, Op::incr("a", 1), Ret::Number(1)),
+        (2, 3, Op::get("a"), value("3")),
+    ]);
     fails(&and_unknown(two_steps, 0, Op::incr("a", 1)));
 }
 
 #[test]
 fn a_read_of_a_value_never_written_fails() {
-    fails(&answered([(0, 9, Op::set("a", "1"), Ret::Stored), (1, 8, Op::get("a"), value("7"))]));
+    fails(&answered([
+        (0, 9, Op::set("a", "1"), Ret::Stored),
+        (1, 8, Op::get("a"), value("7")),
+    ]));
 }
 
 #[test]
@@ -132,7 +170,10 @@ fn an_unknown_write_takes_effect_later_or_never() {
         (9, 10, Op::get("a"), value("2")),
     ]);
     passes(&and_unknown(later, 2, Op::set("a", "2")));
-    let never = answered([(0, 1, Op::set("a", "1"), Ret::Stored), (5, 6, Op::get("a"), value("1"))]);
+    let never = answered([
+        (0, 1, Op::set("a", "1"), Ret::Stored),
+        (5, 6, Op::get("a"), value("1")),
+    ]);
     passes(&and_unknown(never, 2, Op::set("a", "2")));
     let twice = answered([
         (0, 1, Op::set("a", "1"), Ret::Stored),
@@ -147,10 +188,23 @@ fn an_unknown_write_takes_effect_later_or_never() {
 
 #[test]
 fn every_kind_of_unknown_write_may_take_effect() {
-    let read = |seen| answered([(0, 1, Op::set("a", "1"), Ret::Stored), (5, 6, Op::get("a"), seen)]);
+    let read = |seen| {
+        answered([
+            (0, 1, Op::set("a", "1"), Ret::Stored),
+            (5, 6, Op::get("a"), seen),
+        ])
+    };
     passes(&and_unknown(read(NOTHING), 2, Op::del("a")));
-    passes(&and_unknown(read(value("2")), 2, Op::cas("a", Some("1".into()), "2")));
-    fails(&and_unknown(read(value("2")), 2, Op::cas("a", Some("0".into()), "2")));
+    passes(&and_unknown(
+        read(value("2")),
+        2,
+        Op::cas("a", Some("1".into()), "2"),
+    ));
+    fails(&and_unknown(
+        read(value("2")),
+        2,
+        Op::cas("a", Some("0".into()), "2"),
+    ));
     passes(&and_unknown(read(value("11")), 2, Op::incr("a", 10)));
     fails(&and_unknown(read(value("11")), 2, Op::incr("b", 10)));
 }
@@ -160,9 +214,18 @@ fn a_read_must_not_see_an_older_value_than_a_finished_read() {
     // Each value is correct at some time, but after a read that has returned no read may see an
     // older value.
     let writes = || [(0, 100, Op::set("a", "1"), Ret::Stored)].into_iter();
-    passes(&answered(writes().chain([(10, 11, Op::get("a"), NOTHING), (12, 13, Op::get("a"), value("1"))])));
-    fails(&answered(writes().chain([(10, 11, Op::get("a"), value("1")), (12, 13, Op::get("a"), NOTHING)])));
-    passes(&answered(writes().chain([(10, 12, Op::get("a"), value("1")), (11, 13, Op::get("a"), NOTHING)])));
+    passes(&answered(writes().chain([
+        (10, 11, Op::get("a"), NOTHING),
+        (12, 13, Op::get("a"), value("1")),
+    ])));
+    fails(&answered(writes().chain([
+        (10, 11, Op::get("a"), value("1")),
+        (12, 13, Op::get("a"), NOTHING),
+    ])));
+    passes(&answered(writes().chain([
+        (10, 12, Op::get("a"), value("1")),
+        (11, 13, Op::get("a"), NOTHING),
+    ])));
 }
 
 #[test]
@@ -172,7 +235,15 @@ fn operations_that_were_not_executed_are_left_out() {
     history.not_executed(ticket);
     let report = check(&history, BUDGET_DEFAULT);
     assert!(report.verdict.is_linearizable());
-    assert_eq!((report.operations, report.not_executed, report.unknown, report.partitions), (1, 1, 0, 1));
+    assert_eq!(
+        (
+            report.operations,
+            report.not_executed,
+            report.unknown,
+            report.partitions
+        ),
+        (1, 1, 0, 1)
+    );
 }
 
 #[test]
@@ -183,24 +254,60 @@ fn the_smallest_failing_partition_is_reported() {
         operations.push((10 * at, 10 * at + 1, Op::get("large"), value("7")));
     }
     let report = check(&answered(operations), BUDGET_DEFAULT);
-    let Verdict::NotLinearizable(violation) = &report.verdict else { panic!("{}", report.verdict) };
-    assert_eq!((violation.key.clone(), violation.operations), (Some("small".into()), 1));
+    let Verdict::NotLinearizable(violation) = &report.verdict else {
+        panic!("{}", report.verdict)
+    };
+    assert_eq!(
+        (violation.key.clone(), violation.operations),
+        (Some("small".into()), 1)
+    );
     assert_eq!(report.partitions, 3);
     assert!(
-        report.verdict.to_string().starts_with("not linearizable (key b\"small\", 1 operations)\nno order explains:")
+        report
+            .verdict
+            .to_string()
+            .starts_with("not linearizable (key b\"small\", 1 operations)\nno order explains:")
     );
 }
 
 #[test]
 fn undecided_is_worse_than_a_pass_and_a_violation_is_worst() {
-    let history = answered([(0, 9, Op::set("a", "1"), Ret::Stored), (2, 8, Op::get("a"), value("1"))]);
-    assert!(matches!(check(&history, 0).verdict, Verdict::Undecided(Undecided { key: Some(_), .. })));
-    let undecided =
-        |operations| Verdict::Undecided(Undecided { key: None, operations, explored: 0, excerpt: String::new() });
-    let violation = |operations| Verdict::NotLinearizable(Violation { key: None, operations, excerpt: String::new() });
-    let from_bad_to_worse = [Verdict::Linearizable, undecided(2), undecided(1), violation(2), violation(1)];
+    let history = answered([
+        (0, 9, Op::set("a", "1"), Ret::Stored),
+        (2, 8, Op::get("a"), value("1")),
+    ]);
+    assert!(matches!(
+        check(&history, 0).verdict,
+        Verdict::Undecided(Undecided { key: Some(_), .. })
+    ));
+    let undecided = |operations| {
+        Verdict::Undecided(Undecided {
+            key: None,
+            operations,
+            explored: 0,
+            excerpt: String::new(),
+        })
+    };
+    let violation = |operations| {
+        Verdict::NotLinearizable(Violation {
+            key: None,
+            operations,
+            excerpt: String::new(),
+        })
+    };
+    let from_bad_to_worse = [
+        Verdict::Linearizable,
+        undecided(2),
+        undecided(1),
+        violation(2),
+        violation(1),
+    ];
     for (at, worse) in from_bad_to_worse.iter().enumerate() {
-        assert!(from_bad_to_worse[..at].iter().all(|better| is_worse(worse, better) && !is_worse(better, worse)));
+        assert!(
+            from_bad_to_worse[..at]
+                .iter()
+                .all(|better| is_worse(worse, better) && !is_worse(better, worse))
+        );
         assert!(!is_worse(worse, worse));
     }
 }
@@ -208,22 +315,48 @@ fn undecided_is_worse_than_a_pass_and_a_violation_is_worst() {
 #[test]
 fn a_scan_must_see_the_map_at_one_point_in_time() {
     let writes = || {
-        [(0, 1, Op::set("a", "1"), Ret::Stored), (0, 1, Op::set("b", "1"), Ret::Stored)]
-            .into_iter()
-            .chain([(10, 90, Op::set("a", "2"), Ret::Stored), (10, 90, Op::set("b", "2"), Ret::Stored)])
+        [
+            (0, 1, Op::set("a", "1"), Ret::Stored),
+            (0, 1, Op::set("b", "1"), Ret::Stored),
+        ]
+        .into_iter()
+        .chain([
+            (10, 90, Op::set("a", "2"), Ret::Stored),
+            (10, 90, Op::set("b", "2"), Ret::Stored),
+        ])
     };
-    let scan = |call, a, b| (call, call + 1, Op::scan("", None, 9), page(&[("a", a), ("b", b)], None));
+    let scan = |call, a, b| {
+        (
+            call,
+            call + 1,
+            Op::scan("", None, 9),
+            page(&[("a", a), ("b", b)], None),
+        )
+    };
     for (a, b) in [("1", "1"), ("1", "2"), ("2", "1"), ("2", "2")] {
         passes(&answered(writes().chain([scan(20, a, b)])));
     }
-    passes(&answered(writes().chain([scan(20, "1", "2"), scan(30, "2", "2")])));
+    passes(&answered(
+        writes().chain([scan(20, "1", "2"), scan(30, "2", "2")]),
+    ));
     // Each key alone is linearizable here. But of two concurrent scans one saw only the write to
     // `b`, and the other only the write to `a`.
-    let long_scan = |a, b| (20, 60, Op::scan("", None, 9), page(&[("a", a), ("b", b)], None));
-    let violation = fails(&answered(writes().chain([long_scan("1", "2"), long_scan("2", "1")])));
+    let long_scan = |a, b| {
+        (
+            20,
+            60,
+            Op::scan("", None, 9),
+            page(&[("a", a), ("b", b)], None),
+        )
+    };
+    let violation = fails(&answered(
+        writes().chain([long_scan("1", "2"), long_scan("2", "1")]),
+    ));
     assert_eq!(violation.key, None);
     // Here key `a` alone shows the violation.
-    let violation = fails(&answered(writes().chain([scan(20, "2", "1"), scan(30, "1", "2")])));
+    let violation = fails(&answered(
+        writes().chain([scan(20, "2", "1"), scan(30, "1", "2")]),
+    ));
     assert_eq!(violation.key, Some("a".into()));
 }
 
@@ -238,7 +371,12 @@ fn scans_can_decide_orders_that_single_keys_leave_open() {
             (0, 9, Op::set("a", "2"), Ret::Stored),
             (0, 9, Op::set("b", "1"), Ret::Stored),
             (0, 9, Op::set("b", "2"), Ret::Stored),
-            (10, 11, Op::scan("", None, 9), page(&[("a", a), ("b", b)], None)),
+            (
+                10,
+                11,
+                Op::scan("", None, 9),
+                page(&[("a", a), ("b", b)], None),
+            ),
         ]));
     }
     // A value returns here. The orders for single keys cannot tell the first write of "1" from the
@@ -248,24 +386,34 @@ fn scans_can_decide_orders_that_single_keys_leave_open() {
         (11, 12, Op::set("a", "2"), Ret::Stored),
         (13, 20, Op::set("a", "1"), Ret::Stored),
         (14, 15, Op::set("b", "1"), Ret::Stored),
-        (5, 30, Op::scan("", None, 9), page(&[("a", "1"), ("b", "1")], None)),
+        (
+            5,
+            30,
+            Op::scan("", None, 9),
+            page(&[("a", "1"), ("b", "1")], None),
+        ),
     ]));
 }
 
 #[test]
 fn pages_must_continue_without_gaps() {
     let stored = || {
-        [(0, 1, Op::set("a", "1"), Ret::Stored), (0, 1, Op::set("b", "2"), Ret::Stored)].into_iter().chain([(
-            0,
-            1,
-            Op::set("c", "3"),
-            Ret::Stored,
-        )])
+        [
+            (0, 1, Op::set("a", "1"), Ret::Stored),
+            (0, 1, Op::set("b", "2"), Ret::Stored),
+        ]
+        .into_iter()
+        .chain([(0, 1, Op::set("c", "3"), Ret::Stored)])
     };
     let scan = |start, end: Option<&'static str>, limit, seen| {
         answered(stored().chain([(5, 6, Op::scan(start, end.map(Bytes::from), limit), seen)]))
     };
-    passes(&scan("", None, 2, page(&[("a", "1"), ("b", "2")], Some("c"))));
+    passes(&scan(
+        "",
+        None,
+        2,
+        page(&[("a", "1"), ("b", "2")], Some("c")),
+    ));
     passes(&scan("b", None, 2, page(&[("b", "2"), ("c", "3")], None)));
     passes(&scan("aa", Some("c"), 2, page(&[("b", "2")], None)));
     // A page may be short for lack of space, but then it must name the next key.
@@ -276,10 +424,25 @@ fn pages_must_continue_without_gaps() {
     fails(&scan("", None, 2, page(&[("a", "1")], Some("c"))));
     fails(&scan("", None, 2, page(&[("a", "1")], Some("aa"))));
     // No map can give these pages.
-    fails(&scan("", None, 9, page(&[("b", "2"), ("a", "1")], Some("c"))));
+    fails(&scan(
+        "",
+        None,
+        9,
+        page(&[("b", "2"), ("a", "1")], Some("c")),
+    ));
     fails(&scan("b", None, 9, page(&[("a", "1")], None)));
-    fails(&scan("", Some("b"), 9, page(&[("a", "1"), ("b", "2")], None)));
-    fails(&scan("", None, 1, page(&[("a", "1"), ("b", "2")], Some("c"))));
+    fails(&scan(
+        "",
+        Some("b"),
+        9,
+        page(&[("a", "1"), ("b", "2")], None),
+    ));
+    fails(&scan(
+        "",
+        None,
+        1,
+        page(&[("a", "1"), ("b", "2")], Some("c")),
+    ));
     fails(&scan("", None, 9, page(&[], Some("a"))));
     // A range that ends before it starts is empty.
     passes(&scan("c", Some("a"), 9, page(&[], None)));
@@ -288,14 +451,25 @@ fn pages_must_continue_without_gaps() {
 
 #[test]
 fn a_scan_of_a_key_never_written_fails() {
-    let violation = fails(&answered([(0, 1, Op::scan("", None, 9), page(&[("ghost", "1")], None))]));
+    let violation = fails(&answered([(
+        0,
+        1,
+        Op::scan("", None, 9),
+        page(&[("ghost", "1")], None),
+    )]));
     assert_eq!(violation.key, Some("ghost".into()));
 }
 
 #[test]
 fn an_unanswered_scan_is_ignored() {
-    let history = answered([(0, 1, Op::set("a", "1"), Ret::Stored), (2, 3, Op::get("a"), value("1"))]);
-    let report = check(&and_unknown(history, 0, Op::scan("", None, 9)), BUDGET_DEFAULT);
+    let history = answered([
+        (0, 1, Op::set("a", "1"), Ret::Stored),
+        (2, 3, Op::get("a"), value("1")),
+    ]);
+    let report = check(
+        &and_unknown(history, 0, Op::scan("", None, 9)),
+        BUDGET_DEFAULT,
+    );
     assert!(report.verdict.is_linearizable());
     assert_eq!((report.scans, report.unknown), (1, 1));
 }
@@ -311,10 +485,19 @@ fn increments_are_collected() {
     ]);
     let history = and_unknown(history, 5, Op::incr("a", 3));
     let found = increments(&history, b"a").unwrap();
-    assert_eq!(found, [Increment::Answered { delta: 2, value: 2 }, Increment::Unknown { delta: 3 }]);
+    assert_eq!(
+        found,
+        [
+            Increment::Answered { delta: 2, value: 2 },
+            Increment::Unknown { delta: 3 }
+        ]
+    );
     assert!(Totals::new(0, 5, found.iter().copied()).check().is_ok());
     assert!(Totals::new(0, 6, found).check().is_err());
-    assert_eq!(increments(&history, b"b"), Err(NotACounter(KeyOp::Set("2".into()))));
+    assert_eq!(
+        increments(&history, b"b"),
+        Err(NotACounter(KeyOp::Set("2".into())))
+    );
     let down = and_unknown(history, 6, Op::incr("a", -1));
     assert_eq!(increments(&down, b"a"), Err(NotACounter(KeyOp::Incr(-1))));
 }

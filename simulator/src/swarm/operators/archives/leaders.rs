@@ -35,7 +35,10 @@ impl Leaders {
             executed: node.applied(),
         });
         if self.samples.last().is_none_or(|last| last.leader != leader) {
-            self.samples.push(Sample { at: world.now(), leader });
+            self.samples.push(Sample {
+                at: world.now(),
+                leader,
+            });
         }
     }
 
@@ -43,14 +46,23 @@ impl Leaders {
     /// sent at `time`. Returns `None` if the leader has changed since, because then either may have
     /// answered.
     pub(super) fn executed_at(&self, cluster: ClusterId, time: Instant) -> Option<LogIndex> {
-        let position = self.samples.partition_point(|sample| sample.at <= time).checked_sub(1)?;
-        let first = self.samples[position].leader.filter(|leader| leader.cluster == cluster)?;
+        let position = self
+            .samples
+            .partition_point(|sample| sample.at <= time)
+            .checked_sub(1)?;
+        let first = self.samples[position]
+            .leader
+            .filter(|leader| leader.cluster == cluster)?;
 
         // After a skip, a leader executes its log again.
-        self.samples[position..].iter().try_fold(first.executed, |executed, sample| {
-            let leader = sample.leader.filter(|leader| leader.cluster == cluster && leader.term == first.term)?;
-            Some(executed.min(leader.executed))
-        })
+        self.samples[position..]
+            .iter()
+            .try_fold(first.executed, |executed, sample| {
+                let leader = sample
+                    .leader
+                    .filter(|leader| leader.cluster == cluster && leader.term == first.term)?;
+                Some(executed.min(leader.executed))
+            })
     }
 }
 
@@ -59,6 +71,7 @@ fn undisputed_leader(world: &World) -> Option<&Node> {
     let mut leaders = nodes().filter(|node| node.consensus().is_leader());
     let leader = leaders.next()?;
 
-    let has_rival = leaders.next().is_some() || nodes().any(|node| node.consensus().term() > leader.consensus().term());
+    let has_rival = leaders.next().is_some()
+        || nodes().any(|node| node.consensus().term() > leader.consensus().term());
     Some(leader).filter(|_| !has_rival)
 }

@@ -15,7 +15,9 @@ use std::time::Duration;
 
 #[cfg(doc)]
 use hovercraft_archive::Archiver;
-use hovercraft_archive::{Archive, ArchiveError, ArchiverConfig, ArchiverError, History, Status, Target};
+use hovercraft_archive::{
+    Archive, ArchiveError, ArchiverConfig, ArchiverError, History, Status, Target,
+};
 use hovercraft_core::snapshot::Opened;
 use hovercraft_core::{ClusterId, LogIndex};
 use hovercraft_simulated_disk::{Fault, Loss, SimulatedDisk, Trap};
@@ -98,7 +100,10 @@ impl Archiving {
             outage_max: Duration::from_millis(pick(&[500, 60_000])),
         };
         let keep = Duration::from_millis(pick(&[0, 30, 200]));
-        Self { keep: Some(keep).filter(|_| rng.random_bool(0.4)), ..Self::new(seed, config) }
+        Self {
+            keep: Some(keep).filter(|_| rng.random_bool(0.4)),
+            ..Self::new(seed, config)
+        }
     }
 
     /// Returns the disk of the machine.
@@ -114,7 +119,9 @@ impl Archiving {
     /// Returns whether the archiver has claimed that `cluster` can be recovered up to the entry
     /// `index`.
     pub fn has_reached(&self, cluster: ClusterId, index: LogIndex) -> bool {
-        self.claimed.get(&cluster).is_some_and(|claimed| *claimed >= index)
+        self.claimed
+            .get(&cluster)
+            .is_some_and(|claimed| *claimed >= index)
     }
 
     /// Describes what is missing, unless the archive has every entry that a client has seen
@@ -125,7 +132,10 @@ impl Archiving {
         if self.has_reached(cluster, acknowledged) {
             return None;
         }
-        Some(format!("the archive does not reach entry {acknowledged}: {:?}", self.status))
+        Some(format!(
+            "the archive does not reach entry {acknowledged}: {:?}",
+            self.status
+        ))
     }
 
     /// Lists the archive.
@@ -146,7 +156,12 @@ impl Archiving {
         }
         if self.process.is_none() {
             self.status = Status::default();
-            self.process = Some(Process::start(world, self.disk.files(), self.config, self.keep));
+            self.process = Some(Process::start(
+                world,
+                self.disk.files(),
+                self.config,
+                self.keep,
+            ));
         }
     }
 
@@ -170,21 +185,30 @@ impl Archiving {
                 self.is_disk_full = true;
             }
             // A segment takes about 5 changes, and a base about 25.
-            4 => self.disk.set_trap(Some((Trap::Crash, rng.random_range(0..5)))),
-            _ => self.disk.set_trap(Some((Trap::Crash, rng.random_range(0..25)))),
+            4 => self
+                .disk
+                .set_trap(Some((Trap::Crash, rng.random_range(0..5)))),
+            _ => self
+                .disk
+                .set_trap(Some((Trap::Crash, rng.random_range(0..25)))),
         }
     }
 
     /// Lets the archiver work. Call it at least every [`LOOK_EVERY`](crate::swarm::LOOK_EVERY).
     pub fn act(&mut self, world: &mut World) {
         self.leaders.sample(world);
-        let Some(process) = &mut self.process else { return };
+        let Some(process) = &mut self.process else {
+            return;
+        };
         let events = process.poll(world);
 
         if self.disk.has_crashed() {
             world.tally_mut().count("archiver_crashes");
             // Files that were pruned before the crash stay deleted.
-            for event in events.into_iter().filter(|event| matches!(event, Event::Pruned { .. })) {
+            for event in events
+                .into_iter()
+                .filter(|event| matches!(event, Event::Pruned { .. }))
+            {
                 self.handle(world, event);
             }
             // The archiver may have acted on the failed calls, which a dead process cannot.
@@ -224,13 +248,24 @@ impl Archiving {
         target: Target,
         program: usize,
     ) -> Result<Opened, ArchiveError> {
-        replays::replay(world, &self.disk.files(), history, target, program, &mut self.rng)
+        replays::replay(
+            world,
+            &self.disk.files(),
+            history,
+            target,
+            program,
+            &mut self.rng,
+        )
     }
 
     /// Cuts the power of the machine, and [checks](Self::check) the archive.
     pub fn lose_power(&mut self, world: &mut World) {
         self.kill(world);
-        self.disk.lose_power(if self.rng.random() { Loss::Random } else { Loss::Everything });
+        self.disk.lose_power(if self.rng.random() {
+            Loss::Random
+        } else {
+            Loss::Everything
+        });
         self.check(world);
     }
 
@@ -239,13 +274,17 @@ impl Archiving {
             Event::Stepped { now, status } => self.observe(world, now, status),
             Event::Pruned { cluster } => self.claimed.retain(|claimed, _| *claimed == cluster),
             Event::DiskFailed(_) if self.is_disk_full => {}
-            Event::DiskFailed(error) | Event::BaseFailed(error) => fail(world, format!("a base fails: {error}")),
+            Event::DiskFailed(error) | Event::BaseFailed(error) => {
+                fail(world, format!("a base fails: {error}"))
+            }
             Event::Exited(result) => {
                 self.kill(world);
                 match result {
                     Ok(()) => {}
                     Err(ArchiverError::Archive(ArchiveError::Storage(_))) if self.is_disk_full => {}
-                    Err(ArchiverError::Operator(_) | ArchiverError::LeaderBehind { .. }) => self.start(world),
+                    Err(ArchiverError::Operator(_) | ArchiverError::LeaderBehind { .. }) => {
+                        self.start(world)
+                    }
                     Err(error) => fail(world, format!("the archiver exits: {error}")),
                 }
             }
@@ -259,16 +298,34 @@ impl Archiving {
         }
         self.status = status;
 
-        let Some(cluster) = status.cluster else { return };
-        if world.checkers().archived().time(cluster, status.archived).is_none() {
-            return fail(world, format!("it has entry {}, which no node has executed", status.archived));
+        let Some(cluster) = status.cluster else {
+            return;
+        };
+        if world
+            .checkers()
+            .archived()
+            .time(cluster, status.archived)
+            .is_none()
+        {
+            return fail(
+                world,
+                format!(
+                    "it has entry {}, which no node has executed",
+                    status.archived
+                ),
+            );
         }
 
         if !status.has_caught_up {
             return;
         }
         let recoverable_at = now - status.age;
-        let Some(executed) = self.leaders.executed_at(cluster, world_time(recoverable_at)) else { return };
+        let Some(executed) = self
+            .leaders
+            .executed_at(cluster, world_time(recoverable_at))
+        else {
+            return;
+        };
         if !self.has_reached(cluster, executed) {
             self.claimed.insert(cluster, executed);
             self.are_claims_due |= self.rng.random_bool(CLAIMS_CHECKED);
@@ -280,9 +337,18 @@ impl Archiving {
             fail(world, format!("a base cannot be read: {}", error.detail()));
         }
         for (cluster, claimed) in &self.claimed {
-            let ranges = archive.history(*cluster).map(History::ranges).unwrap_or_default();
+            let ranges = archive
+                .history(*cluster)
+                .map(History::ranges)
+                .unwrap_or_default();
             if ranges.last().is_none_or(|range| range.last < *claimed) {
-                fail(world, format!("it was up to date with entry {claimed} of {cluster}, but has only {ranges:?}"));
+                fail(
+                    world,
+                    format!(
+                        "it was up to date with entry {claimed} of {cluster}, but has only \
+                         {ranges:?}"
+                    ),
+                );
             }
         }
     }

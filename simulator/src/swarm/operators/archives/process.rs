@@ -7,7 +7,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use hovercraft_admin::operator::{BackupError, Operator, OperatorError};
-use hovercraft_archive::{Archive, ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging, Status, Unsigned};
+use hovercraft_archive::{
+    Archive, ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging, Status, Unsigned,
+};
 use hovercraft_core::file_system::Files;
 use hovercraft_core::snapshot::SnapshotInfo;
 use hovercraft_core::{ClusterId, UnixTime};
@@ -66,9 +68,20 @@ enum Base {
 }
 
 impl Process {
-    pub(super) fn start(world: &mut World, files: Files, config: ArchiverConfig, keep: Option<Duration>) -> Self {
+    pub(super) fn start(
+        world: &mut World,
+        files: Files,
+        config: ArchiverConfig,
+        keep: Option<Duration>,
+    ) -> Self {
         let now = command_time(world.now());
-        let archiver = Archiver::new(now, &files, Path::new(DIRECTORY), Box::new(Unsigned), config);
+        let archiver = Archiver::new(
+            now,
+            &files,
+            Path::new(DIRECTORY),
+            Box::new(Unsigned),
+            config,
+        );
         let shared = Rc::new(RefCell::new(Shared::default()));
 
         let mut follower = Terminal::new(Purpose::Archiver);
@@ -76,7 +89,13 @@ impl Process {
         follower.start(world, "backup --follow", None, async move |operator| {
             follow(archiver, operator, &of_follower).await
         });
-        Self { files, keep, follower, bases: Terminal::new(Purpose::Bases), shared }
+        Self {
+            files,
+            keep,
+            follower,
+            bases: Terminal::new(Purpose::Bases),
+            shared,
+        }
     }
 
     /// Sends the process a SIGTERM.
@@ -100,11 +119,14 @@ impl Process {
         if matches!(self.shared.borrow().base, Base::Wanted) {
             self.shared.borrow_mut().base = Base::NoChange;
             let files = self.files.clone();
-            self.bases.start(world, "backup", None, async move |operator| {
-                let mut staging = Staging::open(&files, Path::new(DIRECTORY))?;
-                let copied = operator.backup(None, staging.store(), UNLIMITED, &mut |_, _| {}).await?;
-                Ok((staging, copied.info))
-            });
+            self.bases
+                .start(world, "backup", None, async move |operator| {
+                    let mut staging = Staging::open(&files, Path::new(DIRECTORY))?;
+                    let copied = operator
+                        .backup(None, staging.store(), UNLIMITED, &mut |_, _| {})
+                        .await?;
+                    Ok((staging, copied.info))
+                });
         }
         if let Some(copied) = self.bases.poll(world) {
             let base = self.publish(world, copied);
@@ -117,7 +139,11 @@ impl Process {
     }
 
     /// Moves a base into the archive, and then prunes.
-    fn publish(&self, world: &mut World, copied: Result<(Staging, SnapshotInfo), BackupError>) -> Option<Backup> {
+    fn publish(
+        &self,
+        world: &mut World,
+        copied: Result<(Staging, SnapshotInfo), BackupError>,
+    ) -> Option<Backup> {
         let events = &mut self.shared.borrow_mut().events;
         let now = world.true_time_of_day();
         let published = match copied {
@@ -127,7 +153,9 @@ impl Process {
             },
             Err(BackupError::Storage(error)) => Err(error.detail()),
             // A restore or a recovery has replaced the cluster.
-            Err(BackupError::Operator(OperatorError::OtherCluster { .. } | OperatorError::TwoClusters { .. })) => {
+            Err(BackupError::Operator(
+                OperatorError::OtherCluster { .. } | OperatorError::TwoClusters { .. },
+            )) => {
                 return None;
             }
             Err(error) => {
@@ -137,14 +165,18 @@ impl Process {
                 return None;
             }
         };
-        let base = published.map_err(|error| events.push(Event::DiskFailed(error))).ok()?;
+        let base = published
+            .map_err(|error| events.push(Event::DiskFailed(error)))
+            .ok()?;
         world.tally_mut().count("archive_bases");
 
         if let Some(keep) = self.keep {
             let cutoff = UnixTime::EPOCH + now.since(UnixTime::EPOCH).saturating_sub(keep);
             let archive = Archive::list(&self.files, Path::new(DIRECTORY));
             let pruned = archive.and_then(|archive| archive.prune(cutoff, Some(base.cluster)));
-            events.push(Event::Pruned { cluster: base.cluster });
+            events.push(Event::Pruned {
+                cluster: base.cluster,
+            });
             events.extend(pruned.err().map(|error| Event::DiskFailed(error.detail())));
         }
         Some(base)
@@ -168,7 +200,10 @@ async fn follow(
         if archiver.start_base(now) {
             shared.base = Base::Wanted;
         }
-        shared.events.push(Event::Stepped { now, status: archiver.status(now) });
+        shared.events.push(Event::Stepped {
+            now,
+            status: archiver.status(now),
+        });
     }
     Ok(archiver.finish(&mut **operator).await?)
 }

@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use hovercraft_archive::{ArchiveError, History, Range, Replay, Staging, TableFiles, Target, Unsigned};
+use hovercraft_archive::{
+    ArchiveError, History, Range, Replay, Staging, TableFiles, Target, Unsigned,
+};
 use hovercraft_core::file_system::Files;
 use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
@@ -24,15 +26,28 @@ use crate::world::Program;
 const RANGES_MAX: usize = 4;
 
 /// Replays to the end, to a random entry and to a random time of some ranges of `history`.
-pub(super) fn check_samples(world: &mut World, files: &Files, history: &History, rng: &mut SmallRng) {
+pub(super) fn check_samples(
+    world: &mut World,
+    files: &Files,
+    history: &History,
+    rng: &mut SmallRng,
+) {
     for range in history.ranges().choose_multiple(rng, RANGES_MAX) {
         for index in [range.last, rng.random_range(range.first..=range.last)] {
             // An older program can replay only the entries that it could execute.
             let newest = world.programs().len() - 1;
             let old_version = world.programs()[0].versions().version();
             let suits_oldest = old_version < world.programs()[newest].versions().version()
-                && world.checkers().archived().was_executed_by(history.cluster(), index, old_version);
-            let program = if suits_oldest && rng.random() { 0 } else { newest };
+                && world.checkers().archived().was_executed_by(
+                    history.cluster(),
+                    index,
+                    old_version,
+                );
+            let program = if suits_oldest && rng.random() {
+                0
+            } else {
+                newest
+            };
 
             let target = Target::Entry(index);
             if let Err(error) = replay(world, files, history, target, program, rng) {
@@ -41,7 +56,14 @@ pub(super) fn check_samples(world: &mut World, files: &Files, history: &History,
         }
 
         if let Some(target) = random_time(world, history, range, rng)
-            && let Err(error) = replay(world, files, history, target, world.programs().len() - 1, rng)
+            && let Err(error) = replay(
+                world,
+                files,
+                history,
+                target,
+                world.programs().len() - 1,
+                rng,
+            )
         {
             judge_failure(world, history, range, target, &error);
         }
@@ -70,9 +92,13 @@ pub(super) fn replay(
     let backup = staging.publish(&info, world.true_time_of_day(), &Unsigned)?;
 
     let opened = open(&scratch, &backup)?;
-    let meta = SnapshotMeta::parse(&opened.meta).ok_or_else(|| ArchiveError::Format(backup.path.clone()))?;
+    let meta = SnapshotMeta::parse(&opened.meta)
+        .ok_or_else(|| ArchiveError::Format(backup.path.clone()))?;
     let mut applier = load(program, &scratch, &backup, None)?.into_applier();
-    if let Err(violation) = world.checkers().replayed(history.cluster(), &meta, &mut applier) {
+    if let Err(violation) = world
+        .checkers()
+        .replayed(history.cluster(), &meta, &mut applier)
+    {
         world.report(violation);
     }
 
@@ -80,7 +106,9 @@ pub(super) fn replay(
     let is_at_target = match target {
         Target::Entry(index) => meta.index == index,
         Target::Time(time) if meta.index == history.last() => time_of(meta.index) == Some(time),
-        Target::Time(time) => time_of(meta.index) <= Some(time) && time_of(meta.index + 1) > Some(time),
+        Target::Time(time) => {
+            time_of(meta.index) <= Some(time) && time_of(meta.index + 1) > Some(time)
+        }
     };
     if !is_at_target || info.term != meta.term {
         fail(world, format!("a replay to {target:?} gives {info:?}"));
@@ -95,12 +123,21 @@ pub(super) fn replay(
 
 /// Draws the time of an entry in `range`, or the nanosecond before it. The time of the last entry
 /// is left out, because the missing entry after it may have that time too.
-fn random_time(world: &World, history: &History, range: &Range, rng: &mut SmallRng) -> Option<Target> {
+fn random_time(
+    world: &World,
+    history: &History,
+    range: &Range,
+    rng: &mut SmallRng,
+) -> Option<Target> {
     let time_of = |index| world.checkers().archived().time(history.cluster(), index);
     let of_entry = time_of(rng.random_range(range.first..=range.last))?;
     let time = UnixTime::from_nanos(of_entry.as_nanos().saturating_sub(rng.random_range(0..=1)));
     // A base from before the cluster's clock was set has only the time at which it was written.
-    let from = if world.checkers().archived().has_time_of_day(history.cluster(), range.first) {
+    let from = if world
+        .checkers()
+        .archived()
+        .has_time_of_day(history.cluster(), range.first)
+    {
         time_of(range.first)
     } else {
         range.from
@@ -109,18 +146,29 @@ fn random_time(world: &World, history: &History, range: &Range, rng: &mut SmallR
 }
 
 /// Reports a failed replay within a listed range, unless an injected fault explains it.
-fn judge_failure(world: &mut World, history: &History, range: &Range, target: Target, error: &ArchiveError) {
+fn judge_failure(
+    world: &mut World,
+    history: &History,
+    range: &Range,
+    target: Target,
+    error: &ArchiveError,
+) {
     let archived = world.checkers().archived();
     let is_explained = match error {
         ArchiveError::HashMismatch { .. } => archived.has_damage(),
         ArchiveError::AmbiguousTime(_)
         | ArchiveError::AfterEnd { .. }
         | ArchiveError::NoBase
-        | ArchiveError::Gap { .. } => matches!(target, Target::Time(_)) && archived.has_gone_back(history.cluster()),
+        | ArchiveError::Gap { .. } => {
+            matches!(target, Target::Time(_)) && archived.has_gone_back(history.cluster())
+        }
         _ => false,
     };
     if !is_explained {
-        fail(world, format!("a replay to {target:?} within {range:?} fails: {error}"));
+        fail(
+            world,
+            format!("a replay to {target:?} within {range:?} fails: {error}"),
+        );
     }
 }
 
@@ -131,7 +179,13 @@ fn load(
     tables: Option<&TableFiles<'_>>,
 ) -> Result<Replay, ArchiveError> {
     let versions = program.versions().as_ref().clone();
-    Replay::load(program.offline_applier(NodeId(1)), versions, &backup.path, open(files, backup)?, tables)
+    Replay::load(
+        program.offline_applier(NodeId(1)),
+        versions,
+        &backup.path,
+        open(files, backup)?,
+        tables,
+    )
 }
 
 fn open(files: &Files, backup: &Backup) -> Result<Opened, StorageError> {

@@ -58,11 +58,20 @@ impl Load {
         let own = Arc::clone(&shared);
         let thread = thread::spawn(move || {
             let client = PipelinedClient::connect(&options)?;
-            let mut driver = Driver { workload, requests, client, shared: own };
+            let mut driver = Driver {
+                workload,
+                requests,
+                client,
+                shared: own,
+            };
             driver.fill()?;
             driver.run(shape.rate, &options)
         });
-        Self { shared, fill_len, thread: Some(thread) }
+        Self {
+            shared,
+            fill_len,
+            thread: Some(thread),
+        }
     }
 
     /// The share of the state that is written, from 0 to 1.
@@ -72,13 +81,23 @@ impl Load {
 
     /// Returns the operations that have ended since the last call.
     pub(super) fn take_tally(&self) -> Tally {
-        std::mem::take(&mut self.shared.tally.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(
+            &mut self
+                .shared
+                .tally
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner),
+        )
     }
 
     /// Fails if the thread has given up.
     pub(super) fn check(&mut self) -> Result<(), Failure> {
-        let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) else { return Ok(()) };
-        let result = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) else {
+            return Ok(());
+        };
+        let result = thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         result.map_err(|error| Failure::new(format!("the load failed: {error}")))
     }
 }
@@ -112,19 +131,27 @@ impl Driver {
             }
 
             for completion in self.client.wait(BURST_EVERY)? {
-                let request = in_flight.remove(&completion.ticket).expect("each ticket completes once");
+                let request = in_flight
+                    .remove(&completion.ticket)
+                    .expect("each ticket completes once");
                 match completion.result {
                     Ok(_) => _ = self.shared.filled.fetch_add(1, Ordering::Relaxed),
                     // The fill saturates the cluster on purpose.
                     Err(error)
                         if matches!(
                             error.kind(),
-                            CallErrorKind::Timeout | CallErrorKind::Overloaded | CallErrorKind::Unavailable
+                            CallErrorKind::Timeout
+                                | CallErrorKind::Overloaded
+                                | CallErrorKind::Unavailable
                         ) =>
                     {
                         in_flight.insert(self.client.submit(&request)?, request);
                     }
-                    other => return Err(format!("a write of the initial data ended as {other:?}").into()),
+                    other => {
+                        return Err(
+                            format!("a write of the initial data ended as {other:?}").into()
+                        );
+                    }
                 }
             }
         }
@@ -132,7 +159,9 @@ impl Driver {
     }
 
     fn run(&mut self, rate: f64, options: &ClientOptions) -> Result<(), BoxError> {
-        let mut watchers = (self.workload == Workload::Watchers).then(|| Watchers::new(options)).transpose()?;
+        let mut watchers = (self.workload == Workload::Watchers)
+            .then(|| Watchers::new(options))
+            .transpose()?;
         let mut due_times = BTreeMap::new();
         let mut burst_at = self.client.now();
         let mut owed = 0.0;
@@ -155,10 +184,16 @@ impl Driver {
             }
 
             let completions = self.client.wait(burst_at.since(self.client.now()))?;
-            let mut tally = self.shared.tally.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut tally = self
+                .shared
+                .tally
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             tally.failed += refused;
             for completion in completions {
-                let due = due_times.remove(&completion.ticket).expect("each ticket completes once");
+                let due = due_times
+                    .remove(&completion.ticket)
+                    .expect("each ticket completes once");
                 match completion.result {
                     Ok(reply) if self.workload.accepts(&reply) => {
                         tally.latencies.record(self.client.now().since(due));
@@ -183,7 +218,11 @@ impl Watchers {
     /// Starts with the dead watchers that the steady state has, so that the first minute is no
     /// cheaper.
     fn new(options: &ClientOptions) -> Result<Self, BoxError> {
-        let mut watchers = Self { options: options.clone(), clients: VecDeque::new(), next_at: Instant::ZERO };
+        let mut watchers = Self {
+            options: options.clone(),
+            clients: VecDeque::new(),
+            next_at: Instant::ZERO,
+        };
         for lives in 1..=DEAD_WATCHERS {
             watchers.add(WATCHER_LIFE * lives)?;
         }
@@ -192,9 +231,17 @@ impl Watchers {
 
     /// Starts a watcher whose session expires `expiry` after its death.
     fn add(&mut self, expiry: Duration) -> Result<(), BoxError> {
-        let options = ClientOptions { session_expiry: Some(expiry), ..self.options.clone() };
+        let options = ClientOptions {
+            session_expiry: Some(expiry),
+            ..self.options.clone()
+        };
         let mut client = PipelinedClient::<Bytes>::connect(&options)?;
-        client.submit(&Request::Watch { prefix: Bytes::new() }.encode())?;
+        client.submit(
+            &Request::Watch {
+                prefix: Bytes::new(),
+            }
+            .encode(),
+        )?;
         // Nothing polls a dead watcher later, so the watch must have begun by then.
         while client.outstanding() > 0 {
             for completion in client.wait(BURST_EVERY)? {

@@ -53,10 +53,10 @@ const CHORES: [Chore; 3] = [Chore::Backup, Chore::Restart, Chore::Replace];
 /// takes over 1.3 times as much CPU time in the last minute as in the first.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit code 1 if the run fails. Ctrl-C ends it early; the data so far is judged.\n\nExamples:\n  \
-        sudo target/release/lab bench aging --out aging\n  \
-        sudo target/release/lab bench aging --workloads queue --other-mb 4000\n  \
-        hovercraft bench aging --minutes 600 --memory-mib 0    ten hours, without root"
+    after_help = "Exit code 1 if the run fails. Ctrl-C ends it early; the data so far is \
+                  judged.\n\nExamples:\n  sudo target/release/lab bench aging --out aging\n  sudo \
+                  target/release/lab bench aging --workloads queue --other-mb 4000\n  hovercraft \
+                  bench aging --minutes 600 --memory-mib 0    ten hours, without root"
 )]
 pub(crate) struct Args {
     /// Workloads to run [default: all].
@@ -103,7 +103,8 @@ impl Args {
             mib => format!("{mib} MiB per node"),
         };
         format!(
-            "{NODES} nodes for each workload, {memory}; {} operations/s on {} rows beside {} MB, for {:.1} minutes",
+            "{NODES} nodes for each workload, {memory}; {} operations/s on {} rows beside {} MB, \
+             for {:.1} minutes",
             grouped(self.rate as u64),
             grouped(self.rows),
             self.other_mb,
@@ -114,9 +115,14 @@ impl Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.durability == DurabilityArg::Memory {
-        return Err(Failure::usage("--durability memory keeps no state on disk; choose os or sync"));
+        return Err(Failure::usage(
+            "--durability memory keeps no state on disk; choose os or sync",
+        ));
     }
-    let controller = args.memory_bytes().map(|_| Controller::find(Resource::Memory)).transpose()?;
+    let controller = args
+        .memory_bytes()
+        .map(|_| Controller::find(Resource::Memory))
+        .transpose()?;
     controller.iter().for_each(Controller::remove_orphans);
 
     let mut run = Run {
@@ -149,13 +155,28 @@ impl Run<'_> {
     fn start(&mut self, controller: Option<&Controller>) -> Result<bool, Failure> {
         let args = self.args;
         // A node starts outside its cgroup, and so cannot find this limit by itself.
-        let group = GroupArgs::new(ModeArg::Hovercraft, NODES, args.durability).with_memory(args.memory_bytes());
+        let group = GroupArgs::new(ModeArg::Hovercraft, NODES, args.durability)
+            .with_memory(args.memory_bytes());
         let other_rows = u64::from(args.other_mb) * 1_000_000 / OTHER_VALUE_LEN as u64;
-        let shape = Shape { rows: args.rows, other_rows, rate: args.rate };
+        let shape = Shape {
+            rows: args.rows,
+            other_rows,
+            rate: args.rate,
+        };
 
-        let workloads = if args.workloads.is_empty() { Workload::value_variants() } else { &args.workloads };
+        let workloads = if args.workloads.is_empty() {
+            Workload::value_variants()
+        } else {
+            &args.workloads
+        };
         for workload in workloads {
-            match Subject::start(*workload, shape, group, controller.zip(args.memory_bytes()), &self.events)? {
+            match Subject::start(
+                *workload,
+                shape,
+                group,
+                controller.zip(args.memory_bytes()),
+                &self.events,
+            )? {
                 Some(subject) => self.subjects.push(subject),
                 None => return Ok(false),
             }
@@ -165,7 +186,11 @@ impl Run<'_> {
 
     fn await_fill(&mut self) -> Result<bool, Failure> {
         loop {
-            let filled = self.subjects.iter().map(Subject::filled).fold(1.0, f64::min);
+            let filled = self
+                .subjects
+                .iter()
+                .map(Subject::filled)
+                .fold(1.0, f64::min);
             self.bar.set_share(filled);
             // A node that has fallen behind during the fill would make the first minute look
             // expensive.
@@ -194,7 +219,9 @@ impl Run<'_> {
             self.bar.set_share(elapsed.div_duration_f64(duration));
             if elapsed >= sample_at || elapsed >= duration {
                 sample_at += sample_every;
-                self.subjects.iter_mut().for_each(|subject| subject.sample(elapsed));
+                self.subjects
+                    .iter_mut()
+                    .for_each(|subject| subject.sample(elapsed));
                 if elapsed >= duration {
                     return Ok(());
                 }
@@ -202,7 +229,10 @@ impl Run<'_> {
                     self.save(&[])?;
                 }
                 if elapsed + 2 * period <= duration {
-                    self.start_chores(&mut chores_started, elapsed.div_duration_f64(period) as usize)?;
+                    self.start_chores(
+                        &mut chores_started,
+                        elapsed.div_duration_f64(period) as usize,
+                    )?;
                 }
             }
             if !self.watch()? {
@@ -214,7 +244,12 @@ impl Run<'_> {
     /// Starts the next chore in one of the clusters that have had fewer than `due`. Clusters take
     /// turns, so that they disturb each other less.
     fn start_chores(&mut self, started: &mut [usize], due: usize) -> Result<(), Failure> {
-        for (subject, count) in self.subjects.iter_mut().zip(started).filter(|(_, count)| **count < due) {
+        for (subject, count) in self
+            .subjects
+            .iter_mut()
+            .zip(started)
+            .filter(|(_, count)| **count < due)
+        {
             let node = (*count + *count / CHORES.len()) as u16 % NODES + 1;
             if subject.start_chore(CHORES[*count % CHORES.len()], node)? {
                 *count += 1;
@@ -236,8 +271,16 @@ impl Run<'_> {
         for subject in &self.subjects {
             checks.extend(subject.history().checks(period));
             let passed = subject.is_settled();
-            let says = if passed { "all nodes are ready" } else { "a backup, restart or join has not finished" };
-            checks.push(Check { name: "chores", passed, says: format!("{}: {says}", subject.history().workload()) });
+            let says = if passed {
+                "all nodes are ready"
+            } else {
+                "a backup, restart or join has not finished"
+            };
+            checks.push(Check {
+                name: "chores",
+                passed,
+                says: format!("{}: {says}", subject.history().workload()),
+            });
         }
         self.save(&checks)?;
 
@@ -247,29 +290,56 @@ impl Run<'_> {
             say(self.document(&checks));
         } else {
             say(TABLE_HEAD);
-            self.subjects.iter().for_each(|subject| say(subject.history().row(period)));
-            for warning in self.subjects.iter().filter_map(|subject| subject.history().warning()) {
+            self.subjects
+                .iter()
+                .for_each(|subject| say(subject.history().row(period)));
+            for warning in self
+                .subjects
+                .iter()
+                .filter_map(|subject| subject.history().warning())
+            {
                 say(format_args!("WARNING {warning}"));
             }
-            failed.iter().for_each(|check| say(format_args!("FAILED  {}", check.says)));
+            failed
+                .iter()
+                .for_each(|check| say(format_args!("FAILED  {}", check.says)));
         }
-        Ok(if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) })
+        Ok(if failed.is_empty() {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::from(EXIT_FAILED)
+        })
     }
 
     fn document(&self, checks: &[Check]) -> Value {
         let workloads = Vec::from_iter(self.subjects.iter().map(Subject::history));
-        document(&self.machine, json!({ "load": self.args.describe(), "checks": checks, "workloads": workloads }))
+        document(
+            &self.machine,
+            json!({ "load": self.args.describe(), "checks": checks, "workloads": workloads }),
+        )
     }
 
     /// Writes the files of `--out`. `checks` is empty until the run has ended.
     fn save(&self, checks: &[Check]) -> Result<(), Failure> {
-        let Some(directory) = &self.args.out else { return Ok(()) };
+        let Some(directory) = &self.args.out else {
+            return Ok(());
+        };
         let histories = Vec::from_iter(self.subjects.iter().map(Subject::history));
-        save(directory, "aging", &self.document(checks), report::chart(&histories))
+        save(
+            directory,
+            "aging",
+            &self.document(checks),
+            report::chart(&histories),
+        )
     }
 }
 
 fn parse_minutes(text: &str) -> Result<Duration, String> {
-    let minutes = text.parse::<f64>().ok().filter(|minutes| (0.1..=1e6).contains(minutes));
-    Ok(Duration::from_secs_f64(60.0 * minutes.ok_or("expected minutes from 0.1 to 1000000")?))
+    let minutes = text
+        .parse::<f64>()
+        .ok()
+        .filter(|minutes| (0.1..=1e6).contains(minutes));
+    Ok(Duration::from_secs_f64(
+        60.0 * minutes.ok_or("expected minutes from 0.1 to 1000000")?,
+    ))
 }

@@ -44,7 +44,13 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn new(workload: Workload) -> Self {
-        Self { workload, backups: 0, restarts: 0, replacements: 0, samples: Vec::new() }
+        Self {
+            workload,
+            backups: 0,
+            restarts: 0,
+            replacements: 0,
+            samples: Vec::new(),
+        }
     }
 
     pub(super) fn workload(&self) -> Workload {
@@ -92,13 +98,17 @@ impl History {
             Check {
                 name: "replies",
                 passed: failed == 0,
-                says: format!("{}: {failed} operations had no reply or a wrong one", self.workload),
+                says: format!(
+                    "{}: {failed} operations had no reply or a wrong one",
+                    self.workload
+                ),
             },
             Check {
                 name: "cpu",
                 passed: slowdown <= SLOWDOWN_MAX,
                 says: format!(
-                    "{}: the CPU time per operation has changed by a factor of {slowdown:.2}, and may by {SLOWDOWN_MAX}",
+                    "{}: the CPU time per operation has changed by a factor of {slowdown:.2}, and \
+                     may by {SLOWDOWN_MAX}",
                     self.workload
                 ),
             },
@@ -113,8 +123,8 @@ impl History {
             return None;
         }
         Some(format!(
-            "{}: {failed} operations had no reply or a wrong one before the measurement started. Run this workload \
-             alone (--workloads) to rule out overload from the other clusters",
+            "{}: {failed} operations had no reply or a wrong one before the measurement started. \
+             Run this workload alone (--workloads) to rule out overload from the other clusters",
             self.workload
         ))
     }
@@ -122,7 +132,9 @@ impl History {
     /// Formats a row of [`TABLE_HEAD`].
     pub(super) fn row(&self, period: Duration) -> String {
         let [first, last] = self.cpu_at_ends(period);
-        let p99 = median(&Vec::from_iter(self.steady().iter().map(|sample| sample.p99_ms)));
+        let p99 = median(&Vec::from_iter(
+            self.steady().iter().map(|sample| sample.p99_ms),
+        ));
         format!(
             "{:<9}{first:>14.1}{last:>7.1}{:>7.2}{p99:>9.1}{:>13.0}{:>11.0}{:>9}{:>10}{:>7}",
             self.workload,
@@ -136,8 +148,8 @@ impl History {
     }
 }
 
-pub(super) const TABLE_HEAD: &str =
-    "workload  µs/op: first   last  ratio  p99, ms  memory, MiB  disk, MiB  backups  restarts  joins";
+pub(super) const TABLE_HEAD: &str = "workload  µs/op: first   last  ratio  p99, ms  memory, MiB  \
+                                     disk, MiB  backups  restarts  joins";
 
 fn cpu_per_operation(samples: &[Sample]) -> f64 {
     let cpu_us: f64 = samples.iter().map(|sample| sample.cpu_us).sum();
@@ -148,16 +160,35 @@ fn cpu_per_operation(samples: &[Sample]) -> f64 {
 pub(super) fn chart(histories: &[&History]) -> Result<String, ChartError> {
     let panel = |title, y, value: fn(&Sample) -> f64| {
         let line = |history: &&History| {
-            let points = history.steady().iter().map(|sample| (sample.at_s / 60.0, value(sample)));
-            Line { name: history.workload.to_string(), points: points.filter(|(_, y)| y.is_finite()).collect() }
+            let points = history
+                .steady()
+                .iter()
+                .map(|sample| (sample.at_s / 60.0, value(sample)));
+            Line {
+                name: history.workload.to_string(),
+                points: points.filter(|(_, y)| y.is_finite()).collect(),
+            }
         };
-        chart::amounts(Labels { title, x: "minutes", y }, &Vec::from_iter(histories.iter().map(line)))
+        chart::amounts(
+            Labels {
+                title,
+                x: "minutes",
+                y,
+            },
+            &Vec::from_iter(histories.iter().map(line)),
+        )
     };
     Ok(chart::grid(&[
-        panel("CPU time of a node per operation", "µs", |sample| cpu_per_operation(&[*sample]))?,
+        panel("CPU time of a node per operation", "µs", |sample| {
+            cpu_per_operation(&[*sample])
+        })?,
         panel("Latency, 99th percentile", "ms", |sample| sample.p99_ms)?,
-        panel("Anonymous memory of the largest node", "MiB", |sample| sample.memory_bytes as f64 / MIB)?,
-        panel("Disk usage of the largest node", "MiB", |sample| sample.disk_bytes as f64 / MIB)?,
+        panel("Anonymous memory of the largest node", "MiB", |sample| {
+            sample.memory_bytes as f64 / MIB
+        })?,
+        panel("Disk usage of the largest node", "MiB", |sample| {
+            sample.disk_bytes as f64 / MIB
+        })?,
     ]))
 }
 
@@ -176,10 +207,22 @@ mod tests {
                 _ => 1000.0 * slowdown,
             };
             let at_s = f64::from(10 * step);
-            history.push(Sample { at_s, operations: 100, failed, cpu_us, p99_ms: 1.0, memory_bytes: 1, disk_bytes: 1 });
+            history.push(Sample {
+                at_s,
+                operations: 100,
+                failed,
+                cpu_us,
+                p99_ms: 1.0,
+                memory_bytes: 1,
+                disk_bytes: 1,
+            });
         }
         let checks = history.checks(Duration::from_secs(60));
-        checks.iter().filter(|check| !check.passed).map(|check| check.name).collect()
+        checks
+            .iter()
+            .filter(|check| !check.passed)
+            .map(|check| check.name)
+            .collect()
     }
 
     #[test]

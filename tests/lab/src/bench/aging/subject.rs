@@ -57,7 +57,12 @@ impl Subject {
         config.spin_us = 0;
 
         let mut cgroups = BTreeMap::new();
-        let mut cluster = LocalCluster::start(config, Some(ports), files, NodeCommand::Own(workload.service()))?;
+        let mut cluster = LocalCluster::start(
+            config,
+            Some(ports),
+            files,
+            NodeCommand::Own(workload.service()),
+        )?;
         if let Some((controller, bytes)) = limit {
             for (id, node) in &cluster.nodes {
                 cgroups.insert(*id, controller.limit_memory(node.pid(), Some(bytes))?);
@@ -67,7 +72,14 @@ impl Subject {
             return Ok(None);
         }
 
-        let load = Load::start(workload, shape, ClientOptions { timeout: CALL_TIMEOUT, ..cluster.client_options() });
+        let load = Load::start(
+            workload,
+            shape,
+            ClientOptions {
+                timeout: CALL_TIMEOUT,
+                ..cluster.client_options()
+            },
+        );
         Ok(Some(Self {
             load,
             backup: None,
@@ -92,16 +104,23 @@ impl Subject {
     /// Notes the nodes' memory, and fails if a node, the load or a backup has failed.
     pub(super) fn watch(&mut self) -> Result<(), Failure> {
         let workload = self.history.workload();
-        self.cluster.expect_all_alive(&format!("under the workload {workload}"))?;
+        self.cluster
+            .expect_all_alive(&format!("under the workload {workload}"))?;
         self.load.check()?;
         for node in self.cluster.nodes.values() {
-            self.memory_peak = self.memory_peak.max(process::anonymous_memory(node.pid()).unwrap_or(0));
+            self.memory_peak = self
+                .memory_peak
+                .max(process::anonymous_memory(node.pid()).unwrap_or(0));
         }
 
-        let Some(status) = self.backup.as_mut().and_then(Process::status) else { return Ok(()) };
+        let Some(status) = self.backup.as_mut().and_then(Process::status) else {
+            return Ok(());
+        };
         self.backup = None;
         if !status.success() {
-            return Err(Failure::new(format!("the backup of the workload {workload} failed with {status}")));
+            return Err(Failure::new(format!(
+                "the backup of the workload {workload} failed with {status}"
+            )));
         }
         self.history.count(Chore::Backup);
         fs::remove_dir_all(self.backup_directory())
@@ -123,15 +142,21 @@ impl Subject {
     /// Whether no backup runs, and all nodes are ready.
     pub(super) fn is_settled(&self) -> bool {
         let reports = self.cluster.reports();
-        let are_ready = reports.len() == self.cluster.nodes.len() && reports.iter().all(|it| it.unready().is_none());
+        let are_ready = reports.len() == self.cluster.nodes.len()
+            && reports.iter().all(|it| it.unready().is_none());
         are_ready && self.backup.is_none()
     }
 
     fn start_backup(&mut self) -> Result<(), Failure> {
         let mut command = child::this_program();
-        command.args(["cluster", "backup"]).arg(self.backup_directory()).arg("--config").arg(&self.config_file);
+        command
+            .args(["cluster", "backup"])
+            .arg(self.backup_directory())
+            .arg("--config")
+            .arg(&self.config_file);
         let backup = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()));
-        self.backup = Some(backup.map_err(|error| Failure::new(format!("cannot start a backup: {error}")))?);
+        self.backup =
+            Some(backup.map_err(|error| Failure::new(format!("cannot start a backup: {error}")))?);
         Ok(())
     }
 
@@ -143,14 +168,21 @@ impl Subject {
         self.cluster.nodes.entry(id).and_modify(Process::kill);
         self.cpu_times.remove(&id);
         if let Chore::Replace = chore {
-            let directory = self.cluster.config.node_dir(NodeId(id)).map_err(Failure::usage)?;
-            fs::remove_dir_all(&directory)
-                .map_err(|error| Failure::new(format!("cannot remove {}: {error}", directory.display())))?;
+            let directory = self
+                .cluster
+                .config
+                .node_dir(NodeId(id))
+                .map_err(Failure::usage)?;
+            fs::remove_dir_all(&directory).map_err(|error| {
+                Failure::new(format!("cannot remove {}: {error}", directory.display()))
+            })?;
         }
 
         self.cluster.start_missing()?;
         self.history.count(chore);
-        self.cgroups.get(&id).map_or(Ok(()), |cgroup| cgroup.add(self.cluster.nodes[&id].pid()))
+        self.cgroups
+            .get(&id)
+            .map_or(Ok(()), |cgroup| cgroup.add(self.cluster.nodes[&id].pid()))
     }
 
     /// Ends an interval that has lasted until `elapsed`.
@@ -159,9 +191,15 @@ impl Subject {
         let mut disk = 0;
         for (id, node) in &self.cluster.nodes {
             if let Ok(total) = process::processor_time(node.pid()) {
-                cpu_time += total.saturating_sub(self.cpu_times.insert(*id, total).unwrap_or_default());
+                cpu_time +=
+                    total.saturating_sub(self.cpu_times.insert(*id, total).unwrap_or_default());
             }
-            disk = disk.max(self.cluster.config.node_dir(NodeId(*id)).map_or(0, |directory| disk_taken(&directory)));
+            disk = disk.max(
+                self.cluster
+                    .config
+                    .node_dir(NodeId(*id))
+                    .map_or(0, |directory| disk_taken(&directory)),
+            );
         }
 
         let tally = self.load.take_tally();

@@ -59,7 +59,11 @@ impl Workload {
 
 impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.to_possible_value().expect("no workload is hidden").get_name())
+        f.pad(
+            self.to_possible_value()
+                .expect("no workload is hidden")
+                .get_name(),
+        )
     }
 }
 
@@ -86,7 +90,14 @@ pub(super) struct Requests {
 
 impl Requests {
     pub(super) fn new(workload: Workload, shape: Shape) -> Self {
-        Self { workload, shape, rng: SmallRng::seed_from_u64(1), sent: 0, oldest: 0, next: shape.rows }
+        Self {
+            workload,
+            shape,
+            rng: SmallRng::seed_from_u64(1),
+            sent: 0,
+            oldest: 0,
+            next: shape.rows,
+        }
     }
 
     /// Number of writes that bring the workload to its full size.
@@ -98,13 +109,22 @@ impl Requests {
     pub(super) fn fill(&mut self, number: u64) -> Bytes {
         match (number.checked_sub(self.shape.other_rows), self.workload) {
             (None, Workload::Queue) => encode(&JobRequest::Store("x".repeat(OTHER_VALUE_LEN))),
-            (None, _) => Request::Set { key: key("other", number), value: value(OTHER_VALUE_LEN) }.encode(),
+            (None, _) => Request::Set {
+                key: key("other", number),
+                value: value(OTHER_VALUE_LEN),
+            }
+            .encode(),
             (Some(row), Workload::Cache) => {
                 // In the steady state, the ages of the values are exponential, and some have
                 // expired.
                 let age = -self.rng.random::<f64>().ln();
                 let ttl = self.ttl().mul_f64((1.0 - age).max(0.0)) + Duration::from_millis(1);
-                Request::SetFor { key: key("row", row), value: value(VALUE_LEN), ttl }.encode()
+                Request::SetFor {
+                    key: key("row", row),
+                    value: value(VALUE_LEN),
+                    ttl,
+                }
+                .encode()
             }
             (Some(row), _) => self.write(row),
         }
@@ -117,7 +137,13 @@ impl Requests {
         let row = self.rng.random_range(0..self.shape.rows);
         match self.workload {
             Workload::Queue if is_even => (Class::Write, encode(&JobRequest::Pop)),
-            Workload::Cache if is_even => (Class::Read, Request::Get { key: key("row", row) }.encode()),
+            Workload::Cache if is_even => (
+                Class::Read,
+                Request::Get {
+                    key: key("row", row),
+                }
+                .encode(),
+            ),
             Workload::History => self.next_of_history(),
             _ => (Class::Write, self.write(row)),
         }
@@ -125,11 +151,21 @@ impl Requests {
 
     fn next_of_history(&mut self) -> (Class, Bytes) {
         if self.sent.is_multiple_of(HISTORY_READ_EVERY) {
-            let scan = Request::Scan { start: Bytes::from("row/"), end: Some(Bytes::from("row0")), limit: 10 };
+            let scan = Request::Scan {
+                start: Bytes::from("row/"),
+                end: Some(Bytes::from("row0")),
+                limit: 10,
+            };
             (Class::Read, scan.encode())
         } else if self.next - self.oldest > self.shape.rows {
             self.oldest += 1;
-            (Class::Write, Request::Del { key: key("row", self.oldest - 1) }.encode())
+            (
+                Class::Write,
+                Request::Del {
+                    key: key("row", self.oldest - 1),
+                }
+                .encode(),
+            )
         } else {
             self.next += 1;
             (Class::Write, self.write(self.next - 1))
@@ -140,10 +176,17 @@ impl Requests {
         let key = key("row", row);
         match self.workload {
             Workload::Queue => encode(&JobRequest::Push("x".repeat(VALUE_LEN))),
-            Workload::Cache => Request::SetFor { key, value: value(VALUE_LEN), ttl: self.ttl() }.encode(),
-            Workload::History | Workload::Uniform | Workload::Watchers => {
-                Request::Set { key, value: value(VALUE_LEN) }.encode()
+            Workload::Cache => Request::SetFor {
+                key,
+                value: value(VALUE_LEN),
+                ttl: self.ttl(),
             }
+            .encode(),
+            Workload::History | Workload::Uniform | Workload::Watchers => Request::Set {
+                key,
+                value: value(VALUE_LEN),
+            }
+            .encode(),
         }
     }
 

@@ -28,9 +28,10 @@ const WINDOW: usize = 1024;
 /// No protocol and no service take part; the system calls are batched as in a node. Processor times
 /// are per datagram sent.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  \
-        hovercraft bench floor\n  \
-        hovercraft bench floor --pin 0 --receivers 3,5")]
+#[command(
+    after_help = "Examples:\n  hovercraft bench floor\n  hovercraft bench floor --pin 0 \
+                  --receivers 3,5"
+)]
 pub(crate) struct Args {
     /// Size of every datagram in bytes, 8 to 1472.
     #[arg(long, value_name = "BYTES", default_value_t = 32, value_parser = clap::value_parser!(u64).range(8..=1472))]
@@ -50,9 +51,17 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let machine = Machine::this();
-    let floors = measure_all(&args.placement, args.size as usize, args.duration, &args.receivers)?;
+    let floors = measure_all(
+        &args.placement,
+        args.size as usize,
+        args.duration,
+        &args.receivers,
+    )?;
     if args.json {
-        say(document(&machine, json!({ "placement": args.placement.describe(), "floors": floors })));
+        say(document(
+            &machine,
+            json!({ "placement": args.placement.describe(), "floors": floors }),
+        ));
     } else {
         say(format_args!("{machine}"));
         say(format_args!("{}", args.placement.describe()));
@@ -82,7 +91,9 @@ pub(crate) fn measure_all(
     bar.set_length(steps);
     let mut floors = Vec::new();
     let mut keep = |floor: Result<Floor, FloorError>| {
-        floors.push(floor.map_err(|error| Failure::new(format!("cannot measure the floor: {error}")))?);
+        floors.push(
+            floor.map_err(|error| Failure::new(format!("cannot measure the floor: {error}")))?,
+        );
         bar.inc();
         Ok::<(), Failure>(())
     };
@@ -102,8 +113,17 @@ pub(crate) fn measure_all(
             };
             keep(stations::one_way(&setting(WINDOW), &name, &group, &own, 1))?;
             if fan_out == FanOut::Auto {
-                let setting = Setting { runs: true, ..setting(WINDOW) };
-                keep(stations::one_way(&setting, &format!("{name} in runs"), &group, &own, 1))?;
+                let setting = Setting {
+                    runs: true,
+                    ..setting(WINDOW)
+                };
+                keep(stations::one_way(
+                    &setting,
+                    &format!("{name} in runs"),
+                    &group,
+                    &own,
+                    1,
+                ))?;
             }
         }
     }
@@ -115,13 +135,25 @@ pub(crate) fn measure_all(
 /// Returns the multicast or unicast group to which clients send requests, and the address of each
 /// node in that group.
 fn group_of(config: &ClusterConfig) -> (Group, Vec<r2p2::Address>) {
-    let own = config.nodes.iter().filter_map(|node| node.group_requests).collect();
+    let own = config
+        .nodes
+        .iter()
+        .filter_map(|node| node.group_requests)
+        .collect();
     (config.client_options().group, own)
 }
 
 /// Table of the results.
 pub(crate) fn table(floors: &[Floor]) -> Table {
-    let mut table = Table::new(&["floor", "per second", "sender µs", "receiver µs", "p50 µs", "p99 µs", "lost"]);
+    let mut table = Table::new(&[
+        "floor",
+        "per second",
+        "sender µs",
+        "receiver µs",
+        "p50 µs",
+        "p99 µs",
+        "lost",
+    ]);
     let us = |us: Option<f64>| us.map_or_else(String::new, |us| format!("{us:.1}"));
     for floor in floors {
         table.row([

@@ -106,9 +106,14 @@ pub(crate) fn echo(setting: &Setting) -> Result<Floor, FloorError> {
         let took = state.measure(setting.duration);
         let (asked, latencies) = join(client)?;
         let served = join(server)?;
-        let (name, summary) = (format!("echo, {} B, window {}", setting.size, setting.window), latencies.summary());
+        let name = format!("echo, {} B, window {}", setting.size, setting.window);
+        let summary = latencies.summary();
         let floor = asked.floor(name, took, served.per_datagram());
-        Ok(Floor { p50_us: Some(summary.p50_us), p99_us: Some(summary.p99_us), ..floor })
+        Ok(Floor {
+            p50_us: Some(summary.p50_us),
+            p99_us: Some(summary.p99_us),
+            ..floor
+        })
     })
 }
 
@@ -125,23 +130,31 @@ pub(crate) fn one_way(
     ttl: u32,
 ) -> Result<Floor, FloorError> {
     let state = RunState::new(receivers.len());
-    let stations: Vec<Station> =
-        receivers.iter().map(|own| Ok(Station::new(group.join(*own)?, setting)?)).collect::<Result<_, FloorError>>()?;
+    let stations: Vec<Station> = receivers
+        .iter()
+        .map(|own| Ok(Station::new(group.join(*own)?, setting)?))
+        .collect::<Result<_, FloorError>>()?;
     let sender = Station::new(group.sender_socket(ttl)?, setting)?;
     std::thread::scope(|scope| {
-        let (state, nodes) = (&state, &setting.nodes);
+        let state = &state;
+        let nodes = &setting.nodes;
         let receivers: Vec<_> = stations
             .into_iter()
             .enumerate()
             .map(|(number, station)| {
-                scope.spawn(move || station.run(nodes, state, move |state, _| state.arrived(number)))
+                scope
+                    .spawn(move || station.run(nodes, state, move |state, _| state.arrived(number)))
             })
             .collect();
         let sender = scope.spawn(|| sender.flood(setting, group.receivers(), state));
         let took = state.measure(setting.duration);
         let sent = join(sender)?;
-        let all = receivers.into_iter().map(join).collect::<Result<Vec<_>, _>>()?;
-        let receiver_us = all.iter().map(Tally::per_datagram).sum::<f64>() / all.len().max(1) as f64;
+        let all = receivers
+            .into_iter()
+            .map(join)
+            .collect::<Result<Vec<_>, _>>()?;
+        let receiver_us =
+            all.iter().map(Tally::per_datagram).sum::<f64>() / all.len().max(1) as f64;
         Ok(sent.floor(format!("{name}, {} B", setting.size), took, receiver_us))
     })
 }
@@ -152,11 +165,14 @@ pub(crate) fn one_way(
 /// See [`FloorError`].
 pub(crate) fn forwarder(setting: &Setting) -> Result<Floor, FloorError> {
     let state = RunState::new(1);
-    let (forwarder, sink) = (Station::new(bind()?, setting)?, Station::new(bind()?, setting)?);
-    let (through, to) = (forwarder.address(), sink.address());
+    let forwarder = Station::new(bind()?, setting)?;
+    let sink = Station::new(bind()?, setting)?;
+    let through = forwarder.address();
+    let to = sink.address();
     let sender = Station::new(bind()?, setting)?;
     std::thread::scope(|scope| {
-        let (state, nodes) = (&state, &setting.nodes);
+        let state = &state;
+        let nodes = &setting.nodes;
         let forwarder = scope.spawn(move || forwarder.run(nodes, state, move |_, _| Some(to)));
         let sink = scope.spawn(move || sink.run(nodes, state, |state, _| state.arrived(0)));
         let sender = scope.spawn(|| sender.flood(setting, &[through], state));
@@ -164,7 +180,11 @@ pub(crate) fn forwarder(setting: &Setting) -> Result<Floor, FloorError> {
         let sent = join(sender)?;
         let forwarded = join(forwarder)?;
         join(sink)?;
-        Ok(sent.floor(format!("forwarder, {} B", setting.size), took, forwarded.per_datagram()))
+        Ok(sent.floor(
+            format!("forwarder, {} B", setting.size),
+            took,
+            forwarded.per_datagram(),
+        ))
     })
 }
 
@@ -174,7 +194,9 @@ fn bind() -> io::Result<UdpSocket> {
 
 /// Waits for a thread, and passes its panic on.
 fn join<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
-    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    thread
+        .join()
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Phase of the run and progress of the receivers, shared by all threads of a measurement.
@@ -193,7 +215,10 @@ const OVER: u8 = 2;
 
 impl RunState {
     fn new(receivers: usize) -> Self {
-        Self { arrived: (0..receivers).map(|_| AtomicU64::new(0)).collect(), ..Self::default() }
+        Self {
+            arrived: (0..receivers).map(|_| AtomicU64::new(0)).collect(),
+            ..Self::default()
+        }
     }
 
     /// Runs the warm-up and then the measured time, and returns how long the measured time was. It
@@ -227,7 +252,11 @@ impl RunState {
 
     /// Number of datagrams that every receiver has received.
     fn arrived_everywhere(&self) -> u64 {
-        self.arrived.iter().map(|count| count.load(Ordering::Relaxed)).min().unwrap_or(0)
+        self.arrived
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed))
+            .min()
+            .unwrap_or(0)
     }
 }
 
@@ -243,8 +272,17 @@ struct Tally {
 impl Tally {
     /// Converts the sender's tally, collected during `took`, into a result without latencies.
     fn floor(&self, name: String, took: Duration, receiver_us: f64) -> Floor {
-        let (rate, sender_us) = (self.count as f64 / took.as_secs_f64(), self.per_datagram());
-        Floor { name, rate, sender_us, receiver_us, p50_us: None, p99_us: None, lost: self.lost }
+        let rate = self.count as f64 / took.as_secs_f64();
+        let sender_us = self.per_datagram();
+        Floor {
+            name,
+            rate,
+            sender_us,
+            receiver_us,
+            p50_us: None,
+            p99_us: None,
+            lost: self.lost,
+        }
     }
 
     /// Starts or stops this tally when the phase of the run changes. Returns `true` once the run is
@@ -254,7 +292,10 @@ impl Tally {
             WARMING => false,
             MEASURING => {
                 if !self.begun {
-                    *self = Self { begun: true, ..Self::default() };
+                    *self = Self {
+                        begun: true,
+                        ..Self::default()
+                    };
                     *start = thread::own_time();
                 }
                 false
@@ -295,9 +336,20 @@ impl Station {
         let clock = Clock::new();
         let mut setup = Setup::new(clock);
         setup.set_spin(setting.spin);
-        setup.add_socket(socket, SocketOptions { runs: setting.runs, ..SocketOptions::default() });
+        setup.add_socket(
+            socket,
+            SocketOptions {
+                runs: setting.runs,
+                ..SocketOptions::default()
+            },
+        );
         let datapath = Provider::default().open(setup)?;
-        Ok(Self { datapath, clock, received: ReceiveBatch::new(), transmit: TransmitBatch::new() })
+        Ok(Self {
+            datapath,
+            clock,
+            received: ReceiveBatch::new(),
+            transmit: TransmitBatch::new(),
+        })
     }
 
     fn address(&self) -> Address {
@@ -313,7 +365,8 @@ impl Station {
         next: impl Fn(&RunState, Address) -> Option<Address>,
     ) -> Result<Tally, FloorError> {
         thread::pin(cores)?;
-        let (mut tally, mut start) = (Tally::default(), Duration::ZERO);
+        let mut tally = Tally::default();
+        let mut start = Duration::ZERO;
         while !tally.update(state, &mut start) {
             self.received.clear();
             if self.datapath.receive(SOCKET, BATCH, &mut self.received)? == 0 {
@@ -323,7 +376,8 @@ impl Station {
             for datagram in self.received.iter() {
                 tally.count += 1;
                 if let Some(to) = next(state, datagram.from) {
-                    self.transmit.push(SOCKET, to, Bytes::copy_from_slice(datagram.bytes));
+                    self.transmit
+                        .push(SOCKET, to, Bytes::copy_from_slice(datagram.bytes));
                 }
             }
             self.datapath.transmit(&mut self.transmit)?;
@@ -332,14 +386,22 @@ impl Station {
     }
 
     /// Sends datagrams as fast as the window allows.
-    fn flood(mut self, setting: &Setting, to: &[Address], state: &RunState) -> Result<Tally, FloorError> {
+    fn flood(
+        mut self,
+        setting: &Setting,
+        to: &[Address],
+        state: &RunState,
+    ) -> Result<Tally, FloorError> {
         thread::pin(&setting.load)?;
         thread::exact_timers();
         let packet = Bytes::from(vec![0x5a; setting.size]);
-        let (mut tally, mut start, mut sent) = (Tally::default(), Duration::ZERO, 0_u64);
+        let mut tally = Tally::default();
+        let mut start = Duration::ZERO;
+        let mut sent = 0_u64;
         let mut progress = (0, Instant::ZERO);
         while !tally.update(state, &mut start) {
-            let (arrived, now) = (state.arrived_everywhere(), self.clock.now());
+            let arrived = state.arrived_everywhere();
+            let now = self.clock.now();
             if arrived != progress.0 {
                 progress = (arrived, now);
             }
@@ -364,11 +426,18 @@ impl Station {
     }
 
     /// Keeps a window of datagrams in flight and measures their round-trip times.
-    fn ping(mut self, setting: &Setting, to: Address, state: &RunState) -> Result<(Tally, Latencies), FloorError> {
+    fn ping(
+        mut self,
+        setting: &Setting,
+        to: Address,
+        state: &RunState,
+    ) -> Result<(Tally, Latencies), FloorError> {
         thread::pin(&setting.load)?;
-        let (mut tally, mut start) = (Tally::default(), Duration::ZERO);
+        let mut tally = Tally::default();
+        let mut start = Duration::ZERO;
         let mut latencies = Latencies::default();
-        let (mut in_flight, mut heard) = (0, self.clock.now());
+        let mut in_flight = 0;
+        let mut heard = self.clock.now();
         let size = setting.size.max(8);
         while !tally.update(state, &mut start) {
             let now = self.clock.now();
@@ -390,7 +459,9 @@ impl Station {
             }
             heard = self.clock.now();
             for datagram in self.received.iter() {
-                let Some(&sent) = datagram.bytes.first_chunk::<8>() else { continue };
+                let Some(&sent) = datagram.bytes.first_chunk::<8>() else {
+                    continue;
+                };
                 in_flight = in_flight.saturating_sub(1);
                 tally.add(1, state);
                 if tally.begun {
@@ -420,8 +491,15 @@ mod tests {
 
     #[test]
     fn echo_measures_round_trips() {
-        let floor = echo(&Setting { window: 4, ..setting() }).expect("loopback sockets work");
-        assert!(floor.rate > 0.0 && floor.p50_us.is_some_and(|us| us > 0.0), "{floor:?}");
+        let floor = echo(&Setting {
+            window: 4,
+            ..setting()
+        })
+        .expect("loopback sockets work");
+        assert!(
+            floor.rate > 0.0 && floor.p50_us.is_some_and(|us| us > 0.0),
+            "{floor:?}"
+        );
     }
 
     #[test]
@@ -432,12 +510,26 @@ mod tests {
 
     #[test]
     fn one_way_reaches_all_receivers_of_a_unicast_group() {
-        let free = || Address::from(bind().and_then(|socket| socket.local_addr()).expect("a free port"));
+        let free = || {
+            Address::from(
+                bind()
+                    .and_then(|socket| socket.local_addr())
+                    .expect("a free port"),
+            )
+        };
         let members = vec![free(), free()];
-        let group = Group::Unicast { members: members.clone() };
+        let group = Group::Unicast {
+            members: members.clone(),
+        };
         for runs in [false, true] {
-            let floor = one_way(&Setting { runs, ..setting() }, "unicast to 2", &group, &members, 1)
-                .expect("loopback sockets work");
+            let floor = one_way(
+                &Setting { runs, ..setting() },
+                "unicast to 2",
+                &group,
+                &members,
+                1,
+            )
+            .expect("loopback sockets work");
             assert!(floor.rate > 0.0, "{floor:?}");
         }
     }

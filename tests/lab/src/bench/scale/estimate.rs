@@ -16,9 +16,18 @@ pub(super) struct Estimate {
 impl Estimate {
     /// The rate at which the busiest thread fills a core, or the busiest link is full.
     pub(super) fn new(cost: Cost, link_gbit: u32) -> Self {
-        let (by_thread, by_link) = (1e6 / cost.thread_us, f64::from(link_gbit) * 1e9 / 8.0 / cost.link_bytes);
-        let (rate, limit) = if by_thread <= by_link { (by_thread, Limit::Processor) } else { (by_link, Limit::Link) };
-        Self { link_gbit, rate, limit }
+        let by_thread = 1e6 / cost.thread_us;
+        let by_link = f64::from(link_gbit) * 1e9 / 8.0 / cost.link_bytes;
+        let (rate, limit) = if by_thread <= by_link {
+            (by_thread, Limit::Processor)
+        } else {
+            (by_link, Limit::Link)
+        };
+        Self {
+            link_gbit,
+            rate,
+            limit,
+        }
     }
 }
 
@@ -28,8 +37,25 @@ mod tests {
 
     #[test]
     fn a_faster_link_helps_until_a_thread_is_the_limit() {
-        let cost = Cost { thread_us: 2.0, link_bytes: 6250.0 };
-        assert_eq!(Estimate::new(cost, 10), Estimate { link_gbit: 10, rate: 200_000.0, limit: Limit::Link });
-        assert_eq!(Estimate::new(cost, 100), Estimate { link_gbit: 100, rate: 500_000.0, limit: Limit::Processor });
+        let cost = Cost {
+            thread_us: 2.0,
+            link_bytes: 6250.0,
+        };
+        assert_eq!(
+            Estimate::new(cost, 10),
+            Estimate {
+                link_gbit: 10,
+                rate: 200_000.0,
+                limit: Limit::Link
+            }
+        );
+        assert_eq!(
+            Estimate::new(cost, 100),
+            Estimate {
+                link_gbit: 100,
+                rate: 500_000.0,
+                limit: Limit::Processor
+            }
+        );
     }
 }

@@ -15,8 +15,16 @@ use hovercraft_commands::output::Failure;
 use super::HelpOrder;
 
 /// The options that `--standard` and `--paper` set themselves. Their reports have one datapath.
-const PRESET_OPTIONS: [&str; 8] =
-    ["workload", "request_size", "reply_size", "service_time", "reads", "records", "value_size", "datapath"];
+const PRESET_OPTIONS: [&str; 8] = [
+    "workload",
+    "request_size",
+    "reply_size",
+    "service_time",
+    "reads",
+    "records",
+    "value_size",
+    "datapath",
+];
 
 #[derive(clap::Args, Debug)]
 #[group(skip)]

@@ -33,7 +33,12 @@ pub(super) enum Bottleneck {
 pub(super) const ONE_US: ServiceTime = ServiceTime::Fixed { us: 1.0 };
 
 /// Options of the workload `synthetic`. The sizes are in bytes, and `reads` is a share.
-pub(super) const fn synthetic(request: usize, reply: u32, service_time: ServiceTime, reads: f64) -> WorkloadOptions {
+pub(super) const fn synthetic(
+    request: usize,
+    reply: u32,
+    service_time: ServiceTime,
+    reads: f64,
+) -> WorkloadOptions {
     let mut options = WorkloadOptions::DEFAULT;
     options.request_size = request;
     options.reply_size = reply;
@@ -61,15 +66,28 @@ pub(super) const LONG_REPLIES: Preset = Preset {
 impl Preset {
     /// A load of 95 % reads, whose operations take `us` microseconds.
     pub(super) const fn mostly_reads(name: &'static str, us: f64) -> Self {
-        Self { name, operations: synthetic(24, 8, ServiceTime::Fixed { us }, 0.95), ..SHORT_WRITES }
+        Self {
+            name,
+            operations: synthetic(24, 8, ServiceTime::Fixed { us }, 0.95),
+            ..SHORT_WRITES
+        }
     }
 
     /// Returns the experiment `base` with this preset's load. Only the resource that the load
     /// should saturate is limited.
     pub(super) fn experiment(&self, base: &Experiment) -> Result<Experiment, Failure> {
-        let (workload, operations) = (Some(self.workload.to_owned()), self.operations.clone());
-        let load = LoadArgs { workload, operations, ..base.load.clone() };
-        let experiment = Experiment { load, resources: self.bottleneck.resources(base.resources), ..base.clone() };
+        let workload = Some(self.workload.to_owned());
+        let operations = self.operations.clone();
+        let load = LoadArgs {
+            workload,
+            operations,
+            ..base.load.clone()
+        };
+        let experiment = Experiment {
+            load,
+            resources: self.bottleneck.resources(base.resources),
+            ..base.clone()
+        };
         experiment.check()?;
         Ok(experiment)
     }
@@ -80,8 +98,14 @@ impl Bottleneck {
     /// the limit on the other resource.
     fn resources(self, given: Resources) -> Resources {
         match self {
-            Self::Processor => Resources { cpu_percent: given.cpu_percent.or(Some(CPU_PERCENT)), link_mbit: None },
-            Self::Link => Resources { cpu_percent: None, link_mbit: given.link_mbit.or(Some(LINK_MBIT)) },
+            Self::Processor => Resources {
+                cpu_percent: given.cpu_percent.or(Some(CPU_PERCENT)),
+                link_mbit: None,
+            },
+            Self::Link => Resources {
+                cpu_percent: None,
+                link_mbit: given.link_mbit.or(Some(LINK_MBIT)),
+            },
         }
     }
 }
@@ -93,12 +117,27 @@ mod tests {
     #[test]
     fn only_the_bottleneck_is_limited_and_it_always_is() {
         let limits = |bottleneck: Bottleneck, cpu_percent, link_mbit| {
-            let resources = bottleneck.resources(Resources { cpu_percent, link_mbit });
+            let resources = bottleneck.resources(Resources {
+                cpu_percent,
+                link_mbit,
+            });
             (resources.cpu_percent, resources.link_mbit)
         };
-        assert_eq!(limits(Bottleneck::Processor, Some(10), Some(50)), (Some(10), None));
-        assert_eq!(limits(Bottleneck::Link, Some(10), Some(50)), (None, Some(50)));
-        assert_eq!(limits(Bottleneck::Processor, None, None), (Some(CPU_PERCENT), None));
-        assert_eq!(limits(Bottleneck::Link, None, None), (None, Some(LINK_MBIT)));
+        assert_eq!(
+            limits(Bottleneck::Processor, Some(10), Some(50)),
+            (Some(10), None)
+        );
+        assert_eq!(
+            limits(Bottleneck::Link, Some(10), Some(50)),
+            (None, Some(50))
+        );
+        assert_eq!(
+            limits(Bottleneck::Processor, None, None),
+            (Some(CPU_PERCENT), None)
+        );
+        assert_eq!(
+            limits(Bottleneck::Link, None, None),
+            (None, Some(LINK_MBIT))
+        );
     }
 }

@@ -45,21 +45,40 @@ pub(super) struct Point {
 }
 
 const fn point(mode: ModeArg, nodes: u16, rate: f64) -> Point {
-    Point { mode, nodes, replier_choice: ReplierChoice::Jbsq, rate }
+    Point {
+        mode,
+        nodes,
+        replier_choice: ReplierChoice::Jbsq,
+        rate,
+    }
 }
 
 /// The load of figures 11 and 12. Its mean service time is 10 µs.
 const MIXED_READS: Preset = Preset {
     name: "75 % reads",
-    operations: synthetic(24, 8, ServiceTime::Bimodal { us: 5.26, long_us: 52.6, share: 0.1 }, 0.75),
+    operations: synthetic(
+        24,
+        8,
+        ServiceTime::Bimodal {
+            us: 5.26,
+            long_us: 52.6,
+            share: 0.1,
+        },
+        0.75,
+    ),
     ..SHORT_WRITES
 };
 
 const fn requests_of(name: &'static str, request_size: usize) -> Preset {
-    Preset { name, operations: synthetic(request_size, 8, ONE_US, 0.0), ..SHORT_WRITES }
+    Preset {
+        name,
+        operations: synthetic(request_size, 8, ONE_US, 0.0),
+        ..SHORT_WRITES
+    }
 }
 
-const SHARED_REPLIES: &str = "All nodes reply, except in mode raft. In the paper only the leader does.";
+const SHARED_REPLIES: &str =
+    "All nodes reply, except in mode raft. In the paper only the leader does.";
 
 /// All experiments, in the order of the figures.
 pub(super) static EXPERIMENTS: [Published; 8] = [
@@ -68,16 +87,24 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
         preset: SHORT_WRITES,
         source: Source::Graph,
         server_rate: 986.0,
-        points: &[point(Raft, 3, 985.0), point(Hovercraft, 3, 987.0), point(HovercraftPlusPlus, 3, 984.0)],
-        deviation: "Only the ends of the curves are compared; `hovercraft bench curve` measures latencies. \
-            All nodes reply, except in mode raft.",
+        points: &[
+            point(Raft, 3, 985.0),
+            point(Hovercraft, 3, 987.0),
+            point(HovercraftPlusPlus, 3, 984.0),
+        ],
+        deviation: "Only the ends of the curves are compared; `hovercraft bench curve` measures \
+                    latencies. All nodes reply, except in mode raft.",
     },
     Published {
         figure: 8,
         preset: requests_of("requests of 64 B", 64),
         source: Source::Graph,
         server_rate: 984.0,
-        points: &[point(Raft, 3, 966.0), point(Hovercraft, 3, 985.0), point(HovercraftPlusPlus, 3, 987.0)],
+        points: &[
+            point(Raft, 3, 966.0),
+            point(Hovercraft, 3, 985.0),
+            point(HovercraftPlusPlus, 3, 987.0),
+        ],
         deviation: SHARED_REPLIES,
     },
     Published {
@@ -85,7 +112,11 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
         preset: requests_of("requests of 512 B", 512),
         source: Source::Graph,
         server_rate: 993.0,
-        points: &[point(Raft, 3, 509.0), point(Hovercraft, 3, 985.0), point(HovercraftPlusPlus, 3, 982.0)],
+        points: &[
+            point(Raft, 3, 509.0),
+            point(Hovercraft, 3, 985.0),
+            point(HovercraftPlusPlus, 3, 982.0),
+        ],
         deviation: SHARED_REPLIES,
     },
     Published {
@@ -109,15 +140,18 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
             point(HovercraftPlusPlus, 7, 981.0),
             point(HovercraftPlusPlus, 9, 986.0),
         ],
-        deviation: "All nodes reply, except in mode raft. In mode hovercraft the leader multicasts its Appends; \
-            in the paper it sends one to each follower.",
+        deviation: "All nodes reply, except in mode raft. In mode hovercraft the leader \
+                    multicasts its Appends; in the paper it sends one to each follower.",
     },
     Published {
         figure: 10,
         preset: LONG_REPLIES,
         source: Source::Graph,
         server_rate: 184.0,
-        points: &[point(HovercraftPlusPlus, 3, 534.0), point(HovercraftPlusPlus, 5, 711.0)],
+        points: &[
+            point(HovercraftPlusPlus, 3, 534.0),
+            point(HovercraftPlusPlus, 5, 711.0),
+        ],
         deviation: "The queues of the repliers have their default bound, not 128.",
     },
     Published {
@@ -127,9 +161,13 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
         server_rate: 80.0,
         points: &[
             point(HovercraftPlusPlus, 3, 170.0),
-            Point { replier_choice: ReplierChoice::Random, ..point(HovercraftPlusPlus, 3, 155.0) },
+            Point {
+                replier_choice: ReplierChoice::Random,
+                ..point(HovercraftPlusPlus, 3, 155.0)
+            },
         ],
-        deviation: "The highest rates do not show the shorter tail of JBSQ; `hovercraft bench curve` measures tails.",
+        deviation: "The highest rates do not show the shorter tail of JBSQ; `hovercraft bench \
+                    curve` measures tails.",
     },
     Published {
         figure: 12,
@@ -137,9 +175,12 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
         source: Source::Text,
         // The text gives this capacity with figure 11, which has the same load.
         server_rate: 100.0,
-        points: &[point(HovercraftPlusPlus, 2, 160.0), point(HovercraftPlusPlus, 3, 200.0)],
-        deviation: "No leader is killed: clusters of 3 and 2 nodes give the capacity before and after the failure. \
-            `hovercraft bench failover` measures the outage.",
+        points: &[
+            point(HovercraftPlusPlus, 2, 160.0),
+            point(HovercraftPlusPlus, 3, 200.0),
+        ],
+        deviation: "No leader is killed: clusters of 3 and 2 nodes give the capacity before and \
+                    after the failure. `hovercraft bench failover` measures the outage.",
     },
     Published {
         figure: 13,
@@ -157,7 +198,7 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
             point(HovercraftPlusPlus, 5, 112.0),
             point(HovercraftPlusPlus, 7, 143.0),
         ],
-        deviation: "The key-value store scans up to 100 records of 100 B, in place of Redis with 10 of 1 kB. \
-            `hovercraft redis bench` runs Redis.",
+        deviation: "The key-value store scans up to 100 records of 100 B, in place of Redis with \
+                    10 of 1 kB. `hovercraft redis bench` runs Redis.",
     },
 ];

@@ -19,19 +19,37 @@ static LOADS: [Preset; 4] = [
 
 /// Measures each standard load on the clusters of `base`.
 pub(super) fn run(base: &Experiment, events: &Events) -> Result<Report, Failure> {
-    let experiments = LOADS.iter().map(|preset| preset.experiment(base)).collect::<Result<Vec<_>, _>>()?;
-    let (mut texts, mut loads, mut lines) = (Vec::new(), Vec::<Value>::new(), Vec::new());
+    let experiments = LOADS
+        .iter()
+        .map(|preset| preset.experiment(base))
+        .collect::<Result<Vec<_>, _>>()?;
+    let mut texts = Vec::new();
+    let mut loads = Vec::<Value>::new();
+    let mut lines = Vec::new();
     let mut is_doubtful = false;
     for (number, (preset, experiment)) in LOADS.iter().zip(&experiments).enumerate() {
-        tell(format_args!("load {} of {}: {}", number + 1, LOADS.len(), preset.name));
+        tell(format_args!(
+            "load {} of {}: {}",
+            number + 1,
+            LOADS.len(),
+            preset.name
+        ));
         let gains = experiment.run(events)?;
         texts.push(experiment.text(&gains));
         loads.push(json!({ "name": preset.name, "experiment": experiment.json(&gains) }));
-        lines.extend(lines_of(&format!("{}; {}", preset.name, experiment.resources), &gains));
+        lines.extend(lines_of(
+            &format!("{}; {}", preset.name, experiment.resources),
+            &gains,
+        ));
         is_doubtful |= !gains.warnings().is_empty();
     }
     let chart = draw(&lines, is_doubtful);
-    Ok(Report { name: "standard", text: texts.join("\n\n"), json: json!({ "loads": loads }), chart })
+    Ok(Report {
+        name: "standard",
+        text: texts.join("\n\n"),
+        json: json!({ "loads": loads }),
+        chart,
+    })
 }
 
 /// Returns one chart line for each replication mode. A line's name includes its mode only if there
@@ -42,14 +60,30 @@ fn lines_of(load: &str, gains: &Gains) -> Vec<Line> {
     let line = |mode: &&str| {
         let rows = || gains.clusters().filter(|row| row.mode() == *mode);
         let mark = doubt_mark(rows().any(|row| gains.is_doubtful(row)));
-        let name = if modes.len() > 1 { format!("{load}; {mode}{mark}") } else { format!("{load}{mark}") };
-        Line { name, points: rows().filter_map(|row| Some((row.nodes() as f64, row.gain()?))).collect() }
+        let name = if modes.len() > 1 {
+            format!("{load}; {mode}{mark}")
+        } else {
+            format!("{load}{mark}")
+        };
+        Line {
+            name,
+            points: rows()
+                .filter_map(|row| Some((row.nodes() as f64, row.gain()?)))
+                .collect(),
+        }
     };
     modes.iter().map(line).collect()
 }
 
 fn draw(lines: &[Line], is_doubtful: bool) -> Result<String, ChartError> {
-    chart::multiples(Labels { title: "Gain from more nodes", x: nodes_axis(is_doubtful), y: GAIN_AXIS }, lines)
+    chart::multiples(
+        Labels {
+            title: "Gain from more nodes",
+            x: nodes_axis(is_doubtful),
+            y: GAIN_AXIS,
+        },
+        lines,
+    )
 }
 
 #[cfg(test)]
@@ -61,11 +95,28 @@ mod tests {
 
     #[test]
     fn a_line_has_the_gain_of_each_cluster_and_is_marked_if_one_is_doubtful() {
-        for (last, name) in [(SATURATED, "load"), (Utilization { machine: 1.0, ..SATURATED }, "load *")] {
-            let gains =
-                Gains::new(vec![rounds(1, &[2.0], SATURATED), rounds(3, &[4.0], SATURATED), rounds(5, &[6.0], last)]);
-            let [line] = &lines_of("load", &gains)[..] else { panic!("one mode has one line") };
-            assert_eq!((line.name.as_str(), &line.points[..]), (name, &[(3.0, 2.0), (5.0, 3.0)][..]));
+        for (last, name) in [
+            (SATURATED, "load"),
+            (
+                Utilization {
+                    machine: 1.0,
+                    ..SATURATED
+                },
+                "load *",
+            ),
+        ] {
+            let gains = Gains::new(vec![
+                rounds(1, &[2.0], SATURATED),
+                rounds(3, &[4.0], SATURATED),
+                rounds(5, &[6.0], last),
+            ]);
+            let [line] = &lines_of("load", &gains)[..] else {
+                panic!("one mode has one line")
+            };
+            assert_eq!(
+                (line.name.as_str(), &line.points[..]),
+                (name, &[(3.0, 2.0), (5.0, 3.0)][..])
+            );
         }
     }
 }

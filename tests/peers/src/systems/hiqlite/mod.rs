@@ -30,20 +30,38 @@ pub struct Cluster {
 impl Cluster {
     pub fn start(durability: Durability) -> Result<Self> {
         let ports = servers::free_ports(2 * NODES)?;
-        let port_list = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
+        let port_list = ports
+            .iter()
+            .map(u16::to_string)
+            .collect::<Vec<_>>()
+            .join(",");
         let directory = servers::scratch()?;
-        let mut cluster = Self { nodes: Vec::new(), ports, durability, connections: Vec::new(), directory };
+        let mut cluster = Self {
+            nodes: Vec::new(),
+            ports,
+            durability,
+            connections: Vec::new(),
+            directory,
+        };
         let directory = cluster.directory.path();
 
         for node in 0..NODES {
             let mut command = Command::new(std::env::current_exe()?);
             command
-                .args(["hiqlite-node", "--id", &(node + 1).to_string(), "--ports", &port_list])
+                .args([
+                    "hiqlite-node",
+                    "--id",
+                    &(node + 1).to_string(),
+                    "--ports",
+                    &port_list,
+                ])
                 .args(["--durability", durability.name(), "--data-dir"])
                 .arg(directory.join(node.to_string()))
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped());
-            cluster.nodes.push(servers::spawn(&mut command, directory, node)?);
+            cluster
+                .nodes
+                .push(servers::spawn(&mut command, directory, node)?);
         }
         Ok(cluster)
     }
@@ -68,7 +86,12 @@ impl Cluster {
 
         let leader = self.leader().await?;
         let result = run_inside(&mut self.nodes[leader], load).await;
-        result.with_context(|| format!("the leader reported no result{}", servers::logs(self.directory.path())))
+        result.with_context(|| {
+            format!(
+                "the leader reported no result{}",
+                servers::logs(self.directory.path())
+            )
+        })
     }
 
     pub async fn stop(mut self) -> Result<()> {
@@ -80,7 +103,10 @@ impl Cluster {
 
     /// Waits until all nodes vote, and returns the index of the leader.
     async fn leader(&self) -> Result<usize> {
-        let id = servers::wait_until(self.directory.path(), async || self.connections[0].leader().await).await?;
+        let id = servers::wait_until(self.directory.path(), async || {
+            self.connections[0].leader().await
+        })
+        .await?;
         Ok(id as usize - 1)
     }
 }
@@ -88,10 +114,16 @@ impl Cluster {
 /// Lets a node run the load itself; see [`node::run`].
 async fn run_inside(node: &mut Child, load: Load) -> Result<Measurement> {
     let request = serde_json::to_string(&load)? + "\n";
-    node.stdin.as_mut().expect("stdin is a pipe").write_all(request.as_bytes()).await?;
+    node.stdin
+        .as_mut()
+        .expect("stdin is a pipe")
+        .write_all(request.as_bytes())
+        .await?;
 
     let mut reply = String::new();
-    BufReader::new(node.stdout.as_mut().expect("stdout is a pipe")).read_line(&mut reply).await?;
+    BufReader::new(node.stdout.as_mut().expect("stdout is a pipe"))
+        .read_line(&mut reply)
+        .await?;
     Ok(serde_json::from_str(&reply)?)
 }
 

@@ -33,7 +33,11 @@ pub struct Args {
 /// Raft.
 pub fn members(ports: &[u16]) -> Vec<Node> {
     let address = |port| format!("127.0.0.1:{port}");
-    let member = |(id, ports): (u64, &[u16])| Node { id, addr_api: address(ports[0]), addr_raft: address(ports[1]) };
+    let member = |(id, ports): (u64, &[u16])| Node {
+        id,
+        addr_api: address(ports[0]),
+        addr_raft: address(ports[1]),
+    };
     (1..).zip(ports.chunks_exact(2)).map(member).collect()
 }
 
@@ -50,7 +54,10 @@ async fn serve(args: &Args) -> Result<()> {
     let mut requests = BufReader::new(tokio::io::stdin()).lines();
     while let Some(request) = requests.next_line().await? {
         let measurement = load::run(&connections, serde_json::from_str(&request)?).await?;
-        ensure!(connections[0].leader().await? == args.id, "the leader changed during the run");
+        ensure!(
+            connections[0].leader().await? == args.id,
+            "the leader changed during the run"
+        );
         println!("{}", serde_json::to_string(&measurement)?);
     }
     Ok(())
@@ -78,7 +85,11 @@ fn config(args: &Args) -> NodeConfig {
         secret_api: SECRET.to_owned(),
         raft_config,
         wal_size: WAL_SIZE,
-        wal_sync: if args.durability == Durability::Sync { LogSync::Immediate } else { defaults.wal_sync.clone() },
+        wal_sync: if args.durability == Durability::Sync {
+            LogSync::Immediate
+        } else {
+            defaults.wal_sync.clone()
+        },
         cache_storage_disk: false,
         ..defaults
     }

@@ -11,7 +11,8 @@ use crate::systems::Durability;
 /// The secret of nodes and clients, which only listen on the loopback interface.
 pub const SECRET: &str = "only for this benchmark";
 const CREATE: &str = "CREATE TABLE kv (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID";
-const PUT: &str = "INSERT INTO kv VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET value = excluded.value";
+const PUT: &str =
+    "INSERT INTO kv VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET value = excluded.value";
 const GET: &str = "SELECT value FROM kv WHERE key = $1";
 /// Number of records in each transaction of the fill.
 const FILL_BATCH: u64 = 100;
@@ -36,8 +37,20 @@ impl Connection {
 
     /// Connects to the leader.
     pub async fn remote(members: &[Node], durability: Durability) -> Result<Self> {
-        let addresses = members.iter().map(|member| member.addr_api.clone()).collect();
-        let client = Client::remote(addresses, false, false, SECRET.to_owned(), false, None, None).await?;
+        let addresses = members
+            .iter()
+            .map(|member| member.addr_api.clone())
+            .collect();
+        let client = Client::remote(
+            addresses,
+            false,
+            false,
+            SECRET.to_owned(),
+            false,
+            None,
+            None,
+        )
+        .await?;
         Ok(Self::new(client, durability))
     }
 
@@ -50,7 +63,10 @@ impl Connection {
         };
 
         let voters = metrics.membership_config.membership().get_joint_config();
-        ensure!(voters.len() == 1 && voters[0].len() == NODES, "the voters are {voters:?}");
+        ensure!(
+            voters.len() == 1 && voters[0].len() == NODES,
+            "the voters are {voters:?}"
+        );
         metrics.current_leader.context("there is no leader")
     }
 
@@ -63,7 +79,12 @@ impl Connection {
         self.client.execute(CREATE, Vec::new()).await?;
         for first in (0..workload.records).step_by(FILL_BATCH as usize) {
             let records = first..workload.records.min(first + FILL_BATCH);
-            let puts = records.map(|record| (PUT, params!(load::key(record), vec![0u8; workload.value_size.into()])));
+            let puts = records.map(|record| {
+                (
+                    PUT,
+                    params!(load::key(record), vec![0u8; workload.value_size.into()]),
+                )
+            });
             for result in self.client.txn(puts).await? {
                 result?;
             }
@@ -75,7 +96,9 @@ impl Connection {
 impl Store for Connection {
     async fn put(&mut self, key: String, value: Vec<u8>) -> Result<()> {
         if self.durability == Durability::Memory {
-            self.client.put_bytes(Cache::Records, key, value, None).await?;
+            self.client
+                .put_bytes(Cache::Records, key, value, None)
+                .await?;
         } else {
             self.client.execute(PUT, params!(key, value)).await?;
         }

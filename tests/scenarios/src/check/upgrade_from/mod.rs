@@ -21,13 +21,23 @@ const RUNS: usize = 24;
 type Old = v1::Queue<CORRECT>;
 
 /// Executes `runs` runs with an upgrade on this thread, which has the mutation.
-#[expect(clippy::disallowed_methods, reason = "a developer chooses other seeds through the environment")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a developer chooses other seeds through the environment"
+)]
 fn reports(simulation: impl Into<Simulation>, runs: usize) -> impl Iterator<Item = Report> {
     let simulation = simulation.into();
-    let from = std::env::var("SWEEP_FROM").map_or(0, |from| from.parse().expect("SWEEP_FROM is a number"));
-    let count = std::env::var("SWEEP_COUNT").map_or(runs, |count| count.parse().expect("SWEEP_COUNT is a number"));
-    let seeds = (from..).map(|number| seed_of(1, number)).filter(|seed| Options::draw(*seed).upgrades());
-    seeds.take(count).map(move |seed| simulation.run(&Case::of(seed)))
+    let from =
+        std::env::var("SWEEP_FROM").map_or(0, |from| from.parse().expect("SWEEP_FROM is a number"));
+    let count = std::env::var("SWEEP_COUNT").map_or(runs, |count| {
+        count.parse().expect("SWEEP_COUNT is a number")
+    });
+    let seeds = (from..)
+        .map(|number| seed_of(1, number))
+        .filter(|seed| Options::draw(*seed).upgrades());
+    seeds
+        .take(count)
+        .map(move |seed| simulation.run(&Case::of(seed)))
 }
 
 /// Checks that all runs are clean, and that they have upgraded nodes and refused a late rollback.
@@ -35,8 +45,18 @@ fn reports(simulation: impl Into<Simulation>, runs: usize) -> impl Iterator<Item
 fn assert_clean(simulation: impl Into<Simulation>, is_raised: bool) {
     let mut refused = 0;
     for report in reports(simulation, sample_size(RUNS, 1)) {
-        assert!(!report.has_failed(), "seed {}: {}\n{}", report.seed, report.verdict, report.log.join("\n"));
-        assert!(report.tally["programs_replaced"] > 0, "seed {}", report.seed);
+        assert!(
+            !report.has_failed(),
+            "seed {}: {}\n{}",
+            report.seed,
+            report.verdict,
+            report.log.join("\n")
+        );
+        assert!(
+            report.tally["programs_replaced"] > 0,
+            "seed {}",
+            report.seed
+        );
         refused += report.tally["programs_refused"];
     }
     if !is_raised {
@@ -49,20 +69,34 @@ fn assert_clean(simulation: impl Into<Simulation>, is_raised: bool) {
 /// Checks that the first failure blames the upgrade, with these words.
 #[track_caller]
 fn assert_found(simulation: impl Into<Simulation>, words: &[&str]) {
-    let Report { seed, verdict, .. } =
-        reports(simulation, RUNS).find(Report::has_failed).expect("the mistake is found");
+    let Report { seed, verdict, .. } = reports(simulation, RUNS)
+        .find(Report::has_failed)
+        .expect("the mistake is found");
     println!("seed {seed}: {verdict}\n");
-    let Verdict::Safety(Violation::UpgradeUnsafe { what }) = &verdict else { panic!("seed {seed}: {verdict}") };
-    assert!(words.iter().all(|word| what.contains(word)), "seed {seed}: {what}");
+    let Verdict::Safety(Violation::UpgradeUnsafe { what }) = &verdict else {
+        panic!("seed {seed}: {verdict}")
+    };
+    assert!(
+        words.iter().all(|word| what.contains(word)),
+        "seed {seed}: {what}"
+    );
 }
 
 fn extended<const MISTAKE: u8>() -> Simulation {
-    check(v2::Queue::<MISTAKE>::default).invariant(v2::Queue::is_consistent).upgrade_from(Old::default).into()
+    check(v2::Queue::<MISTAKE>::default)
+        .invariant(v2::Queue::is_consistent)
+        .upgrade_from(Old::default)
+        .into()
 }
 
 fn migrated<const MISTAKE: u8>() -> Simulation {
-    let is_consistent = |titles: &Titles<MISTAKE>| titles.is_migrated && titles.waiting.len() as u64 <= titles.issued;
-    check(Titles::<MISTAKE>::default).invariant(is_consistent).upgrade_from(Old::default).into()
+    let is_consistent = |titles: &Titles<MISTAKE>| {
+        titles.is_migrated && titles.waiting.len() as u64 <= titles.issued
+    };
+    check(Titles::<MISTAKE>::default)
+        .invariant(is_consistent)
+        .upgrade_from(Old::default)
+        .into()
 }
 
 #[test]
@@ -77,12 +111,18 @@ fn a_migration_to_other_requests_passes() {
 
 #[test]
 fn a_parallel_service_passes() {
-    assert_clean(check(Parallel::<v2::Queue<CORRECT>>::default).upgrade_from(Parallel::<Old>::default), true);
+    assert_clean(
+        check(Parallel::<v2::Queue<CORRECT>>::default).upgrade_from(Parallel::<Old>::default),
+        true,
+    );
 }
 
 #[test]
 fn state_machines_that_read_each_others_snapshots_pass() {
-    assert_clean(check(Counter::<2, 8, 8>::default).upgrade_from(Counter::<1, 4, 8>::default), true);
+    assert_clean(
+        check(Counter::<2, 8, 8>::default).upgrade_from(Counter::<1, 4, 8>::default),
+        true,
+    );
 }
 
 #[test]
@@ -98,58 +138,110 @@ fn an_equal_program_of_the_same_version_passes() {
 
 #[test]
 fn a_program_that_does_not_fit_fails_before_any_run() {
-    let refused = catch_unwind(|| check(Old::default).upgrade_from(v2::Queue::<CORRECT>::default)).unwrap_err();
-    let message = refused.downcast_ref::<String>().expect("the panic has a message");
-    assert!(message.contains("cannot take over") && message.contains("version 2"), "{message}");
+    let refused = catch_unwind(|| check(Old::default).upgrade_from(v2::Queue::<CORRECT>::default))
+        .unwrap_err();
+    let message = refused
+        .downcast_ref::<String>()
+        .expect("the panic has a message");
+    assert!(
+        message.contains("cannot take over") && message.contains("version 2"),
+        "{message}"
+    );
 }
 
 #[test]
 fn other_behaviour_without_a_higher_version_is_found() {
-    assert_found(check(v1::Queue::<NEWEST_FIRST>::default).upgrade_from(Old::default), &["Take", "raise VERSION"]);
+    assert_found(
+        check(v1::Queue::<NEWEST_FIRST>::default).upgrade_from(Old::default),
+        &["Take", "raise VERSION"],
+    );
 }
 
 #[test]
 #[ignore = "second tier"]
 fn new_behaviour_before_the_change_is_found_and_reduced() {
-    let failure = check(v2::Queue::<NEWEST_FIRST>::default).upgrade_from(Old::default).find(RUNS as u64);
+    let failure = check(v2::Queue::<NEWEST_FIRST>::default)
+        .upgrade_from(Old::default)
+        .find(RUNS as u64);
     let failure = failure.expect("the mistake is found");
     let text = failure.to_string();
     println!("{text}");
-    for words in ["the upgrade is not safe", "Take", "with the old program", "`Context::version` is at least 2"] {
+    for words in [
+        "the upgrade is not safe",
+        "Take",
+        "with the old program",
+        "`Context::version` is at least 2",
+    ] {
         assert!(text.contains(words), "{text}");
     }
-    assert!(text.contains(" and 0 faults") && failure.shrunk.case.options().upgrades(), "{text}");
-    assert!(failure.page.is_some() && text.contains("HOVERCRAFT_REPLAY='--seed "), "{text}");
+    assert!(
+        text.contains(" and 0 faults") && failure.shrunk.case.options().upgrades(),
+        "{text}"
+    );
+    assert!(
+        failure.page.is_some() && text.contains("HOVERCRAFT_REPLAY='--seed "),
+        "{text}"
+    );
 }
 
 #[test]
 fn a_reply_that_depends_on_a_new_field_is_found() {
-    assert_found(extended::<NEW_FIELD_IN_READ>(), &["Last", "such as a new field"]);
-    assert_found(extended::<NEW_FIELD_IN_WRITE>(), &["Add(", "such as a new field"]);
+    assert_found(
+        extended::<NEW_FIELD_IN_READ>(),
+        &["Last", "such as a new field"],
+    );
+    assert_found(
+        extended::<NEW_FIELD_IN_WRITE>(),
+        &["Add(", "such as a new field"],
+    );
 }
 
 #[test]
 fn a_read_that_becomes_a_write_is_found() {
-    assert_found(extended::<READ_BECOMES_WRITE>(), &["`Last` is a read in the old program, but a write"]);
+    assert_found(
+        extended::<READ_BECOMES_WRITE>(),
+        &["`Last` is a read in the old program, but a write"],
+    );
 }
 
 #[test]
 fn a_new_variant_before_the_change_is_found() {
-    assert_found(extended::<NEW_REPLY>(), &["Empty", "new variants of replies and events"]);
-    assert_found(extended::<NEW_EVENT>(), &["Queued", "new variants of replies and events"]);
-    assert_found(extended::<NEW_VARIANT_IN_STATE>(), &["Add(", "Store new variants only"]);
+    assert_found(
+        extended::<NEW_REPLY>(),
+        &["Empty", "new variants of replies and events"],
+    );
+    assert_found(
+        extended::<NEW_EVENT>(),
+        &["Queued", "new variants of replies and events"],
+    );
+    assert_found(
+        extended::<NEW_VARIANT_IN_STATE>(),
+        &["Add(", "Store new variants only"],
+    );
 }
 
 #[test]
 fn a_migration_that_fails_or_is_not_deterministic_is_found() {
-    assert_found(migrated::<MIGRATION_PANICS>(), &["cannot migrate", "jobs are waiting"]);
-    assert_found(migrated::<MIGRATION_DIFFERS>(), &["right after the change", ".issued"]);
+    assert_found(
+        migrated::<MIGRATION_PANICS>(),
+        &["cannot migrate", "jobs are waiting"],
+    );
+    assert_found(
+        migrated::<MIGRATION_DIFFERS>(),
+        &["right after the change", ".issued"],
+    );
 }
 
 #[test]
 fn a_snapshot_that_the_old_program_cannot_read_is_found() {
     let pair = check(Counter::<2, 8, 8>::default).upgrade_from(Counter::<1, 4, 4>::default);
-    assert_found(pair, &["with the old program cannot restore", "8 bytes are no counter"]);
+    assert_found(
+        pair,
+        &[
+            "with the old program cannot restore",
+            "8 bytes are no counter",
+        ],
+    );
 }
 
 #[test]
@@ -157,9 +249,18 @@ fn old_clients_send_the_requests_of_the_old_check() {
     // Only old clients add jobs, so the invariant fails only if the cluster gets their requests.
     let old = check(Old::default).requests(|_, _| v1::Request::Add(v1::Kind::Print));
     let new = check(v2::Queue::<CORRECT>::default).requests(|_, _| v2::Request::Added);
-    let pair = new.invariant(|queue| queue.added() == 0).upgrade_from_check(old);
+    let pair = new
+        .invariant(|queue| queue.added() == 0)
+        .upgrade_from_check(old);
     let failed = reports(pair, RUNS).find(Report::has_failed);
     let Report { verdict, log, .. } = failed.expect("an old client adds a job");
-    assert!(matches!(verdict, Verdict::Safety(Violation::InvariantBroken { .. })), "{verdict}");
-    assert!(log.iter().all(|call| !call.contains("Mail") && !call.contains("Take")), "{log:?}");
+    assert!(
+        matches!(verdict, Verdict::Safety(Violation::InvariantBroken { .. })),
+        "{verdict}"
+    );
+    assert!(
+        log.iter()
+            .all(|call| !call.contains("Mail") && !call.contains("Take")),
+        "{log:?}"
+    );
 }

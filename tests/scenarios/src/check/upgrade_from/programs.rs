@@ -66,16 +66,30 @@ pub(super) mod v1 {
         type Event = Event;
 
         fn classify(request: &Request) -> Class {
-            if matches!(request, Request::Last) { Class::Read } else { Class::Write }
+            if matches!(request, Request::Last) {
+                Class::Read
+            } else {
+                Class::Write
+            }
         }
 
         fn apply(&mut self, request: Request, context: &mut Context<'_, Event>) -> Reply {
             let Request::Add(kind) = request else {
-                let taken = if MISTAKE == NEWEST_FIRST { self.jobs.pop_last() } else { self.jobs.pop_first() };
+                let taken = if MISTAKE == NEWEST_FIRST {
+                    self.jobs.pop_last()
+                } else {
+                    self.jobs.pop_first()
+                };
                 return Reply::Taken(taken.map(|(number, _)| number));
             };
             self.last += 1;
-            self.jobs.insert(self.last, Job { kind, owner: context.client() });
+            self.jobs.insert(
+                self.last,
+                Job {
+                    kind,
+                    owner: context.client(),
+                },
+            );
             if let Some(client) = context.client() {
                 context.send(client, &Event::Added(self.last));
             }
@@ -187,23 +201,50 @@ pub(super) mod v2 {
                 Request::Add(kind) => {
                     (self.last, self.added) = (self.last + 1, self.added + 1);
                     self.jobs.values_mut().for_each(|job| job.overtaken += 1);
-                    let kind =
-                        if is_new(NEW_VARIANT_IN_STATE) && self.last.is_multiple_of(3) { Kind::Scan } else { kind };
-                    self.jobs.insert(self.last, Job { kind, owner: context.client(), overtaken: 0 });
-                    let (number, waiting) = (self.last, self.jobs.len());
-                    let event =
-                        if is_new(NEW_EVENT) { Event::Queued { number, waiting } } else { Event::Added(number) };
+                    let kind = if is_new(NEW_VARIANT_IN_STATE) && self.last.is_multiple_of(3) {
+                        Kind::Scan
+                    } else {
+                        kind
+                    };
+                    self.jobs.insert(
+                        self.last,
+                        Job {
+                            kind,
+                            owner: context.client(),
+                            overtaken: 0,
+                        },
+                    );
+                    let number = self.last;
+                    let waiting = self.jobs.len();
+                    let event = if is_new(NEW_EVENT) {
+                        Event::Queued { number, waiting }
+                    } else {
+                        Event::Added(number)
+                    };
                     if let Some(client) = context.client() {
                         context.send(client, &event);
                     }
-                    Reply::Number(if MISTAKE == NEW_FIELD_IN_WRITE { self.added } else { number })
+                    Reply::Number(if MISTAKE == NEW_FIELD_IN_WRITE {
+                        self.added
+                    } else {
+                        number
+                    })
                 }
                 Request::Take if self.jobs.is_empty() && is_new(NEW_REPLY) => Reply::Empty,
                 Request::Take => {
-                    let taken = if is_new(NEWEST_FIRST) { self.jobs.pop_last() } else { self.jobs.pop_first() };
+                    let taken = if is_new(NEWEST_FIRST) {
+                        self.jobs.pop_last()
+                    } else {
+                        self.jobs.pop_first()
+                    };
                     Reply::Taken(taken.map(|(number, _)| number))
                 }
-                Request::Clear => Reply::Number(std::mem::take(&mut self.jobs).values().map(|job| job.overtaken).sum()),
+                Request::Clear => Reply::Number(
+                    std::mem::take(&mut self.jobs)
+                        .values()
+                        .map(|job| job.overtaken)
+                        .sum(),
+                ),
                 read => self.query(read, context),
             }
         }
@@ -265,22 +306,42 @@ pub(super) mod rewritten {
 
         fn migration() -> Option<Migration<Self>> {
             Some(Migration::new(v1::Queue::<CORRECT>::default, |old| {
-                assert!(MISTAKE != MIGRATION_PANICS || old.jobs.is_empty(), "jobs are waiting");
-                let more = if MISTAKE == MIGRATION_DIFFERS { MIGRATIONS.fetch_add(1, Ordering::Relaxed) } else { 0 };
-                let waiting =
-                    old.jobs.iter().map(|(number, job)| (format!("{:?} {number}", job.kind), job.owner)).collect();
-                Self { issued: old.last + more, is_migrated: true, waiting }
+                assert!(
+                    MISTAKE != MIGRATION_PANICS || old.jobs.is_empty(),
+                    "jobs are waiting"
+                );
+                let more = if MISTAKE == MIGRATION_DIFFERS {
+                    MIGRATIONS.fetch_add(1, Ordering::Relaxed)
+                } else {
+                    0
+                };
+                let waiting = old
+                    .jobs
+                    .iter()
+                    .map(|(number, job)| (format!("{:?} {number}", job.kind), job.owner))
+                    .collect();
+                Self {
+                    issued: old.last + more,
+                    is_migrated: true,
+                    waiting,
+                }
             }))
         }
 
         fn classify(request: &Request) -> Class {
-            if matches!(request, Request::Count) { Class::Read } else { Class::Write }
+            if matches!(request, Request::Count) {
+                Class::Read
+            } else {
+                Class::Write
+            }
         }
 
         fn apply(&mut self, request: Request, context: &mut Context<'_, String>) -> String {
             let Request::Push { title } = request else {
                 let (title, owner) = self.waiting.pop().unwrap_or_default();
-                owner.into_iter().for_each(|owner| context.send(owner, &title));
+                owner
+                    .into_iter()
+                    .for_each(|owner| context.send(owner, &title));
                 return title;
             };
             self.issued += 1;
@@ -305,7 +366,9 @@ pub(super) mod bytewise {
     #[derive(Default)]
     pub(crate) struct Counter<const VERSION: u32, const LEN: usize, const LEN_MAX: usize>(u32);
 
-    impl<const VERSION: u32, const LEN: usize, const LEN_MAX: usize> StateMachine for Counter<VERSION, LEN, LEN_MAX> {
+    impl<const VERSION: u32, const LEN: usize, const LEN_MAX: usize> StateMachine
+        for Counter<VERSION, LEN, LEN_MAX>
+    {
         const VERSION: u32 = VERSION;
 
         fn classify(_: &[u8]) -> Class {
@@ -327,7 +390,9 @@ pub(super) mod bytewise {
 
         fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
             let count = snapshot.first_chunk().filter(|_| snapshot.len() <= LEN_MAX);
-            self.0 = u32::from_le_bytes(*count.ok_or_else(|| format!("{} bytes are no counter", snapshot.len()))?);
+            self.0 = u32::from_le_bytes(
+                *count.ok_or_else(|| format!("{} bytes are no counter", snapshot.len()))?,
+            );
             Ok(())
         }
     }

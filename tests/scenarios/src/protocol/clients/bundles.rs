@@ -34,7 +34,10 @@ struct Fragile(Registers);
 
 impl StateMachine for Fragile {
     fn classify(request: &[u8]) -> Class {
-        let is_fatal = matches!(Request::decode(request), Some(Add(UNCLASSIFIED, _) | Get(UNCLASSIFIED)));
+        let is_fatal = matches!(
+            Request::decode(request),
+            Some(Add(UNCLASSIFIED, _) | Get(UNCLASSIFIED))
+        );
         assert!(!is_fatal, "the scenario asks for a panic");
         Registers::classify(request)
     }
@@ -69,7 +72,10 @@ fn bundling(change: impl FnOnce(&mut WorldConfig)) -> Scenario {
     let mut s = setup.with(change).of(Fragile::default);
     s.elect();
     s.run_for(1000 * MS);
-    for (request, count) in [Add(0, 1), Get(0)].into_iter().flat_map(|request| [(request, 2), (request, 4)]) {
+    for (request, count) in [Add(0, 1), Get(0)]
+        .into_iter()
+        .flat_map(|request| [(request, 2), (request, 4)])
+    {
         s.client(0).begin_together(vec![request; count]);
         s.client(0).values(count);
     }
@@ -82,7 +88,8 @@ fn operations_in(flight: &Flight<'_>) -> usize {
 
 /// Counts the datagrams of this kind that have so many operations.
 fn watch(s: &mut Scenario, what: &'static str, count: usize) -> Rule {
-    s.watch(what).which(move |flight| operations_in(flight) == count)
+    s.watch(what)
+        .which(move |flight| operations_in(flight) == count)
 }
 
 /// Waits for `count` operations, and returns their completions in the order of their submission.
@@ -94,7 +101,13 @@ fn ends(s: &mut Scenario, count: usize) -> Vec<Completion> {
 
 /// Like [`ends`], and returns the number in each reply.
 fn replies(s: &mut Scenario, count: usize) -> Vec<Option<u64>> {
-    let value = |end: Completion| if let Outcome::Ok(reply) = end.outcome { decode_reply(&reply) } else { None };
+    let value = |end: Completion| {
+        if let Outcome::Ok(reply) = end.outcome {
+            decode_reply(&reply)
+        } else {
+            None
+        }
+    };
     ends(s, count).into_iter().map(value).collect()
 }
 
@@ -105,21 +118,34 @@ const WRITES: [Request; 4] = [Add(1, 1), Add(1, 10), Add(1, 100), Add(1, 1000)];
 fn operations_of_one_turn_share_a_request_an_entry_and_a_reply() {
     let mut s = bundling(|_| {});
     let [leader, _, _] = s.cast();
-    let (requests, answers, last) =
-        (watch(&mut s, "request", 4).to(leader), watch(&mut s, "response", 4), s.last(leader));
+    let requests = watch(&mut s, "request", 4).to(leader);
+    let answers = watch(&mut s, "response", 4);
+    let last = s.last(leader);
     s.client(0).begin_together(WRITES);
     assert_eq!(replies(&mut s, 4), [1, 11, 111, 1111].map(Some));
-    assert_eq!((requests.hits(), s.last(leader) - last, answers.hits()), (1, 1, 1));
+    assert_eq!(
+        (requests.hits(), s.last(leader) - last, answers.hits()),
+        (1, 1, 1)
+    );
 }
 
 #[test]
 fn operations_on_which_classify_panics_are_refused_and_the_rest_takes_effect() {
     // The checkers call the service too, and report its panics.
     let mut s = bundling(|config| config.checks = false);
-    let is_refused = |end: &Completion| matches!(end.outcome, Outcome::NotExecuted(NotExecuted::Refused(_)));
+    let is_refused =
+        |end: &Completion| matches!(end.outcome, Outcome::NotExecuted(NotExecuted::Refused(_)));
     let requests = watch(&mut s, "request", 4);
-    s.client(0).begin_together([Add(UNCLASSIFIED, 1), Add(1, 1), Add(UNCLASSIFIED, 1), Add(1, 10)]);
-    assert_eq!(ends(&mut s, 4).iter().map(is_refused).collect::<Vec<_>>(), [true, false, true, false]);
+    s.client(0).begin_together([
+        Add(UNCLASSIFIED, 1),
+        Add(1, 1),
+        Add(UNCLASSIFIED, 1),
+        Add(1, 10),
+    ]);
+    assert_eq!(
+        ends(&mut s, 4).iter().map(is_refused).collect::<Vec<_>>(),
+        [true, false, true, false]
+    );
     assert!(requests.hits() > 0);
     for request in [Get(UNCLASSIFIED), Add(UNCLASSIFIED, 1)] {
         s.client(0).begin(request);
@@ -127,7 +153,10 @@ fn operations_on_which_classify_panics_are_refused_and_the_rest_takes_effect() {
     }
     s.converge();
     for id in 1..=3 {
-        assert_eq!([1, UNCLASSIFIED].map(|register| s.service::<Fragile>(id).0.value(register)), [11, 0]);
+        assert_eq!(
+            [1, UNCLASSIFIED].map(|register| s.service::<Fragile>(id).0.value(register)),
+            [11, 0]
+        );
     }
 }
 
@@ -145,10 +174,15 @@ fn one_operation_times_out_and_the_others_are_answered() {
     let mut s = bundling(|config| config.client.timeout = 1000 * MS);
     let lost = s.lose("request");
     for (write, waited) in WRITES.into_iter().zip([400, 0, 0, 0]) {
-        s.client_mut(0).hand_in(waited * MS, Class::Write, write.encode()).unwrap();
+        s.client_mut(0)
+            .hand_in(waited * MS, Class::Write, write.encode())
+            .unwrap();
     }
     s.client_mut(0).drive();
-    assert_eq!(s.client(0).end_within(601 * MS, 1)[0].outcome, Outcome::Unknown);
+    assert_eq!(
+        s.client(0).end_within(601 * MS, 1)[0].outcome,
+        Outcome::Unknown
+    );
     s.stop(&lost);
     s.client(0).values(3);
     assert_eq!(s.get(1), 1110);
@@ -162,7 +196,13 @@ fn a_cancelled_operation_is_not_repeated_and_a_late_bundle_cannot_execute_it() {
     let held = s.hold("request").which(|flight| operations_in(flight) == 4);
     let tickets = s.client(0).begin_together(WRITES);
     s.client(0).cancel(tickets[1]);
-    assert_eq!(replies(&mut s, 4).iter().map(Option::is_some).collect::<Vec<_>>(), [true, false, true, true]);
+    assert_eq!(
+        replies(&mut s, 4)
+            .iter()
+            .map(Option::is_some)
+            .collect::<Vec<_>>(),
+        [true, false, true, true]
+    );
     // This write fences the cancelled one.
     assert_eq!(s.add(1, 0), 1101);
     assert_eq!(held.hits(), 3, "each node has got the bundle once");
@@ -177,21 +217,38 @@ fn only_the_operations_that_panic_are_skipped() {
         let mut s = bundling(|config| config.may_halt = true);
         let [leader, _, _] = s.cast();
         let index = s.last(leader) + 1;
-        s.client(0).begin_together((0..4).map(|at| if fatal.contains(&at) { Add(FATAL, 1) } else { Add(1, 1) }));
+        s.client(0).begin_together((0..4).map(|at| {
+            if fatal.contains(&at) {
+                Add(FATAL, 1)
+            } else {
+                Add(1, 1)
+            }
+        }));
         let skip = |position| move |node: &mut Node, now| node.skip_entry(now, index, position);
         for (earlier, &position) in fatal.iter().enumerate() {
             s.until("all services have panicked", |world| {
-                (1..=3).all(|id| world.applier(id).unwrap().halt().is_some_and(|halt| halt.position == position))
+                (1..=3).all(|id| {
+                    world
+                        .applier(id)
+                        .unwrap()
+                        .halt()
+                        .is_some_and(|halt| halt.position == position)
+                })
             });
             s.run_for(10 * MS);
             let before = s.last(leader);
             // Neither a late copy of an earlier command nor one for another operation decides
             // anything.
             for other in (0..4).filter(|other| *other != position) {
-                assert_eq!(s.cluster_mut().command(skip(other)).is_ok(), fatal[..earlier].contains(&other));
+                assert_eq!(
+                    s.cluster_mut().command(skip(other)).is_ok(),
+                    fatal[..earlier].contains(&other)
+                );
             }
             assert_eq!(s.last(leader), before);
-            s.repeat("the skip is accepted", |world| world.cluster_mut().command(skip(position)).map(Some));
+            s.repeat("the skip is accepted", |world| {
+                world.cluster_mut().command(skip(position)).map(Some)
+            });
         }
         let mut sums = 1..;
         for (at, end) in (0..).zip(ends(&mut s, 4)) {
@@ -199,7 +256,9 @@ fn only_the_operations_that_panic_are_skipped() {
                 Outcome::NotExecuted(NotExecuted::Refused(reason)) if fatal.contains(&at) => {
                     assert_eq!(reason, hovercraft_core::reasons::SKIPPED);
                 }
-                Outcome::Ok(reply) if !fatal.contains(&at) => assert_eq!(decode_reply(&reply), sums.next()),
+                Outcome::Ok(reply) if !fatal.contains(&at) => {
+                    assert_eq!(decode_reply(&reply), sums.next())
+                }
                 other => panic!("operation {at} ends as {other:?}, and {fatal:?} panic"),
             }
         }
@@ -210,9 +269,17 @@ fn only_the_operations_that_panic_are_skipped() {
 #[test]
 fn a_huge_reply_goes_alone_and_the_others_share_a_packet() {
     let mut s = bundling(|_| {});
-    let (requests, replies) = (watch(&mut s, "request", 4), watch(&mut s, "response", 3));
-    s.client(0).begin_together([Get(0), Get(40_000 << 32), Get(100 << 32), Get(0)]);
-    let len = |end: Completion| if let Outcome::Ok(reply) = end.outcome { Some(reply.len()) } else { None };
+    let requests = watch(&mut s, "request", 4);
+    let replies = watch(&mut s, "response", 3);
+    s.client(0)
+        .begin_together([Get(0), Get(40_000 << 32), Get(100 << 32), Get(0)]);
+    let len = |end: Completion| {
+        if let Outcome::Ok(reply) = end.outcome {
+            Some(reply.len())
+        } else {
+            None
+        }
+    };
     let lengths: Vec<_> = ends(&mut s, 4).into_iter().map(len).collect();
     assert_eq!(lengths, [8, 40_000, 100, 8].map(Some));
     assert_eq!((requests.hits(), replies.hits()), (3, 1));
@@ -221,10 +288,17 @@ fn a_huge_reply_goes_alone_and_the_others_share_a_packet() {
 #[test]
 fn a_lost_shared_answer_costs_one_repetition_and_no_second_effect() {
     let mut s = bundling(|_| {});
-    let lost = s.lose("response").to(Party::Client(0)).which(|flight| operations_in(flight) == 4).first(1);
+    let lost = s
+        .lose("response")
+        .to(Party::Client(0))
+        .which(|flight| operations_in(flight) == 4)
+        .first(1);
     s.client(0).begin_together(WRITES);
     assert_eq!(replies(&mut s, 4), [1, 11, 111, 1111].map(Some));
-    assert_eq!((lost.hits(), (*s).client(0).counters().retransmissions), (1, 1));
+    assert_eq!(
+        (lost.hits(), (*s).client(0).counters().retransmissions),
+        (1, 1)
+    );
     assert_eq!(s.get(1), 1111);
 }
 
@@ -250,7 +324,8 @@ fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
     });
     let [leader, _, _] = s.cast();
     let index = s.last(leader) + 1;
-    s.client(0).begin_together([Add(1, 1), Add(FATAL, 1), Add(1, 1), Add(FATAL, 1)]);
+    s.client(0)
+        .begin_together([Add(1, 1), Add(FATAL, 1), Add(1, 1), Add(FATAL, 1)]);
     let halt_at = |s: &mut Scenario, position| {
         s.until("all services have panicked", |world| {
             let halt = |id| world.applier(id).and_then(|applier| applier.halt());
@@ -260,7 +335,10 @@ fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
     };
     halt_at(&mut s, 1);
     s.repeat("the skip is accepted", |world| {
-        world.cluster_mut().command(|node, now| node.skip_entry(now, index, 1)).map(Some)
+        world
+            .cluster_mut()
+            .command(|node, now| node.skip_entry(now, index, 1))
+            .map(Some)
     });
     s.run_for(1000 * MS);
     for _ in 0..2 {
@@ -270,7 +348,10 @@ fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
         assert!(s.nodes().stopped().is_empty());
     }
     s.repeat("the skip is accepted", |world| {
-        world.cluster_mut().command(|node, now| node.skip_entry(now, index, 3)).map(Some)
+        world
+            .cluster_mut()
+            .command(|node, now| node.skip_entry(now, index, 3))
+            .map(Some)
     });
     // A node without a snapshot stops when it learns of the decision. One restart must be enough.
     let mut restarted = Vec::new();
@@ -294,7 +375,10 @@ fn a_panic_is_skipped_on_small_disks_while_large_writes_wait() {
     let mut s = bundling(|config| {
         config.may_halt = true;
         config.node.durable = true;
-        config.node.limits = config.node.limits.within_disk(DiskSpace { available: 0, size: 4 << 20 });
+        config.node.limits = config.node.limits.within_disk(DiskSpace {
+            available: 0,
+            size: 4 << 20,
+        });
     });
     let write_large = |s: &mut Scenario| {
         let mut request = Add(1, 1).encode().to_vec();
@@ -311,7 +395,10 @@ fn a_panic_is_skipped_on_small_disks_while_large_writes_wait() {
     write_large(&mut s);
     s.run_for(200 * MS);
     s.repeat("the skip is accepted", |world| {
-        world.cluster_mut().command(|node, now| node.skip_entry(now, index, 0)).map(Some)
+        world
+            .cluster_mut()
+            .command(|node, now| node.skip_entry(now, index, 0))
+            .map(Some)
     });
 
     s.client(0).end(41);

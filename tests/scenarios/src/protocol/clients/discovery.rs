@@ -20,13 +20,22 @@ fn clients(mode: Mode, unicast: bool) -> Setup {
     group(3, 3).clients(2).with(|config| {
         config.unicast = unicast;
         config.node.mode = mode;
-        config.client.fan_out = if mode == Mode::Raft { Route::Sticky } else { Route::Group };
+        config.client.fan_out = if mode == Mode::Raft {
+            Route::Sticky
+        } else {
+            Route::Group
+        };
     })
 }
 
 fn nodes(s: &Scenario, client: usize) -> Vec<NodeId> {
     let world: &World = s;
-    world.client(client).nodes().iter().map(|(node, _)| *node).collect()
+    world
+        .client(client)
+        .nodes()
+        .iter()
+        .map(|(node, _)| *node)
+        .collect()
 }
 
 const NEW: [NodeId; 3] = [NodeId(4), NodeId(5), NodeId(6)];
@@ -61,7 +70,11 @@ fn clients_follow_a_group_whose_nodes_are_all_replaced() {
                 for client in 0..2 {
                     s.client(client).value(Get(1));
                     s.run_for(500 * MS);
-                    assert_eq!(nodes(&s, client), NEW, "{mode:?} unicast {unicast} seed {seed}");
+                    assert_eq!(
+                        nodes(&s, client),
+                        NEW,
+                        "{mode:?} unicast {unicast} seed {seed}"
+                    );
                 }
                 s.converge();
             }
@@ -91,13 +104,21 @@ fn an_idle_client_finds_the_group_through_one_known_node() {
             s.add(1, 1);
         }
         lead(&mut s, 4);
-        assert_eq!(nodes(&s, 1), [1, 2, 3].map(NodeId), "client 1 does not know the new nodes yet");
+        assert_eq!(
+            nodes(&s, 1),
+            [1, 2, 3].map(NodeId),
+            "client 1 does not know the new nodes yet"
+        );
         assert_eq!(s.client(1).value(Add(1, 1)), 5);
         s.run_for(500 * MS);
         assert_eq!(nodes(&s, 1), [3, 4, 5].map(NodeId));
         let world: &World = &s;
         let asked = world.client(1).search_counters().asked_in_silence;
-        assert_eq!(asked > 0, mode == Mode::Raft, "only in mode raft does no node answer");
+        assert_eq!(
+            asked > 0,
+            mode == Mode::Raft,
+            "only in mode raft does no node answer"
+        );
         // The client now knows the new members, so it needs no node that it was configured with.
         admit(&mut s, 6);
         settle(&mut s);
@@ -115,18 +136,28 @@ fn a_client_asks_another_node_for_the_members_if_the_first_one_dies() {
     s.elect();
     s.add(1, 1);
     lead(&mut s, 1);
-    let questions =
-        s.hold("request").from(Party::Client(0)).to(Party::Node(1)).which(|flight| flight.packet.ends_with(b"members"));
+    let questions = s
+        .hold("request")
+        .from(Party::Client(0))
+        .to(Party::Node(1))
+        .which(|flight| flight.packet.ends_with(b"members"));
     admit(&mut s, 4);
     settle(&mut s);
     s.add(1, 1);
     s.run_for(MS);
-    assert!(questions.hits() > 0, "node 1 is asked, but does not receive the question");
+    assert!(
+        questions.hits() > 0,
+        "node 1 is asked, but does not receive the question"
+    );
     s.node_mut(1).kill();
     s.until_another_leads(1);
     assert_eq!(s.add(1, 1), 3);
     s.run_for(SECOND);
-    assert_eq!(nodes(&s, 0), [1, 2, 3, 4].map(NodeId), "a dead node is still a member");
+    assert_eq!(
+        nodes(&s, 0),
+        [1, 2, 3, 4].map(NodeId),
+        "a dead node is still a member"
+    );
 }
 
 /// A node that starts from a snapshot has not executed the entries that changed the membership. Its
@@ -152,14 +183,27 @@ fn a_node_started_from_a_snapshot_names_the_current_epoch() {
     let epoch = s.nodes().members().expect("there is a leader").epoch;
     let named = |s: &Scenario, id| {
         let world: &World = s;
-        world.applier(id).map(|applier| (applier.membership_epoch(), applier.counters().writes_applied < 250))
+        world.applier(id).map(|applier| {
+            (
+                applier.membership_epoch(),
+                applier.counters().writes_applied < 250,
+            )
+        })
     };
-    assert_eq!(named(&s, 5), Some((epoch, true)), "after it joined from a snapshot");
+    assert_eq!(
+        named(&s, 5),
+        Some((epoch, true)),
+        "after it joined from a snapshot"
+    );
     for register in 0..100 {
         s.add(1000 + register, 1);
     }
     s.converge();
     s.node_mut(5).kill();
     s.node_mut(5).start();
-    assert_eq!(named(&s, 5), Some((epoch, true)), "after it restarted from its own snapshot");
+    assert_eq!(
+        named(&s, 5),
+        Some((epoch, true)),
+        "after it restarted from its own snapshot"
+    );
 }

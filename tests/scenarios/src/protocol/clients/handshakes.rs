@@ -61,7 +61,12 @@ macro_rules! version {
 
 // The bytes of each version's read are a write of the other one.
 version!(old, 1, [Add, Preview], None);
-version!(new, 2, [Preview, Add], Some(Migration::new(old::Sum::default, |sum| Sum(sum.0))));
+version!(
+    new,
+    2,
+    [Preview, Add],
+    Some(Migration::new(old::Sum::default, |sum| Sum(sum.0)))
+);
 
 fn cluster_for(client: &ClientHello, nodes: u16) -> Setup {
     Scenario::cluster(nodes).with(|config| config.client.client_hello = client.emit())
@@ -73,9 +78,17 @@ fn of_another_service() -> ClientHello {
 
 /// Starts three nodes with the old program, and a client of `S`.
 fn old_cluster_for<S: Service>() -> Scenario {
-    let programs = vec![Program::new(Typed::<old::Sum>::default), Program::new(Typed::<new::Sum>::default)];
-    let setup = cluster_for(&ClientHello::of::<S>().expect("the types can be encoded"), 3);
-    let setup = setup.with(|config| (config.node.durable, config.client.timeout) = (true, Duration::from_secs(60)));
+    let programs = vec![
+        Program::new(Typed::<old::Sum>::default),
+        Program::new(Typed::<new::Sum>::default),
+    ];
+    let setup = cluster_for(
+        &ClientHello::of::<S>().expect("the types can be encoded"),
+        3,
+    );
+    let setup = setup.with(|config| {
+        (config.node.durable, config.client.timeout) = (true, Duration::from_secs(60))
+    });
     let mut s = setup.of_programs(programs);
     s.elect();
     s
@@ -87,7 +100,11 @@ fn upgrade(s: &mut Scenario) {
         s.elect();
     }
     s.until("all nodes execute version 2", |world| {
-        (1..=3).all(|id| world.applier(id).is_some_and(|applier| applier.settings().service_version() == 2))
+        (1..=3).all(|id| {
+            world
+                .applier(id)
+                .is_some_and(|applier| applier.settings().service_version() == 2)
+        })
     });
 }
 
@@ -97,7 +114,9 @@ fn call(s: &mut Scenario, request: &impl Serialize) -> Outcome {
 
 #[track_caller]
 fn reason(outcome: Outcome) -> String {
-    let Outcome::NotExecuted(NotExecuted::Refused(reason)) = outcome else { panic!("not refused: {outcome:?}") };
+    let Outcome::NotExecuted(NotExecuted::Refused(reason)) = outcome else {
+        panic!("not refused: {outcome:?}")
+    };
     reason
 }
 
@@ -105,16 +124,29 @@ fn reason(outcome: Outcome) -> String {
 /// valid `Add`, and are executed]
 #[test]
 fn a_client_of_another_service_is_refused_in_every_mode() {
-    for (mode, nodes) in [(Mode::Hovercraft, 3), (Mode::Raft, 3), (Mode::Unreplicated, 1)] {
-        let mut s = cluster_for(&of_another_service(), nodes).with(|config| config.node.mode = mode).registers();
+    for (mode, nodes) in [
+        (Mode::Hovercraft, 3),
+        (Mode::Raft, 3),
+        (Mode::Unreplicated, 1),
+    ] {
+        let mut s = cluster_for(&of_another_service(), nodes)
+            .with(|config| config.node.mode = mode)
+            .registers();
         if mode != Mode::Unreplicated {
             s.elect();
         }
         for request in [Add(1, 5), Get(1)] {
             let reason = reason(s.client(0).call(request));
-            assert!(reason.contains("`service`") && reason.contains("`another`"), "{mode:?}: {reason}");
+            assert!(
+                reason.contains("`service`") && reason.contains("`another`"),
+                "{mode:?}: {reason}"
+            );
         }
-        assert!(s.running().iter().all(|id| s.applier(*id).expect("it runs").counters().writes_applied == 0));
+        assert!(
+            s.running()
+                .iter()
+                .all(|id| s.applier(*id).expect("it runs").counters().writes_applied == 0)
+        );
     }
 }
 
@@ -123,8 +155,8 @@ fn a_client_of_another_service_is_refused_in_every_mode() {
 fn a_client_hello_is_carried_whatever_the_limit_on_requests_is() {
     let long = ClientHello::default().named(&"n".repeat(48_000));
     for mode in [Mode::Hovercraft, Mode::Raft] {
-        let setup =
-            cluster_for(&long, 3).with(|config| (config.node.mode, config.node.limits.request_max) = (mode, 100));
+        let setup = cluster_for(&long, 3)
+            .with(|config| (config.node.mode, config.node.limits.request_max) = (mode, 100));
         let mut s = setup.registers();
         let leader = s.elect();
         s.lose("request").not_to(leader);
@@ -148,7 +180,11 @@ fn a_client_behind_a_symmetric_nat_opens_one_session() {
         assert_eq!(s.client(client).value(Add(1, 1)), client as u64 + 1);
     }
     s.run_for(Duration::from_millis(500));
-    assert!(s.clients().iter().all(|client| client.counters().timeouts == 0));
+    assert!(
+        s.clients()
+            .iter()
+            .all(|client| client.counters().timeouts == 0)
+    );
     assert_eq!(s.applier(1).expect("it runs").counters().sessions_opened, 6);
 }
 
@@ -159,11 +195,14 @@ fn a_delayed_refusal_stays_the_reply_after_the_version_has_changed() {
     let mut s = old_cluster_for::<new::Sum>();
     reason(call(&mut s, &new::Request::Preview(1)));
     let refusals = s.hold("response").to(Party::Client(0));
-    s.client(0).begin((Class::Write, encode(&new::Request::Add(5))));
+    s.client(0)
+        .begin((Class::Write, encode(&new::Request::Add(5))));
     s.until("the refusal is on its way", |_| refusals.hits() > 0);
     upgrade(&mut s);
     let before = refusals.hits();
-    s.until("retransmissions are answered", |_| refusals.hits() > before + 1);
+    s.until("retransmissions are answered", |_| {
+        refusals.hits() > before + 1
+    });
     s.release(&refusals);
     assert!(reason(s.client(0).end(1).remove(0).outcome).contains("version 1"));
     assert_eq!(
@@ -188,7 +227,8 @@ fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
         }
         flight.to == Party::Client(0)
     });
-    s.client(0).begin((Class::Write, encode(&new::Request::Add(5))));
+    s.client(0)
+        .begin((Class::Write, encode(&new::Request::Add(5))));
     s.run_for(Duration::from_millis(10));
     s.lose("request").from(Party::Client(0));
     upgrade(&mut s);
@@ -208,7 +248,10 @@ fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
 #[test]
 fn an_old_client_is_refused_after_a_migration() {
     let mut s = old_cluster_for::<old::Sum>();
-    assert_eq!(call(&mut s, &old::Request::Add(1)), Outcome::Ok(encode(&1_u64)));
+    assert_eq!(
+        call(&mut s, &old::Request::Add(1)),
+        Outcome::Ok(encode(&1_u64))
+    );
     upgrade(&mut s);
     assert!(reason(call(&mut s, &old::Request::Preview(5))).contains("version 2"));
     s.converge();
@@ -216,7 +259,9 @@ fn an_old_client_is_refused_after_a_migration() {
 
 #[test]
 fn a_direct_read_of_a_client_of_another_service_is_refused_in_the_log() {
-    let mut s = cluster_for(&of_another_service(), 3).with(|config| config.client.direct_reads = true).registers();
+    let mut s = cluster_for(&of_another_service(), 3)
+        .with(|config| config.client.direct_reads = true)
+        .registers();
     s.elect();
     reason(s.client(0).call(Get(1)));
     assert!((1..=3).any(|id| s.counters(id).direct_reads_received > 0));
@@ -247,12 +292,19 @@ impl StateMachine for Picky {
 
 #[test]
 fn only_an_entry_refuses_a_read() {
-    let mut s = Scenario::cluster(3).with(|config| config.client.direct_reads = true).of(|| Picky);
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.client.direct_reads = true)
+        .of(|| Picky);
     let leader = s.elect();
     s.client(0).begin((Class::Read, "?"));
     let done = s.client(0).end(1).remove(0);
     assert!((1..=3).any(|id| s.counters(id).direct_reads_received > 0));
     let log = s.node(leader).expect("it runs").consensus().log();
-    assert_eq!(done.entry_index.and_then(|index| log.get(index)).map(|record| &record.body[..]), Some(&b"?"[..]));
+    assert_eq!(
+        done.entry_index
+            .and_then(|index| log.get(index))
+            .map(|record| &record.body[..]),
+        Some(&b"?"[..])
+    );
     assert_eq!(reason(done.outcome), "unknown");
 }

@@ -30,9 +30,20 @@ impl Client {
     /// Opens a session with a key.
     fn open(s: &mut Scenario, number: u32, rights: u8) -> Self {
         let at = Address::new([10, 9, 9, number as u8], 900);
-        let mut client = Self { at, key: ClientKey { number, rights }, rid: 0, session: 0 };
-        let reply = client.ask(s, 0, 1 << 40, b"").expect("the group opens a session");
-        client.session = reply.extensions.session.expect("the reply names the session").client;
+        let mut client = Self {
+            at,
+            key: ClientKey { number, rights },
+            rid: 0,
+            session: 0,
+        };
+        let reply = client
+            .ask(s, 0, 1 << 40, b"")
+            .expect("the group opens a session");
+        client.session = reply
+            .extensions
+            .session
+            .expect("the reply names the session")
+            .client;
         client
     }
 
@@ -46,38 +57,76 @@ impl Client {
 
     /// Sends a command to one node, and returns its reply.
     fn command(&mut self, s: &mut Scenario, node: u16, command: &AdminCommand) -> Option<Message> {
-        let seen = s.node(node).expect("the node runs").members_report().precondition();
+        let seen = s
+            .node(node)
+            .expect("the node runs")
+            .members_report()
+            .precondition();
         self.admin(s, node, &command.encode_with(seen))
     }
 
     fn admin(&mut self, s: &mut Scenario, node: u16, body: &[u8]) -> Option<Message> {
-        let extensions = Extensions { admin: true, key: Some(self.key), ..Extensions::default() };
+        let extensions = Extensions {
+            admin: true,
+            key: Some(self.key),
+            ..Extensions::default()
+        };
         let packet = self.write(extensions, body);
-        s.network_mut().send_raw(self.at, request_address(node), packet);
+        s.network_mut()
+            .send_raw(self.at, request_address(node), packet);
         s.run_for(5 * MS);
         self.answer(s)
     }
 
     fn request(&mut self, client: u64, seq: u64, body: &[u8]) -> bytes::Bytes {
         // In a request for a session, the last field is the expiry time.
-        let session = Some(Session { client, seq, first_unacked: client.min(1) });
-        self.write(Extensions { session, key: Some(self.key), ..Extensions::default() }, body)
+        let session = Some(Session {
+            client,
+            seq,
+            first_unacked: client.min(1),
+        });
+        self.write(
+            Extensions {
+                session,
+                key: Some(self.key),
+                ..Extensions::default()
+            },
+            body,
+        )
     }
 
     fn write(&mut self, extensions: Extensions, body: &[u8]) -> bytes::Bytes {
         self.rid += 1;
-        let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: self.rid, extensions };
-        head.packets(body, 1400).expect("the request is short").remove(0)
+        let head = MessageHead {
+            kind: MessageType::Request,
+            policy: Policy::Replicated,
+            rid: self.rid,
+            extensions,
+        };
+        head.packets(body, 1400)
+            .expect("the request is short")
+            .remove(0)
     }
 
     fn answer(&self, s: &mut Scenario) -> Option<Message> {
         let mut reassembler = Reassembler::new(ReassemblyLimits::default(), DigestKey::default());
-        let mut replies = s.network_mut().mailbox(self.at).into_iter().filter_map(|packet| {
-            let message = reassembler.accept(Instant::ZERO, self.at, &packet).expect("nodes send valid packets")?;
-            let key = message.extensions.key.map(|key| key.number);
-            assert_eq!(key, Some(self.key.number), "every reply names the key for which it is to be sealed");
-            (message.rid == self.rid && message.kind == MessageType::Response).then_some(message)
-        });
+        let mut replies = s
+            .network_mut()
+            .mailbox(self.at)
+            .into_iter()
+            .filter_map(|packet| {
+                let message = reassembler
+                    .accept(Instant::ZERO, self.at, &packet)
+                    .expect("nodes send valid packets")?;
+                let key = message.extensions.key.map(|key| key.number);
+                assert_eq!(
+                    key,
+                    Some(self.key.number),
+                    "every reply names the key for which it is to be sealed"
+                );
+                (message.rid == self.rid && message.kind == MessageType::Response)
+                    .then_some(message)
+            });
         replies.next()
     }
 }
@@ -106,7 +155,10 @@ fn a_client_cannot_use_the_session_of_another() {
         assert_eq!(value(stolen), Err(Some(ReplyStatus::Expired)), "seq {seq}");
     }
     assert_eq!(value(victim.ask(&mut s, victim.session, 2, &add(1))), Ok(6));
-    assert_eq!(value(thief.ask(&mut s, thief.session, 1, &Get(1).encode())), Ok(6));
+    assert_eq!(
+        value(thief.ask(&mut s, thief.session, 1, &Get(1).encode())),
+        Ok(6)
+    );
     s.converge();
 }
 
@@ -116,8 +168,15 @@ fn an_idempotency_key_belongs_to_its_client_key() {
     s.elect();
     let writes = [1, 2, 1, 2].map(|number| {
         let mut client = Client::open(&mut s, number, ALL);
-        let reply = client.ask(&mut s, client.session, 1, &with_key(&encode(&true), "order 1"));
-        decode::<Seen>(&reply.expect("the group answers").body).expect("the reply is valid").0
+        let reply = client.ask(
+            &mut s,
+            client.session,
+            1,
+            &with_key(&encode(&true), "order 1"),
+        );
+        decode::<Seen>(&reply.expect("the group answers").body)
+            .expect("the reply is valid")
+            .0
     });
     assert_eq!(writes, [1, 2, 1, 2]);
 }
@@ -127,10 +186,16 @@ fn a_key_without_that_right_cannot_write() {
     let mut s = Scenario::cluster(3).registers();
     s.elect();
     let mut reader = Client::open(&mut s, 1, 0);
-    assert_eq!(value(reader.ask(&mut s, reader.session, 1, &Get(1).encode())), Ok(0));
+    assert_eq!(
+        value(reader.ask(&mut s, reader.session, 1, &Get(1).encode())),
+        Ok(0)
+    );
     let refused = reader.ask(&mut s, reader.session, 2, &Add(1, 1).encode());
     assert_eq!(value(refused), Err(Some(ReplyStatus::Refused)));
-    assert_eq!(value(reader.ask(&mut s, reader.session, 3, &Get(1).encode())), Ok(0));
+    assert_eq!(
+        value(reader.ask(&mut s, reader.session, 3, &Get(1).encode())),
+        Ok(0)
+    );
     s.converge();
 }
 
@@ -141,19 +206,34 @@ fn a_key_without_that_right_cannot_operate_the_group() {
     let mut client = Client::open(&mut s, 1, ClientKey::WRITE);
     let remove = AdminCommand::Remove(other.into());
     let seen = s.node(leader).unwrap().members_report().precondition();
-    for command in [remove.encode_with(seen), Query::Status.encode(), Query::Snapshots.encode()] {
-        let answer = client.admin(&mut s, leader, &command).expect("the node answers");
+    for command in [
+        remove.encode_with(seen),
+        Query::Status.encode(),
+        Query::Snapshots.encode(),
+    ] {
+        let answer = client
+            .admin(&mut s, leader, &command)
+            .expect("the node answers");
         let reply = AdminReply::decode(&answer.body);
-        let is_forbidden =
-            matches!(&reply, Some(AdminReply::Refused(refusal)) if refusal.reason == RefusalReason::Forbidden);
+        let is_forbidden = matches!(&reply, Some(AdminReply::Refused(refusal)) if refusal.reason == RefusalReason::Forbidden);
         assert!(is_forbidden, "{command:?}: {reply:?}");
     }
     // Every client needs the members.
-    let members = client.admin(&mut s, leader, &Query::Members.encode()).expect("the node answers");
-    assert_eq!(MembersReport::decode(&members.body).map(|report| report.membership.members.len()), Some(3));
+    let members = client
+        .admin(&mut s, leader, &Query::Members.encode())
+        .expect("the node answers");
+    assert_eq!(
+        MembersReport::decode(&members.body).map(|report| report.membership.members.len()),
+        Some(3)
+    );
     let mut operator = Client::open(&mut s, 2, ALL);
-    let answer = operator.command(&mut s, leader, &remove).expect("the node answers");
-    assert!(matches!(AdminReply::decode(&answer.body), Some(AdminReply::Accepted { .. })));
+    let answer = operator
+        .command(&mut s, leader, &remove)
+        .expect("the node answers");
+    assert!(matches!(
+        AdminReply::decode(&answer.body),
+        Some(AdminReply::Accepted { .. })
+    ));
 }
 
 #[test]
@@ -163,18 +243,31 @@ fn a_revoked_key_loses_its_sessions_and_gets_no_new_ones() {
     let [mut operator, mut revoked] = [1, 2].map(|number| Client::open(&mut s, number, ALL));
     // This request waits at the followers, and reaches a leader only behind the revocation.
     let waiting = revoked.request(0, 78, b"");
-    [f, g].into_iter().for_each(|node| s.network_mut().send_raw(revoked.at, request_address(node), waiting.clone()));
+    [f, g].into_iter().for_each(|node| {
+        s.network_mut()
+            .send_raw(revoked.at, request_address(node), waiting.clone())
+    });
     operator.command(&mut s, leader, &AdminCommand::Revoke(2));
     s.node_mut(leader).kill();
     let leader = s.until_another_leads(leader);
     s.run_for(100 * MS);
     let undo = AdminCommand::Reinstate(2);
     revoked.command(&mut s, leader, &undo);
-    assert_eq!(value(revoked.ask(&mut s, revoked.session, 1, &Add(1, 1).encode())), Err(None));
+    assert_eq!(
+        value(revoked.ask(&mut s, revoked.session, 1, &Add(1, 1).encode())),
+        Err(None)
+    );
     assert!(revoked.ask(&mut s, 0, 79, b"").is_none());
-    assert!([f, g].iter().all(|node| s.applier(*node).unwrap().sessions().len() == 1));
+    assert!(
+        [f, g]
+            .iter()
+            .all(|node| s.applier(*node).unwrap().sessions().len() == 1)
+    );
     operator.command(&mut s, leader, &undo);
-    assert_eq!(value(revoked.ask(&mut s, revoked.session, 1, &Add(1, 1).encode())), Err(Some(ReplyStatus::Expired)));
+    assert_eq!(
+        value(revoked.ask(&mut s, revoked.session, 1, &Add(1, 1).encode())),
+        Err(Some(ReplyStatus::Expired))
+    );
     Client::open(&mut s, 2, ALL);
 }
 
@@ -189,43 +282,74 @@ fn a_greedy_client_delays_only_itself() {
     let [mut greedy, mut modest] = [2, 3].map(|number| Client::open(&mut s, number, ALL));
     let stalled = s.hold("append_ack");
     for seq in 1..=1000 {
-        s.network_mut().send_raw_to_group(greedy.at, greedy.request(greedy.session, seq, &Add(1, 1).encode()));
+        s.network_mut().send_raw_to_group(
+            greedy.at,
+            greedy.request(greedy.session, seq, &Add(1, 1).encode()),
+        );
         s.run_for(2 * US);
     }
     assert!(s.counters(leader).requests_refused_full > 0);
-    assert!(modest.ask(&mut s, modest.session, 1, &Get(1).encode()).is_none());
+    assert!(
+        modest
+            .ask(&mut s, modest.session, 1, &Get(1).encode())
+            .is_none()
+    );
     s.release(&stalled);
     s.run_for(20 * MS);
     let before = value(modest.answer(&mut s)).expect("the unordered set had room");
-    assert!(before <= 10, "{before} writes of the greedy client came first");
+    assert!(
+        before <= 10,
+        "{before} writes of the greedy client came first"
+    );
 }
 
 /// A session whose keep-alives wait too long expires, and its client loses its locks.
 #[test]
 fn a_flood_of_session_updates_delays_no_other_client() {
-    let mut s = Scenario::cluster(3).with(|config| config.node.limits.window_entries_max = 4).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.node.limits.window_entries_max = 4)
+        .registers();
     let leader = s.elect();
     let [mut greedy, mut modest] = [2, 3].map(|number| Client::open(&mut s, number, ALL));
-    let (stalled, keep_alive) = (s.hold("append_ack"), [0; 9]);
+    let stalled = s.hold("append_ack");
+    let keep_alive = [0; 9];
     for session in 100..3000 {
-        s.network_mut().send_raw(greedy.at, request_address(leader), greedy.request(session, 0, &keep_alive));
+        s.network_mut().send_raw(
+            greedy.at,
+            request_address(leader),
+            greedy.request(session, 0, &keep_alive),
+        );
         s.run_for(US);
     }
     modest.ask(&mut s, modest.session, 0, &keep_alive);
     let last = s.last(leader);
     s.release(&stalled);
     s.run_for(50 * MS);
-    let index = modest.answer(&mut s).and_then(|reply| reply.extensions.entry_index);
-    assert!(index.is_some_and(|index| index <= last + 1), "{index:?} after {last}");
+    let index = modest
+        .answer(&mut s)
+        .and_then(|reply| reply.extensions.entry_index);
+    assert!(
+        index.is_some_and(|index| index <= last + 1),
+        "{index:?} after {last}"
+    );
 }
 
 /// Requests that reach only followers make the leader seem deaf.
 #[test]
 fn one_client_cannot_change_the_leader() {
-    for (numbers, is_believed) in [(&[2][..], false), (&[2, 3], true), (&[ClientKey::OWNER], true)] {
-        let mut s = Scenario::cluster(3).with(|config| config.node.digest_key = DigestKey::new([7; 16])).registers();
+    for (numbers, is_believed) in [
+        (&[2][..], false),
+        (&[2, 3], true),
+        (&[ClientKey::OWNER], true),
+    ] {
+        let mut s = Scenario::cluster(3)
+            .with(|config| config.node.digest_key = DigestKey::new([7; 16]))
+            .registers();
         let [leader, follower, _] = s.cast();
-        let mut clients: Vec<_> = numbers.iter().map(|number| Client::open(&mut s, *number, 0)).collect();
+        let mut clients: Vec<_> = numbers
+            .iter()
+            .map(|number| Client::open(&mut s, *number, 0))
+            .collect();
         for seq in 1..300 {
             for client in &mut clients {
                 s.network_mut().send_raw(
@@ -247,7 +371,8 @@ fn one_client_cannot_change_the_leader() {
 fn two_clients_change_the_leader_ever_more_rarely() {
     let window = 50 * MS;
     let cluster = Scenario::cluster(3).with(|config| {
-        (config.node.digest_key, config.node.timing.deaf_window) = (DigestKey::new([7; 16]), window);
+        (config.node.digest_key, config.node.timing.deaf_window) =
+            (DigestKey::new([7; 16]), window);
     });
     let mut s = cluster.registers();
     let mut leader = s.elect();
@@ -256,7 +381,8 @@ fn two_clients_change_the_leader_ever_more_rarely() {
     for seq in 1..3_000 {
         for client in &mut clients {
             let request = client.request(client.session, seq, &Get(1).encode());
-            s.network_mut().send_raw(client.at, request_address(leader % 3 + 1), request);
+            s.network_mut()
+                .send_raw(client.at, request_address(leader % 3 + 1), request);
         }
         s.run_for(MS);
         if let Some(next) = s.leader().filter(|next| *next != leader) {
@@ -264,8 +390,14 @@ fn two_clients_change_the_leader_ever_more_rarely() {
             changes.push(s.now());
         }
     }
-    let pauses: Vec<_> = changes.windows(2).map(|two| two[1].since(two[0]).div_duration_f64(window) as u32).collect();
-    assert!(matches!(pauses[..], [15..=18, 31..=34]), "pauses of {pauses:?} windows");
+    let pauses: Vec<_> = changes
+        .windows(2)
+        .map(|two| two[1].since(two[0]).div_duration_f64(window) as u32)
+        .collect();
+    assert!(
+        matches!(pauses[..], [15..=18, 31..=34]),
+        "pauses of {pauses:?} windows"
+    );
     assert!(s.counters(leader).leadership_transfers_postponed > 0);
 }
 
@@ -282,6 +414,9 @@ fn two_bodies_under_one_seq_do_not_divide_the_replicas() {
         );
     }
     s.run_for(200 * MS);
-    assert_eq!(value(client.ask(&mut s, client.session, 2, &Get(1).encode())), Ok(leader.into()));
+    assert_eq!(
+        value(client.ask(&mut s, client.session, 2, &Get(1).encode())),
+        Ok(leader.into())
+    );
     s.converge();
 }

@@ -14,7 +14,11 @@ const EXPIRY: Duration = Duration::from_secs(2);
 
 fn cluster() -> Scenario {
     let cluster = Scenario::cluster(3);
-    cluster.with(|config| (config.client.session_expiry, config.client.direct_reads) = (Some(EXPIRY), true)).registers()
+    cluster
+        .with(|config| {
+            (config.client.session_expiry, config.client.direct_reads) = (Some(EXPIRY), true)
+        })
+        .registers()
 }
 
 /// docs/internals/protocol/services.md#session-updates Without the rule: after slow replies the
@@ -32,7 +36,12 @@ fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
     let leader = s.elect();
     s.network_mut().block(Party::Client(0), Party::Node(leader));
     assert_eq!(s.add(1, 1), 1);
-    let session = |s: &Scenario| s.clients().iter().next().and_then(|client| client.core().session());
+    let session = |s: &Scenario| {
+        s.clients()
+            .iter()
+            .next()
+            .and_then(|client| client.core().session())
+    };
     let first = session(&s);
     s.run_for(expiry * 10);
     assert_eq!(s.add(1, 1), 2);
@@ -42,12 +51,19 @@ fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
 /// Two clients with open sessions of 200 ms, behind a gateway with one credit.
 fn behind_a_gateway() -> Scenario {
     let cluster = Scenario::cluster(3).clients(2).with(|config| {
-        config.gateway = Some(GatewayConfig { in_flight_max: 1, ..GatewayConfig::default() });
-        (config.client.session_expiry, config.client.unicast_after) = (Some(EXPIRY / 10), AROUND_GATEWAY_AFTER);
+        config.gateway = Some(GatewayConfig {
+            in_flight_max: 1,
+            ..GatewayConfig::default()
+        });
+        (config.client.session_expiry, config.client.unicast_after) =
+            (Some(EXPIRY / 10), AROUND_GATEWAY_AFTER);
     });
     let mut s = cluster.registers();
     s.elect();
-    assert_eq!([0, 1].map(|client| s.client(client).value(Add(1, 1))), [1, 2]);
+    assert_eq!(
+        [0, 1].map(|client| s.client(client).value(Add(1, 1))),
+        [1, 2]
+    );
     s
 }
 
@@ -60,7 +76,10 @@ fn idle_sessions_survive_a_gateway_without_credits() {
     assert_eq!(s.add(1, 1), 3);
     s.run_for(EXPIRY / 4);
     assert_eq!(s.gateway().map(|gateway| gateway.in_flight()), Some(1));
-    assert_eq!(s.applier(1).map(|applier| applier.sessions().len()), Some(2));
+    assert_eq!(
+        s.applier(1).map(|applier| applier.sessions().len()),
+        Some(2)
+    );
 }
 
 /// docs/internals/protocol/services.md#session-updates [the reply to a direct read arrives after
@@ -71,8 +90,14 @@ fn a_late_reply_to_a_direct_read_does_not_extend_a_lease() {
     s.elect();
     assert_eq!(s.add(1, 1), 1);
     s.run_for(EXPIRY / 20);
-    let until = |s: &Scenario| s.clients().iter().next().and_then(|client| client.session_until());
-    let (before, replies) = (until(&s), s.hold("response"));
+    let until = |s: &Scenario| {
+        s.clients()
+            .iter()
+            .next()
+            .and_then(|client| client.session_until())
+    };
+    let before = until(&s);
+    let replies = s.hold("response");
     s.client(0).begin(Get(1));
     s.lose("request");
     s.run_for(EXPIRY / 20);

@@ -49,7 +49,9 @@ impl Service for Visitors {
 }
 
 fn submit(world: &mut World, client: usize, class: Class) {
-    world.client_mut(client).submit(class, encode(&(class == Class::Write)));
+    world
+        .client_mut(client)
+        .submit(class, encode(&(class == Class::Write)));
 }
 
 fn answer(s: &mut Scenario, client: usize) -> Seen {
@@ -63,7 +65,11 @@ fn answer(s: &mut Scenario, client: usize) -> Seen {
 #[test]
 fn an_anonymous_request_has_no_client_and_is_executed_once() {
     let setup = Scenario::cluster(3).with(|config| {
-        (config.client.acts_for, config.client.direct_reads, config.node.durable) = (ActsFor::Anyone, true, true);
+        (
+            config.client.acts_for,
+            config.client.direct_reads,
+            config.node.durable,
+        ) = (ActsFor::Anyone, true, true);
     });
     let mut s = setup.of(Typed::<Visitors>::default);
     s.elect();
@@ -87,12 +93,17 @@ fn an_anonymous_request_has_no_client_and_is_executed_once() {
     s.client_mut(0).close();
     s.run_for(100 * MS);
     let visitors = &s.service::<Typed<Visitors>>(1).0;
-    assert!(visitors.opened.is_empty() && visitors.ended.is_empty(), "the service hears nothing of the session");
+    assert!(
+        visitors.opened.is_empty() && visitors.ended.is_empty(),
+        "the service hears nothing of the session"
+    );
 }
 
 #[test]
 fn an_abandoned_session_ends_at_once_and_counts_as_expired() {
-    let mut s = Scenario::cluster(3).clients(2).of(Typed::<Visitors>::default);
+    let mut s = Scenario::cluster(3)
+        .clients(2)
+        .of(Typed::<Visitors>::default);
     s.elect();
     for client in 0..2 {
         submit(&mut s, client, Class::Write);
@@ -102,5 +113,8 @@ fn an_abandoned_session_ends_at_once_and_counts_as_expired() {
     s.run_for(100 * MS);
     s.client_mut(1).close();
     s.run_for(100 * MS);
-    assert_eq!(s.service::<Typed<Visitors>>(1).0.ended, [SessionEnd::Expired, SessionEnd::Closed]);
+    assert_eq!(
+        s.service::<Typed<Visitors>>(1).0.ended,
+        [SessionEnd::Expired, SessionEnd::Closed]
+    );
 }

@@ -16,13 +16,17 @@ use crate::common::{MS, SECOND, US};
 
 /// A cluster whose two clients distribute direct reads over the nodes.
 fn cluster(nodes: u16) -> Setup {
-    Scenario::cluster(nodes).clients(2).with(|config| config.client.direct_reads = true)
+    Scenario::cluster(nodes)
+        .clients(2)
+        .with(|config| config.client.direct_reads = true)
 }
 
 /// A durable cluster whose clients behave like the shipped ones: they send a single read to all
 /// nodes.
 fn durable(nodes: u16) -> Setup {
-    cluster(nodes).durable().with(|config| config.client.single_reads_to_group = true)
+    cluster(nodes)
+        .durable()
+        .with(|config| config.client.single_reads_to_group = true)
 }
 
 #[test]
@@ -41,13 +45,19 @@ fn single_reads_on_a_durable_cluster_cause_no_entry_and_no_sync() {
         assert_eq!(s.last(leader), entries);
         assert_eq!(s.total(|counters| counters.batches_persisted), syncs);
         assert_eq!(s.counters(leader).direct_reads_received, 200);
-        assert_eq!(s.total(|counters| counters.direct_reads_received), 200, "the followers leave them to the leader");
+        assert_eq!(
+            s.total(|counters| counters.direct_reads_received),
+            200,
+            "the followers leave them to the leader"
+        );
     }
 }
 
 #[test]
 fn a_single_read_in_memory_takes_the_shorter_path_through_the_log() {
-    let mut s = cluster(3).with(|config| config.client.single_reads_to_group = true).registers();
+    let mut s = cluster(3)
+        .with(|config| config.client.single_reads_to_group = true)
+        .registers();
     s.cast::<3>();
     s.client(1).value(Set(1, 10));
     assert_eq!(s.client(1).value(Get(1)), 10);
@@ -57,7 +67,9 @@ fn a_single_read_in_memory_takes_the_shorter_path_through_the_log() {
 /// No entry frees their slots, so the applier must report the reads.
 #[test]
 fn a_hundred_thousand_reads_need_no_write() {
-    let mut s = cluster(3).with(|config| config.client.bundle_max = 32).registers();
+    let mut s = cluster(3)
+        .with(|config| config.client.bundle_max = 32)
+        .registers();
     let leader = s.elect();
     s.client(1).value(Set(1, 10));
     let entries = s.last(leader);
@@ -95,7 +107,9 @@ fn a_read_sees_a_write_that_the_leader_has_not_committed_yet() {
 /// a deposed leader]
 #[test]
 fn a_late_confirmation_does_not_count_for_a_later_read() {
-    let mut s = durable(3).with(|config| config.client.retransmit_min = SECOND).registers();
+    let mut s = durable(3)
+        .with(|config| config.client.retransmit_min = SECOND)
+        .registers();
     let [old, n2, n3] = s.cast();
     s.client(0).value(Set(1, 10));
     s.client(1).value(Get(1));
@@ -149,7 +163,11 @@ struct Alarm {
 
 impl StateMachine for Alarm {
     fn classify(request: &[u8]) -> Class {
-        if request == b"set" { Class::Write } else { Class::Read }
+        if request == b"set" {
+            Class::Write
+        } else {
+            Class::Read
+        }
     }
 
     fn apply(&mut self, _: &Bytes, context: &mut Context<'_>, _: &mut Reply) {
@@ -213,7 +231,11 @@ fn a_deadline_costs_one_entry_when_it_passes_and_none_before_or_after() {
     for _ in 0..10 {
         s.run_for(330 * MS);
         now += 330 * MS;
-        assert_eq!(read_alarm(&mut s, "deadline") == 1, now >= DEADLINE, "at {now:?}");
+        assert_eq!(
+            read_alarm(&mut s, "deadline") == 1,
+            now >= DEADLINE,
+            "at {now:?}"
+        );
     }
     assert_eq!(s.counters(leader).direct_reads_postponed, postponed + 1);
 }
@@ -222,7 +244,9 @@ fn a_deadline_costs_one_entry_when_it_passes_and_none_before_or_after() {
 /// one.
 #[test]
 fn a_read_waits_for_a_timer_that_was_due_before_it() {
-    let mut s = cluster(3).with(|config| config.client.retransmit_min = SECOND).of(Alarm::default);
+    let mut s = cluster(3)
+        .with(|config| config.client.retransmit_min = SECOND)
+        .of(Alarm::default);
     let leader = s.elect();
     for client in [0, 1] {
         s.client(client).call((Class::Read, "rung"));
@@ -252,7 +276,11 @@ fn nodes_share_direct_reads_and_the_log_does_not_grow() {
     for id in 1..=3 {
         let counters = s.counters(id);
         // The shares follow the times of the replies, which vary a little.
-        assert!((130..=190).contains(&counters.direct_reads_received), "n{id}: {}", counters.direct_reads_received);
+        assert!(
+            (130..=190).contains(&counters.direct_reads_received),
+            "n{id}: {}",
+            counters.direct_reads_received
+        );
     }
     s.converge();
 }
@@ -355,7 +383,11 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     }
     let appends = s.hold("append").to(n2).not_from(Party::Raw);
     s.node_mut(n2).start();
-    s.until("the node follows", |world| world.node(n2).is_some_and(|node| node.consensus().leader().is_some()));
+    s.until("the node follows", |world| {
+        world
+            .node(n2)
+            .is_some_and(|node| node.consensus().leader().is_some())
+    });
     let later = s.client(1).begin_many(24, Get(1));
     s.run_for(MS);
     s.release(&places);
@@ -363,9 +395,15 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     assert!(s.counters(n2).read_indexes_outdated > 0);
     s.release(&appends);
     let ended = s.client(1).end(48);
-    let later: Vec<_> = ended.iter().filter(|done| later.contains(&done.ticket)).collect();
+    let later: Vec<_> = ended
+        .iter()
+        .filter(|done| later.contains(&done.ticket))
+        .collect();
     let is_new = |outcome: &Outcome| matches!(outcome, Outcome::Ok(reply) if decode_reply(reply) == Some(30));
-    assert!(later.len() == 24 && later.iter().all(|done| is_new(&done.outcome)), "{ended:?}");
+    assert!(
+        later.len() == 24 && later.iter().all(|done| is_new(&done.outcome)),
+        "{ended:?}"
+    );
     s.converge();
 }
 
@@ -385,7 +423,11 @@ fn a_read_fences_an_abandoned_write() {
     assert_eq!(s.client(1).value(Get(1)), 0);
     s.release(&copies);
     s.run_for(10 * MS);
-    assert_eq!(s.client(1).value(Get(1)), 0, "the late copies of the write must not be executed");
+    assert_eq!(
+        s.client(1).value(Get(1)),
+        0,
+        "the late copies of the write must not be executed"
+    );
 }
 
 /// A node that does not answer costs one timeout, and not one for each read.

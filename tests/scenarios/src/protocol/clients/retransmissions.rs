@@ -76,7 +76,11 @@ fn a_given_up_write_is_fenced_by_one_that_the_leader_fetches() {
     s.stop(&deaf);
     s.release(&late);
     s.run_for(100 * MS);
-    assert_eq!(s.service::<Registers>(leader).value(1), 2, "SET 1 was given up, and SET 2 was answered");
+    assert_eq!(
+        s.service::<Registers>(leader).value(1),
+        2,
+        "SET 1 was given up, and SET 2 was answered"
+    );
     s.converge();
 }
 
@@ -89,7 +93,9 @@ fn a_given_up_write_is_fenced_by_one_that_the_leader_fetches() {
 /// 4. SET 2 is executed. Then SET 1 arrives, which must not be executed.
 #[test]
 fn a_write_is_fenced_by_a_later_copy_of_a_waiting_one() {
-    let setup = Scenario::cluster(3).clients(2).with(|config| config.node.limits.window_entries_max = 1);
+    let setup = Scenario::cluster(3)
+        .clients(2)
+        .with(|config| config.node.limits.window_entries_max = 1);
     let mut s = setup.registers();
     let [leader, _, _] = s.cast();
     s.client(0).value(Set(1, 0));
@@ -97,7 +103,10 @@ fn a_write_is_fenced_by_a_later_copy_of_a_waiting_one() {
     let lost = s.lose("append").from(leader);
     s.client(1).begin(Add(2, 1));
     s.run_for(MS);
-    let late = s.hold("request").from(CLIENT).which(|flight| flight.packet.ends_with(&Set(1, 1).encode()));
+    let late = s
+        .hold("request")
+        .from(CLIENT)
+        .which(|flight| flight.packet.ends_with(&Set(1, 1).encode()));
     let ticket = s.client(0).begin(Set(1, 1));
     s.client(0).begin(Set(1, 2));
     s.run_for(MS);
@@ -108,7 +117,11 @@ fn a_write_is_fenced_by_a_later_copy_of_a_waiting_one() {
     s.client(0).end(2);
     s.release(&late);
     s.run_for(100 * MS);
-    assert_eq!(s.service::<Registers>(leader).value(1), 2, "SET 1 was given up, and SET 2 was answered");
+    assert_eq!(
+        s.service::<Registers>(leader).value(1),
+        2,
+        "SET 1 was given up, and SET 2 was answered"
+    );
     s.converge();
 }
 
@@ -139,9 +152,16 @@ fn a_retransmission_in_an_expired_session_is_not_executed() {
         let replies = s.lose("response").to(CLIENT);
         s.client(0).begin(Add(1, 1));
         s.run_for(650 * SECOND);
-        assert_eq!(s.client(1).value(Get(1)), 2, "the write was executed, and this read advances log time");
+        assert_eq!(
+            s.client(1).value(Get(1)),
+            2,
+            "the write was executed, and this read advances log time"
+        );
         s.stop(&replies);
-        assert_eq!(s.client(0).end_within(1000 * SECOND, 1)[0].outcome, Outcome::Expired);
+        assert_eq!(
+            s.client(0).end_within(1000 * SECOND, 1)[0].outcome,
+            Outcome::Expired
+        );
         assert_eq!(s.client(1).value(Get(1)), 2);
         assert_eq!(s.add(1, 1), 3, "a new session serves the next operation");
         s.converge();
@@ -152,7 +172,10 @@ fn a_retransmission_in_an_expired_session_is_not_executed() {
 /// ends.
 #[test]
 fn a_session_too_many_ends_the_one_that_was_unused_for_longest() {
-    let mut s = Scenario::cluster(3).clients(3).with(|config| config.sessions.sessions_max = 2).registers();
+    let mut s = Scenario::cluster(3)
+        .clients(3)
+        .with(|config| config.sessions.sessions_max = 2)
+        .registers();
     s.elect();
     for (client, value) in [(0, 1), (1, 2), (0, 3), (2, 4), (0, 5)] {
         assert_eq!(s.client(client).value(Add(1, 1)), value, "client {client}");
@@ -182,7 +205,11 @@ fn an_hour_without_a_leader_expires_no_session() {
     assert_eq!(s.add(1, 1), 2, "the session is still valid");
     let sessions = s.applier(new).unwrap().sessions();
     assert_eq!(sessions.counters().opened, 1);
-    assert!(sessions.time() < r2p2::Instant::ZERO + 60 * SECOND, "{:?}", sessions.time());
+    assert!(
+        sessions.time() < r2p2::Instant::ZERO + 60 * SECOND,
+        "{:?}",
+        sessions.time()
+    );
     s.converge();
 }
 
@@ -202,7 +229,11 @@ fn the_leader_answers_again_after_the_replier_crashed() {
         s.client(0).begin_many(12, Add(1, 1));
         s.until("a reply of the replier is lost", |_| replies.hits() > 0);
         s.node_mut(replier).kill();
-        assert_eq!(s.client(0).values(12), (6..=17).collect::<Vec<u64>>(), "seed {seed}");
+        assert_eq!(
+            s.client(0).values(12),
+            (6..=17).collect::<Vec<u64>>(),
+            "seed {seed}"
+        );
         s.converge();
     }
 }
@@ -215,14 +246,24 @@ fn fragments_of_two_replies_are_not_mixed() {
     for seed in sample(0..20, 3) {
         let mut s = Scenario::cluster(3).seed(seed).clients(2).of(Wide::default);
         s.elect();
-        s.lose("response").to(CLIENT).which(|flight| flight.packet.len() > 1000).every(3).first(20);
+        s.lose("response")
+            .to(CLIENT)
+            .which(|flight| flight.packet.len() > 1000)
+            .every(3)
+            .first(20);
         for round in 1..=10 {
             s.client(0).begin(Get(1));
             s.client(1).begin(Add(1, 1));
-            let Outcome::Ok(body) = s.client(0).end(1).remove(0).outcome else { panic!("seed {seed} round {round}") };
+            let Outcome::Ok(body) = s.client(0).end(1).remove(0).outcome else {
+                panic!("seed {seed} round {round}")
+            };
             assert_eq!(body.len(), 16_000);
             let words: BTreeSet<&[u8]> = body.chunks(8).collect();
-            assert_eq!(words.len(), 1, "seed {seed} round {round}: the reply mixes two responses");
+            assert_eq!(
+                words.len(),
+                1,
+                "seed {seed} round {round}: the reply mixes two responses"
+            );
         }
     }
 }
@@ -270,13 +311,25 @@ fn a_reused_rid_names_a_new_request() {
         replies.first().and_then(|reply| decode_reply(&reply[8..]))
     };
     assert_eq!(send(7, Add(1, 1)), Some(1));
-    assert_eq!(send(7, Add(1, 2)), Some(3), "the same rid with another body is a new request");
-    assert_eq!(send(7, Add(1, 1)), None, "the same rid with the same body is a copy");
+    assert_eq!(
+        send(7, Add(1, 2)),
+        Some(3),
+        "the same rid with another body is a new request"
+    );
+    assert_eq!(
+        send(7, Add(1, 1)),
+        None,
+        "the same rid with the same body is a copy"
+    );
     // The documented limit: a request is remembered for 16 384 newer requests from the same address
     // and port, or for 6 s.
     for rid in 1000..17_400 {
         assert!(send(rid, Get(1)).is_some(), "{rid}");
     }
-    assert_eq!(send(7, Add(1, 1)), Some(4), "after 16 384 newer requests it is a new request");
+    assert_eq!(
+        send(7, Add(1, 1)),
+        Some(4),
+        "after 16 384 newer requests it is a new request"
+    );
     s.converge();
 }

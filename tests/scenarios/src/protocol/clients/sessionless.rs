@@ -25,9 +25,15 @@ pub(crate) fn port(number: u16) -> Address {
 pub(crate) fn packets(policy: Policy, rid: u16, request: Request, len: usize) -> Vec<Bytes> {
     let mut body = request.encode().to_vec();
     body.resize(body.len().max(len), 0);
-    let (head, mut packets) =
-        (MessageHead { kind: MessageType::Request, policy, rid, extensions: Extensions::default() }, Vec::new());
-    write_packets(&head, &body, 1472, &mut |packet| packets.push(packet)).expect("the request is short");
+    let head = MessageHead {
+        kind: MessageType::Request,
+        policy,
+        rid,
+        extensions: Extensions::default(),
+    };
+    let mut packets = Vec::new();
+    write_packets(&head, &body, 1472, &mut |packet| packets.push(packet))
+        .expect("the request is short");
     packets
 }
 
@@ -37,7 +43,8 @@ fn packet(rid: u16, request: Request) -> Bytes {
 
 /// Sends a request to the group, and returns the number of its replies.
 fn ask(s: &mut Scenario, from: Address, rid: u16, request: Request) -> usize {
-    s.network_mut().send_raw_to_group(from, packet(rid, request));
+    s.network_mut()
+        .send_raw_to_group(from, packet(rid, request));
     s.run_for(SOON);
     s.network_mut().mailbox(from).len()
 }
@@ -52,9 +59,14 @@ fn a_restarted_client_gets_answers_to_the_same_reads() {
         assert_eq!(ask(&mut s, port(0), rid, Get(1)), 1, "request {rid}");
     }
     for _ in 0..2 {
-        s.network_mut().send_raw(port(0), request_address(follower), packet(1, Get(1)));
+        s.network_mut()
+            .send_raw(port(0), request_address(follower), packet(1, Get(1)));
         s.run_for(60 * MS);
-        assert_eq!(s.network_mut().mailbox(port(0)).len(), 1, "only a follower has received the request");
+        assert_eq!(
+            s.network_mut().mailbox(port(0)).len(),
+            1,
+            "only a follower has received the request"
+        );
     }
 }
 
@@ -65,7 +77,8 @@ fn a_read_that_reaches_a_follower_late_is_answered_once() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
     for node in [leader, follower] {
-        s.network_mut().send_raw(port(0), request_address(node), packet(1, Get(1)));
+        s.network_mut()
+            .send_raw(port(0), request_address(node), packet(1, Get(1)));
         s.run_for(SOON * 5);
     }
     s.run_for(200 * MS);
@@ -76,10 +89,16 @@ fn a_read_that_reaches_a_follower_late_is_answered_once() {
 /// before any port has sent enough.]
 #[test]
 fn a_write_is_new_when_the_ids_of_its_host_have_wrapped() {
-    let mut s = Scenario::cluster(3).with(|config| config.node.limits.plain.newer_max = 16).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.node.limits.plain.newer_max = 16)
+        .registers();
     let leader = s.elect();
     for round in 1..=3 {
-        assert_eq!([(); 2].map(|()| ask(&mut s, port(0), 0, Add(1, 1))), [1, 0], "a write and its copy");
+        assert_eq!(
+            [(); 2].map(|()| ask(&mut s, port(0), 0, Add(1, 1))),
+            [1, 0],
+            "a write and its copy"
+        );
         assert_eq!(s.service::<Registers>(leader).value(1), round);
         (1..32).for_each(|rid| assert_eq!(ask(&mut s, port(rid % 8), rid, Get(1)), 1));
     }
@@ -94,10 +113,14 @@ fn long_requests_with_the_same_ids_are_acknowledged_again() {
     s.run_for(SOON * 5);
     for rid in [1, 2, 1, 2] {
         let mut packets = packets(Policy::Replicated, rid, Get(1), 2000).into_iter();
-        s.network_mut().send_raw_to_group(port(0), packets.next().expect("there are three packets"));
+        s.network_mut()
+            .send_raw_to_group(port(0), packets.next().expect("there are three packets"));
         s.run_for(SOON);
         assert_eq!(s.network_mut().mailbox(port(0)), [write_ack(rid)]);
-        packets.for_each(|packet| s.network_mut().send_raw(port(0), request_address(leader), packet));
+        packets.for_each(|packet| {
+            s.network_mut()
+                .send_raw(port(0), request_address(leader), packet)
+        });
         s.run_for(SOON * 3);
         assert_eq!(s.network_mut().mailbox(port(0)).len(), 1);
     }
@@ -122,7 +145,13 @@ fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() {
     s.run_for(SOON);
     s.node_mut(1).start();
     s.run_for(SOON * 5);
-    assert_eq!((s.network_mut().mailbox(port(0)).len(), s.service::<Registers>(1).value(1)), (1, 5));
+    assert_eq!(
+        (
+            s.network_mut().mailbox(port(0)).len(),
+            s.service::<Registers>(1).value(1)
+        ),
+        (1, 5)
+    );
 }
 
 /// A client of the C library that was started again sends the same bytes under the same RPC id.
@@ -133,11 +162,18 @@ fn the_same_bytes_are_a_new_request_later_at_every_node() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
     let client: Address = "10.9.9.9:33000".parse().unwrap();
-    let packet: Bytes = [&[0xcc, 8, 1, 0xc0, 0, 1, 0, 1][..], &Add(1, 1).encode()].concat().into();
+    let packet: Bytes = [&[0xcc, 8, 1, 0xc0, 0, 1, 0, 1][..], &Add(1, 1).encode()]
+        .concat()
+        .into();
     for (value, node) in [(1, follower), (2, leader), (3, follower)] {
-        s.network_mut().send_raw(client, request_address(node), packet.clone());
+        s.network_mut()
+            .send_raw(client, request_address(node), packet.clone());
         s.run_for(100 * MS);
-        assert_eq!(s.network_mut().mailbox(client).len(), 1, "the request to n{node} is answered");
+        assert_eq!(
+            s.network_mut().mailbox(client).len(),
+            1,
+            "the request to n{node} is answered"
+        );
         assert_eq!(s.service::<Registers>(leader).value(1), value);
         s.run_for(7 * SECOND);
     }

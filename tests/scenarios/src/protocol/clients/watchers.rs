@@ -47,7 +47,9 @@ impl Service for Feed {
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_>) {
-        let Request::Publish(count, len) = request else { return self.watcher = context.client() };
+        let Request::Publish(count, len) = request else {
+            return self.watcher = context.client();
+        };
         for _ in 0..count {
             self.sent += 1;
             let mut message = vec![0; len];
@@ -71,21 +73,42 @@ struct Watch {
 impl Watch {
     fn new(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> Self {
         let mut config = WorldConfig::new(seed, 3);
-        (config.clients, config.node.timing) = (2, Timing { tick: MS, ..Timing::default() });
+        (config.clients, config.node.timing) = (
+            2,
+            Timing {
+                tick: MS,
+                ..Timing::default()
+            },
+        );
         change(&mut config);
         let mut world = World::new(config, Typed::<Feed>::default);
         world.elect();
         for (client, request) in [(WATCHER, Request::Watch), (WRITER, Request::Publish(0, 0))] {
-            world.client_mut(client).submit(Class::Write, encode(&request));
-            assert!(world.run_until(1000 * MS, |world| world.clients().has_completions_of(client)));
+            world
+                .client_mut(client)
+                .submit(Class::Write, encode(&request));
+            assert!(world.run_until(1000 * MS, |world| {
+                world.clients().has_completions_of(client)
+            }));
         }
         let event_bytes = Rc::new(Cell::new(0));
         let bytes = Rc::clone(&event_bytes);
         world.network_mut().lose_when(move |flight| {
-            bytes.set(bytes.get() + if flight.what == "event" { flight.packet.len() } else { 0 });
+            bytes.set(
+                bytes.get()
+                    + if flight.what == "event" {
+                        flight.packet.len()
+                    } else {
+                        0
+                    },
+            );
             false
         });
-        Self { world, published: Vec::new(), event_bytes }
+        Self {
+            world,
+            published: Vec::new(),
+            event_bytes,
+        }
     }
 
     /// Loses this share of the datagrams from and to the watcher.
@@ -99,7 +122,9 @@ impl Watch {
     /// Publishes `count` messages of `len` bytes in each of `millis` milliseconds.
     fn publish(&mut self, millis: u32, count: u64, len: usize) {
         for _ in 0..millis {
-            self.world.client_mut(WRITER).submit(Class::Write, encode(&Request::Publish(count, len)));
+            self.world
+                .client_mut(WRITER)
+                .submit(Class::Write, encode(&Request::Publish(count, len)));
             self.published.extend((0..count).map(|_| self.world.now()));
             self.world.run_for(MS);
             self.world.client_mut(WRITER).take_completions();
@@ -109,10 +134,15 @@ impl Watch {
     /// Waits until all messages are acknowledged. Returns the sorted delays of those that the
     /// watcher has taken. It must have taken or missed each one, in order.
     fn finish(&mut self) -> Vec<Duration> {
-        let (mut delays, mut next) = (Vec::new(), 1);
+        let mut delays = Vec::new();
+        let mut next = 1;
         let end = self.world.now() + 20_000 * MS;
         while next <= self.published.len() as u64 || self.unacknowledged() > 0 {
-            assert!(self.world.now() < end, "the watcher waits for message {next} of {}", self.published.len());
+            assert!(
+                self.world.now() < end,
+                "the watcher waits for message {next} of {}",
+                self.published.len()
+            );
             self.world.run_for(10 * MS);
             for (at, event) in self.world.client_mut(WATCHER).take_events() {
                 match event {
@@ -134,16 +164,28 @@ impl Watch {
     /// the longest delay.
     fn finish_complete(&mut self) -> (Duration, Duration) {
         let delays = self.finish();
-        assert_eq!(delays.len(), self.published.len(), "the watcher has missed messages");
+        assert_eq!(
+            delays.len(),
+            self.published.len(),
+            "the watcher has missed messages"
+        );
         (delays[delays.len() / 2], delays[delays.len() - 1])
     }
 
     fn unacknowledged(&self) -> usize {
-        self.world.running().into_iter().filter_map(|id| Some(self.world.applier(id)?.messages().0)).sum()
+        self.world
+            .running()
+            .into_iter()
+            .filter_map(|id| Some(self.world.applier(id)?.messages().0))
+            .sum()
     }
 
     fn count(&self, counter: fn(&ApplierCounters) -> u64) -> u64 {
-        self.world.running().into_iter().filter_map(|id| Some(counter(self.world.applier(id)?.counters()))).sum()
+        self.world
+            .running()
+            .into_iter()
+            .filter_map(|id| Some(counter(self.world.applier(id)?.counters())))
+            .sum()
     }
 }
 
@@ -153,18 +195,30 @@ fn a_watcher_without_loss_sends_no_sack_and_gets_no_probe() {
     watch.publish(200, 3, 20);
     watch.finish_complete();
     let sacks = watch.world.client(WATCHER).core().counters().sacks_sent;
-    assert_eq!((sacks, watch.count(|applier| applier.messages_retransmitted + applier.message_probes_sent)), (0, 0));
+    assert_eq!(
+        (
+            sacks,
+            watch.count(|applier| applier.messages_retransmitted + applier.message_probes_sent)
+        ),
+        (0, 0)
+    );
 }
 
 /// docs/internals/protocol/services.md#events [at 3000 events a second and 1% loss, gaps open
 /// faster than a timeout closes them]
 #[test]
 fn lost_messages_are_repaired_as_fast_as_they_flow() {
-    for (seed, per_milli, loss) in sample([(2, 3, 0.01), (3, 3, 0.05), (4, 30, 0.01), (5, 30, 0.05)], 1) {
+    for (seed, per_milli, loss) in sample(
+        [(2, 3, 0.01), (3, 3, 0.05), (4, 30, 0.01), (5, 30, 0.05)],
+        1,
+    ) {
         let mut watch = Watch::new(seed, |config| config.network.loss = loss);
         watch.publish(400, per_milli, 20);
         let (median, longest) = watch.finish_complete();
-        assert!(median < 10 * MS && longest < 200 * MS, "seed {seed}: {median:?}, at most {longest:?}");
+        assert!(
+            median < 10 * MS && longest < 200 * MS,
+            "seed {seed}: {median:?}, at most {longest:?}"
+        );
         let retransmitted = watch.count(|applier| applier.messages_retransmitted);
         assert!(
             retransmitted < watch.published.len() as u64 / 3,
@@ -177,14 +231,23 @@ fn lost_messages_are_repaired_as_fast_as_they_flow() {
 #[test]
 fn a_distant_watcher_misses_nothing() {
     let mut watch = Watch::new(6, |_| ());
-    watch.world.network_mut().set_distance(Party::Client(WATCHER), 30 * MS);
+    watch
+        .world
+        .network_mut()
+        .set_distance(Party::Client(WATCHER), 30 * MS);
     watch.lose(0.05);
     watch.publish(800, 30, 20);
     // A message waits for the repair of all earlier ones, and a few of those are lost three times.
     let (median, longest) = watch.finish_complete();
-    assert!(median < 250 * MS && longest < 450 * MS, "{median:?}, at most {longest:?}");
+    assert!(
+        median < 250 * MS && longest < 450 * MS,
+        "{median:?}, at most {longest:?}"
+    );
     let retransmitted = watch.count(|applier| applier.messages_retransmitted);
-    assert!(retransmitted < watch.published.len() as u64 / 10, "{retransmitted} messages are retransmitted");
+    assert!(
+        retransmitted < watch.published.len() as u64 / 10,
+        "{retransmitted} messages are retransmitted"
+    );
 }
 
 #[test]
@@ -194,7 +257,10 @@ fn a_watcher_misses_nothing_when_a_node_dies() {
         watch.lose(0.05);
         watch.publish(100, 30, 20);
         let leader = watch.world.elect();
-        watch.world.node_mut(if kills_leader { leader } else { leader % 3 + 1 }).kill();
+        watch
+            .world
+            .node_mut(if kills_leader { leader } else { leader % 3 + 1 })
+            .kill();
         watch.publish(200, 30, 20);
         let (_, longest) = watch.finish_complete();
         assert!(longest < 250 * MS, "{longest:?}");
@@ -205,11 +271,17 @@ fn a_watcher_misses_nothing_when_a_node_dies() {
 fn a_deaf_leader_gets_sacks_from_its_followers() {
     let mut watch = Watch::new(8, |_| ());
     let leader = watch.world.elect();
-    watch.world.network_mut().block(Party::Client(WATCHER), Party::Node(leader));
+    watch
+        .world
+        .network_mut()
+        .block(Party::Client(WATCHER), Party::Node(leader));
     watch.lose(0.05);
     watch.publish(100, 3, 20);
     watch.finish_complete();
-    assert!(watch.count(|applier| applier.messages_retransmitted) > 0 && watch.world.leader() == Some(leader));
+    assert!(
+        watch.count(|applier| applier.messages_retransmitted) > 0
+            && watch.world.leader() == Some(leader)
+    );
 }
 
 /// docs/internals/protocol/loss.md#missing-body: the leader hears the watcher, but not the writer.
@@ -217,14 +289,20 @@ fn a_deaf_leader_gets_sacks_from_its_followers() {
 fn sacks_and_updates_do_not_hide_a_deaf_leader() {
     let mut watch = Watch::new(13, |_| ());
     let leader = watch.world.elect();
-    watch.world.network_mut().block(Party::Client(WRITER), Party::Node(leader));
+    watch
+        .world
+        .network_mut()
+        .block(Party::Client(WRITER), Party::Node(leader));
     watch.lose(0.2);
     for _ in 0..110 {
         watch.publish(1, 10, 20);
         watch.world.run_for(9 * MS);
     }
     let counters = watch.world.node(leader).expect("the node runs").counters();
-    assert!(counters.sacks_received > 32 && counters.leadership_transferred_multicast_lost == 1, "{counters:?}");
+    assert!(
+        counters.sacks_received > 32 && counters.leadership_transferred_multicast_lost == 1,
+        "{counters:?}"
+    );
 }
 
 #[test]
@@ -235,7 +313,10 @@ fn long_messages_are_completed_by_packets_of_several_copies() {
     watch.finish_complete();
     // Only one copy in nine has all its packets.
     let retransmitted = watch.count(|applier| applier.messages_retransmitted);
-    assert!(retransmitted < 3 * 30, "{retransmitted} messages are retransmitted");
+    assert!(
+        retransmitted < 3 * 30,
+        "{retransmitted} messages are retransmitted"
+    );
 }
 
 /// docs/internals/protocol/services.md#events [a backlog overflows the queue of a narrow link,
@@ -251,13 +332,20 @@ fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
         watch.publish(50, (LONG / len) as u64, len);
         // The messages fill the link, which slows the writer down. Its last ones would be no
         // backlog.
-        assert!(watch.world.run_until(100 * MS, |world| world.client(WRITER).outstanding() == 0));
+        assert!(
+            watch
+                .world
+                .run_until(100 * MS, |world| world.client(WRITER).outstanding() == 0)
+        );
         watch.world.network_mut().remove_rule(outage);
         watch.event_bytes.set(0);
         // The link needs 260 ms for the backlog.
         let (_, longest) = watch.finish_complete();
         let bytes = watch.event_bytes.get();
-        assert!(longest < 450 * MS && bytes < 50 * LONG * 5 / 4, "{len} bytes each: {bytes} bytes in {longest:?}");
+        assert!(
+            longest < 450 * MS && bytes < 50 * LONG * 5 / 4,
+            "{len} bytes each: {bytes} bytes in {longest:?}"
+        );
     }
 }
 
@@ -269,7 +357,10 @@ fn a_silent_watcher_gets_small_probes_and_not_its_backlog() {
     let outage = watch.lose(1.0);
     watch.publish(100, 2, LONG);
     let bytes = watch.event_bytes.replace(0);
-    assert!(bytes < INBOX_BYTES * 11 / 10, "{bytes} bytes of first copies");
+    assert!(
+        bytes < INBOX_BYTES * 11 / 10,
+        "{bytes} bytes of first copies"
+    );
     watch.world.run_for(4000 * MS);
     let bytes = watch.event_bytes.get();
     assert!((1..1000).contains(&bytes), "{bytes} bytes in 4 s");
@@ -284,7 +375,13 @@ fn a_watcher_that_takes_nothing_gets_what_it_has_room_for_and_learns_what_it_has
     watch.world.client_mut(WATCHER).ignore_events(true);
     watch.publish(130, 10, LONG);
     watch.world.run_for(200 * MS);
-    assert_eq!((watch.count(|applier| applier.messages_retransmitted), watch.unacknowledged()), (0, 3 * kept));
+    assert_eq!(
+        (
+            watch.count(|applier| applier.messages_retransmitted),
+            watch.unacknowledged()
+        ),
+        (0, 3 * kept)
+    );
     watch.world.client_mut(WATCHER).ignore_events(false);
     assert_eq!(watch.finish().len(), held + kept);
 }

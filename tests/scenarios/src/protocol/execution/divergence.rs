@@ -18,7 +18,8 @@ const DAMAGED: u64 = 9;
 #[test]
 fn a_diverged_follower_fetches_a_fresh_state() {
     for (durable, loss) in [(false, 0.0), (true, 0.0), (false, 0.1), (true, 0.1)] {
-        let setup = Scenario::cluster(3).with(|config| (config.node.durable, config.network.loss) = (durable, loss));
+        let setup = Scenario::cluster(3)
+            .with(|config| (config.node.durable, config.network.loss) = (durable, loss));
         let mut s = setup.of(Hooked::<Buggy>::default);
         let [leader, bad, good] = s.cast();
         damage(&mut s, &[bad]);
@@ -29,7 +30,10 @@ fn a_diverged_follower_fetches_a_fresh_state() {
         }
         assert_eq!(s.add(DAMAGED, 1), 1);
         s.converge();
-        assert_eq!([leader, good].map(|id| s.counters(id).states_diverged), [0, 0]);
+        assert_eq!(
+            [leader, good].map(|id| s.counters(id).states_diverged),
+            [0, 0]
+        );
     }
 }
 
@@ -42,17 +46,29 @@ fn a_busy_group_repairs_two_replicas_of_five_and_loses_no_write() {
         assert_eq!(s.add(2, 1), count);
         s.run_for(2 * MS);
     }
-    assert_eq!([leader, follower].map(|id| s.counters(id).states_repaired), [1, 1]);
+    assert_eq!(
+        [leader, follower].map(|id| s.counters(id).states_repaired),
+        [1, 1]
+    );
     s.converge();
 }
 
 #[test]
 fn a_wrong_reply_is_found_without_a_state_hash() {
-    let mut s = Scenario::cluster(3).of(|| Hooked::new(Buggy { has_no_hash: true, ..Buggy::default() }));
+    let mut s = Scenario::cluster(3).of(|| {
+        Hooked::new(Buggy {
+            has_no_hash: true,
+            ..Buggy::default()
+        })
+    });
     let [_, bad, _] = s.cast();
     damage(&mut s, &[bad]);
     s.run_for(SECOND);
-    assert_eq!(s.counters(bad).states_diverged, 0, "no reply has differed yet");
+    assert_eq!(
+        s.counters(bad).states_diverged,
+        0,
+        "no reply has differed yet"
+    );
     // The first write begins a period, and the last one removes the wrong reply from the cache.
     for register in [1, DAMAGED, 1] {
         s.add(register, 0);
@@ -82,7 +98,10 @@ fn a_diverged_replica_answers_nothing() {
     s.client(0).begin(Add(1, 1));
     until_diverged(&mut s, leader);
     s.stop(&lost);
-    let replies = s.watch("response").from(leader).which(|flight| flight.packet.ends_with(&2_u64.to_be_bytes()));
+    let replies = s
+        .watch("response")
+        .from(leader)
+        .which(|flight| flight.packet.ends_with(&2_u64.to_be_bytes()));
     s.run_for(SECOND);
     assert_eq!(replies.hits(), 0);
     s.stop(&transfers);
@@ -117,7 +136,8 @@ fn a_diverged_replica_serves_no_snapshot() {
     until_diverged(&mut s, worse);
     s.stop(&fetches);
     let others = s.lose("snapshot_fetch").not_to(worse);
-    let (asked, served) = (s.watch("snapshot_fetch").to(worse), s.watch("snapshot_chunk").from(worse));
+    let asked = s.watch("snapshot_fetch").to(worse);
+    let served = s.watch("snapshot_chunk").from(worse);
     s.until("the diverged replica is asked", |_| asked.hits() > 0);
     s.run_for(SECOND);
     assert_eq!(served.hits(), 0);
@@ -136,7 +156,10 @@ fn without_a_majority_replicas_only_report() {
     s.run_for(3 * SECOND);
     for id in all {
         let status = s.node(id).unwrap().status(s.now());
-        assert_eq!((status.disputed_at, s.counters(id).states_diverged), (Some(s.last(id)), 0));
+        assert_eq!(
+            (status.disputed_at, s.counters(id).states_diverged),
+            (Some(s.last(id)), 0)
+        );
     }
     assert_eq!(s.add(2, 1), 1);
 }
@@ -153,38 +176,57 @@ fn an_operator_ends_a_dispute_with_the_state_of_the_leader() {
     for id in all {
         let status = s.node(id).unwrap().status(s.now());
         assert_eq!((status.disputed_at, status.diverged_at), (None, None));
-        assert_eq!(s.service::<Hooked<Buggy>>(id).registers.value(DAMAGED), u64::from(leader));
+        assert_eq!(
+            s.service::<Hooked<Buggy>>(id).registers.value(DAMAGED),
+            u64::from(leader)
+        );
     }
-    assert_eq!([leader, one, two].map(|id| s.counters(id).states_repaired), [0, 1, 1]);
+    assert_eq!(
+        [leader, one, two].map(|id| s.counters(id).states_repaired),
+        [0, 1, 1]
+    );
 }
 
 #[test]
 fn the_states_of_other_versions_of_the_service_are_not_compared() {
     let setup = Scenario::cluster(3).durable();
-    let mut s = setup.of_programs(vec![Program::new(Registers::default), Program::new(Hooked::<Buggy>::default)]);
+    let mut s = setup.of_programs(vec![
+        Program::new(Registers::default),
+        Program::new(Hooked::<Buggy>::default),
+    ]);
     let [_, upgraded, _] = s.cast();
     s.node_mut(upgraded).restart_with(1);
     damage(&mut s, &[upgraded]);
     s.run_for(3 * SECOND);
     assert_eq!(s.counters(upgraded).states_diverged, 0);
-    assert_eq!(s.node(upgraded).unwrap().status(s.now()).confirmed, s.last(upgraded));
+    assert_eq!(
+        s.node(upgraded).unwrap().status(s.now()).confirmed,
+        s.last(upgraded)
+    );
 }
 
 /// Executes a write that damages the state of each of these replicas in another way.
 fn damage(s: &mut Scenario, replicas: &[u16]) {
     for id in replicas {
         s.node_mut(*id).exempt_state();
-        s.service::<Hooked<Buggy>>(*id).hooks.error.set(u64::from(*id));
+        s.service::<Hooked<Buggy>>(*id)
+            .hooks
+            .error
+            .set(u64::from(*id));
     }
     s.add(1, 1);
 }
 
 fn until_diverged(s: &mut Scenario, id: u16) {
-    s.until("the replica knows that it has diverged", |world| world.node(id).unwrap().diverged_at().is_some());
+    s.until("the replica knows that it has diverged", |world| {
+        world.node(id).unwrap().diverged_at().is_some()
+    });
 }
 
 fn until_repaired(s: &mut Scenario, id: u16) {
-    s.until("the replica is repaired", |world| world.node(id).unwrap().counters().states_repaired == 1);
+    s.until("the replica is repaired", |world| {
+        world.node(id).unwrap().counters().states_repaired == 1
+    });
     assert_eq!(s.service::<Hooked<Buggy>>(id).registers.value(DAMAGED), 0);
 }
 
@@ -198,8 +240,18 @@ struct Buggy {
 impl Hooks for Buggy {
     const VERSION: u32 = 2;
 
-    fn apply(&self, registers: &mut Registers, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        registers.apply(&Add(DAMAGED, self.error.take()).encode(), context, &mut Reply::new(8));
+    fn apply(
+        &self,
+        registers: &mut Registers,
+        request: &Bytes,
+        context: &mut Context<'_>,
+        reply: &mut Reply,
+    ) {
+        registers.apply(
+            &Add(DAMAGED, self.error.take()).encode(),
+            context,
+            &mut Reply::new(8),
+        );
         registers.apply(request, context, reply);
     }
 

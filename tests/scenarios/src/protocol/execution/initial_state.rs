@@ -55,11 +55,19 @@ fn another_build_stops_after_a_restart_with_another_initial_state() {
 
     s.node_mut(follower).exempt_state();
     s.node_mut(follower).restart_with(OTHER_INITIAL_STATE);
-    s.until("the node stops", |world| world.host(follower).stopped().is_some());
+    s.until("the node stops", |world| {
+        world.host(follower).stopped().is_some()
+    });
     let Some(StopReason::ChangedReplies(changed)) = s.host(follower).stopped() else {
-        panic!("the node has stopped because of {:?}", s.host(follower).stopped());
+        panic!(
+            "the node has stopped because of {:?}",
+            s.host(follower).stopped()
+        );
     };
-    assert!(changed.to_string().contains("same initial state"), "{changed}");
+    assert!(
+        changed.to_string().contains("same initial state"),
+        "{changed}"
+    );
 }
 
 #[test]
@@ -91,7 +99,9 @@ fn an_upgrade_that_replays_the_whole_log_raises_no_alarm() {
             let index = write(&mut s);
             assert_all_agree(&s, index);
         }
-        s.until("version 2 is active", |world| (1..=3).all(|id| world.node(id).unwrap().service_version() == 2));
+        s.until("version 2 is active", |world| {
+            (1..=3).all(|id| world.node(id).unwrap().service_version() == 2)
+        });
     }
 }
 
@@ -127,7 +137,9 @@ fn done(s: &Scenario, id: u16) -> u64 {
 }
 
 fn until_repaired(s: &mut Scenario, id: u16) {
-    s.until("the replica is repaired", |world| world.node(id).unwrap().counters().states_repaired == 1);
+    s.until("the replica is repaired", |world| {
+        world.node(id).unwrap().counters().states_repaired == 1
+    });
 }
 
 #[track_caller]
@@ -136,7 +148,11 @@ fn assert_all_agree(s: &Scenario, index: LogIndex) {
         assert_eq!(s.host(id).stopped(), None, "n{id}");
         assert_eq!(s.counters(id).states_diverged, 0, "n{id}");
         let status = s.node(id).unwrap().status(s.local_now(Party::Node(id)));
-        assert!(status.confirmed >= index, "n{id} has confirmed only {}", status.confirmed);
+        assert!(
+            status.confirmed >= index,
+            "n{id} has confirmed only {}",
+            status.confirmed
+        );
     }
 }
 
@@ -191,4 +207,10 @@ struct SignedJobs {
 
 service!(Jobs, 1, None);
 service!(LimitedJobs, 2, None);
-service!(SignedJobs, 2, Some(Migration::new(Jobs::default, |old| SignedJobs { done: old.done as i64 })));
+service!(
+    SignedJobs,
+    2,
+    Some(Migration::new(Jobs::default, |old| SignedJobs {
+        done: old.done as i64
+    }))
+);

@@ -27,17 +27,28 @@ fn a_node_that_is_cut_off_answers_stale_reads_and_waits_for_a_position() {
 
     let before = (s.last(leader), s.host(lagging).packets().sent);
     assert_eq!(read(&mut s, lagging), Ok(1));
-    assert_eq!((s.last(leader), s.host(lagging).packets().sent), before, "no entry and no datagram");
+    assert_eq!(
+        (s.last(leader), s.host(lagging).packets().sent),
+        before,
+        "no entry and no datagram"
+    );
 
     begin(&mut s, lagging, Get(1), written, 10 * MS);
     s.run_for(9 * MS);
     assert_eq!(results(&mut s, lagging), []);
     s.run_for(2 * MS);
-    assert_eq!(results(&mut s, lagging), [Err(LocalReadError::PositionNotReached(written))]);
+    assert_eq!(
+        results(&mut s, lagging),
+        [Err(LocalReadError::PositionNotReached(written))]
+    );
 
     begin(&mut s, lagging, Get(1), written, 10 * SECOND);
     s.run_for(SECOND);
-    assert_eq!(read(&mut s, lagging), Ok(1), "a waiting read holds up no other");
+    assert_eq!(
+        read(&mut s, lagging),
+        Ok(1),
+        "a waiting read holds up no other"
+    );
     s.network_mut().heal();
     s.converge();
     assert_eq!(results(&mut s, lagging), [Ok(2)]);
@@ -52,10 +63,17 @@ fn a_foreign_position_a_write_and_an_oversized_request_fail_immediately() {
 
     begin(&mut s, node, Get(1), foreign, SECOND);
     begin(&mut s, node, Add(1, 1), Position::default(), SECOND);
-    s.node_mut(node).read_locally(LocalQuery::Request(vec![0; limit + 1].into()), Position::default(), SECOND);
+    s.node_mut(node).read_locally(
+        LocalQuery::Request(vec![0; limit + 1].into()),
+        Position::default(),
+        SECOND,
+    );
 
-    let errors =
-        [LocalReadError::ForeignPosition(foreign), LocalReadError::NotARead, LocalReadError::TooLarge { limit }];
+    let errors = [
+        LocalReadError::ForeignPosition(foreign),
+        LocalReadError::NotARead,
+        LocalReadError::TooLarge { limit },
+    ];
     assert_eq!(results(&mut s, node), errors.map(Err));
     assert_eq!(read(&mut s, node), Ok(1));
 }
@@ -99,11 +117,17 @@ fn reads_behind_a_slow_service_are_limited_and_time_out() {
     }
     assert_eq!(results(&mut s, slow), [Err(LocalReadError::QueueFull)]);
     s.run_for(2 * MS);
-    assert_eq!(results(&mut s, slow), vec![Err(LocalReadError::Timeout); LOCAL_READS_MAX]);
+    assert_eq!(
+        results(&mut s, slow),
+        vec![Err(LocalReadError::Timeout); LOCAL_READS_MAX]
+    );
 
     s.converge();
     let executed = s.applier(slow).unwrap().counters().local_reads_executed;
-    assert_eq!(executed, 16, "the other reads never stood between two entries");
+    assert_eq!(
+        executed, 16,
+        "the other reads never stood between two entries"
+    );
     assert_eq!(read(&mut s, slow), Ok(3));
 }
 
@@ -121,7 +145,10 @@ fn a_restarted_node_answers_only_after_it_has_caught_up() {
     s.network_mut().isolate(node, &[]);
     s.node_mut(node).start();
     s.run_for(SECOND);
-    assert_eq!(read(&mut s, node), Err(LocalReadError::Unavailable(Unavailable::CatchingUp)));
+    assert_eq!(
+        read(&mut s, node),
+        Err(LocalReadError::Unavailable(Unavailable::CatchingUp))
+    );
 
     s.network_mut().heal();
     s.run_for(SECOND);
@@ -130,20 +157,31 @@ fn a_restarted_node_answers_only_after_it_has_caught_up() {
 
 #[test]
 fn a_halted_replica_answers_again_after_the_entry_is_skipped() {
-    let mut s = Scenario::cluster(3).with(|config| config.may_halt = true).of(Hooked::<Faulty>::default);
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.may_halt = true)
+        .of(Hooked::<Faulty>::default);
     let [_, node, _] = warm_up(&mut s);
     let future = Position::new(position(&s).cluster(), u64::MAX);
     begin(&mut s, node, Get(1), future, 10 * SECOND);
 
     s.client(0).begin(POISON);
-    s.until("all replicas halt", |world| (1..=3).all(|id| world.applier(id).unwrap().halted().is_some()));
+    s.until("all replicas halt", |world| {
+        (1..=3).all(|id| world.applier(id).unwrap().halted().is_some())
+    });
     let index = s.applier(node).unwrap().halted().unwrap();
     let halted = Err(LocalReadError::Unavailable(Unavailable::Halted(index)));
-    assert_eq!(results(&mut s, node), std::slice::from_ref(&halted), "the waiting read fails too");
+    assert_eq!(
+        results(&mut s, node),
+        std::slice::from_ref(&halted),
+        "the waiting read fails too"
+    );
     assert_eq!(read(&mut s, node), halted);
 
     s.repeat("the entry is skipped", |world| {
-        world.cluster_mut().command(|node, now| node.skip_entry(now, index, 0)).map(Some)
+        world
+            .cluster_mut()
+            .command(|node, now| node.skip_entry(now, index, 0))
+            .map(Some)
     });
     s.client(0).end(1);
     s.converge();
@@ -165,10 +203,15 @@ fn a_halted_replica_keeps_no_slot_of_a_direct_read() {
 
     s.client(0).begin(POISON);
     s.client(1).begin_many(4, Get(1));
-    s.until("the replica halts", |world| world.applier(node).unwrap().halted().is_some());
+    s.until("the replica halts", |world| {
+        world.applier(node).unwrap().halted().is_some()
+    });
     let index = s.applier(node).unwrap().halted().unwrap();
     s.repeat("the entry is skipped", |world| {
-        world.cluster_mut().command(|node, now| node.skip_entry(now, index, 0)).map(Some)
+        world
+            .cluster_mut()
+            .command(|node, now| node.skip_entry(now, index, 0))
+            .map(Some)
     });
     s.client(0).end(1);
     assert_eq!(s.client(1).values(4), [10; 4]);
@@ -190,11 +233,18 @@ fn a_diverged_replica_answers_again_after_its_repair() {
     s.add(1, 1);
     s.run_for(SECOND);
     s.add(2, 1);
-    s.until("the replica knows that it has diverged", |world| world.node(bad).unwrap().diverged_at().is_some());
-    assert_eq!(read(&mut s, bad), Err(LocalReadError::Unavailable(Unavailable::Diverged)));
+    s.until("the replica knows that it has diverged", |world| {
+        world.node(bad).unwrap().diverged_at().is_some()
+    });
+    assert_eq!(
+        read(&mut s, bad),
+        Err(LocalReadError::Unavailable(Unavailable::Diverged))
+    );
 
     s.stop(&chunks);
-    s.until("the replica is repaired", |world| world.node(bad).unwrap().counters().states_repaired == 1);
+    s.until("the replica is repaired", |world| {
+        world.node(bad).unwrap().counters().states_repaired == 1
+    });
     s.run_for(SECOND);
     assert_eq!(read(&mut s, bad), Ok(2));
 }
@@ -214,7 +264,9 @@ fn position(s: &Scenario) -> Position {
 }
 
 fn begin(s: &mut Scenario, node: u16, request: Request, after: Position, timeout: Duration) {
-    s.node_mut(node).read_locally(LocalQuery::Request(request.encode()), after, timeout).unwrap();
+    s.node_mut(node)
+        .read_locally(LocalQuery::Request(request.encode()), after, timeout)
+        .unwrap();
 }
 
 fn results(s: &mut Scenario, node: u16) -> Vec<Result<u64, LocalReadError>> {
@@ -222,7 +274,11 @@ fn results(s: &mut Scenario, node: u16) -> Vec<Result<u64, LocalReadError>> {
         LocalAnswer::Reply(reply) => decode_reply(&reply).unwrap(),
         LocalAnswer::Metrics(_) => panic!("no scenario asks for metrics"),
     };
-    s.host_mut(node).take_local_replies().into_iter().map(|reply| reply.result.map(value)).collect()
+    s.host_mut(node)
+        .take_local_replies()
+        .into_iter()
+        .map(|reply| reply.result.map(value))
+        .collect()
 }
 
 /// Reads register 1 without a position, which must end before any time passes.
@@ -240,9 +296,23 @@ struct Faulty {
 }
 
 impl Hooks for Faulty {
-    fn apply(&self, registers: &mut Registers, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        assert_ne!(Request::decode(request), Some(POISON), "requested by the test");
+    fn apply(
+        &self,
+        registers: &mut Registers,
+        request: &Bytes,
+        context: &mut Context<'_>,
+        reply: &mut Reply,
+    ) {
+        assert_ne!(
+            Request::decode(request),
+            Some(POISON),
+            "requested by the test"
+        );
         registers.apply(request, context, reply);
-        registers.apply(&Add(1, self.error.take()).encode(), context, &mut Reply::new(8));
+        registers.apply(
+            &Add(1, self.error.take()).encode(),
+            context,
+            &mut Reply::new(8),
+        );
     }
 }

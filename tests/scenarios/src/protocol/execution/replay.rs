@@ -54,7 +54,12 @@ fn one_node_with_a_changed_program_stops_and_another_build_with_the_same_behavio
     c.s.node_mut(rebuilt).start();
     c.write(CHANGED);
     c.until_healthy();
-    assert_eq!(c.all().map(|id| c.s.counters(id).states_diverged).sum::<u64>(), 0);
+    assert_eq!(
+        c.all()
+            .map(|id| c.s.counters(id).states_diverged)
+            .sum::<u64>(),
+        0
+    );
 }
 
 /// docs/internals/protocol/divergence.md#panics Without the rule: all nodes restart with a build
@@ -63,10 +68,15 @@ fn one_node_with_a_changed_program_stops_and_another_build_with_the_same_behavio
 fn an_acknowledged_write_on_which_a_changed_program_panics_is_not_skipped() {
     let mut c = Cluster::new(3, |_| {});
     let index = c.write(CHANGED);
-    c.all().for_each(|id| c.s.host_mut(id).settings_mut().may_halt = true);
+    c.all()
+        .for_each(|id| c.s.host_mut(id).settings_mut().may_halt = true);
     c.restart_all(PANICKING, None);
     c.s.run_for(2 * SECOND);
-    let refused = c.s.cluster_mut().command(|node, now| node.skip_entry(now, index, 0)).unwrap_err().to_string();
+    let refused =
+        c.s.cluster_mut()
+            .command(|node, now| node.skip_entry(now, index, 0))
+            .unwrap_err()
+            .to_string();
     assert!(refused.contains("a majority executed it"), "{refused}");
     c.restart_all(1, None);
     assert_eq!(c.s.get(CHANGED), 1);
@@ -114,7 +124,11 @@ fn an_unverified_state_causes_no_reply_no_snapshot_and_no_new_version() {
     // The nodes also answer the client's questions about the members.
     let replies = c.s.watch("response").to(Party::Client(1));
     let replies = replies.which(|flight| {
-        !Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet)).unwrap().extensions.admin
+        !Packet::new_checked(&flight.packet[..])
+            .and_then(|packet| Header::parse(&packet))
+            .unwrap()
+            .extensions
+            .admin
     });
     c.s.run_for(SECOND);
     for id in c.all() {
@@ -161,9 +175,13 @@ fn replicas_that_accept_from_different_snapshots_end_with_the_state_of_the_leade
         indices.push(c.write(CHANGED));
     }
     c.all().for_each(|id| c.s.node_mut(id).kill());
-    c.all().zip(indices).for_each(|(id, index)| c.restart(id, 2, Some(index)));
+    c.all()
+        .zip(indices)
+        .for_each(|(id, index)| c.restart(id, 2, Some(index)));
     let leader = c.s.elect();
-    c.s.until("a dispute", |world| status(world, leader).unwrap().disputed_at.is_some());
+    c.s.until("a dispute", |world| {
+        status(world, leader).unwrap().disputed_at.is_some()
+    });
     c.until_healthy();
     // Node 1 has doubled all three writes, and node 3 only the last one.
     assert_eq!(c.s.get(CHANGED), 7 - u64::from(leader));
@@ -192,9 +210,16 @@ fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise(
     c.factor.set(2);
     c.s.node_mut(follower).kill();
     c.s.node_mut(follower).start();
-    c.s.until("the repair", |world| world.node(follower).unwrap().counters().states_repaired == 1);
+    c.s.until("the repair", |world| {
+        world.node(follower).unwrap().counters().states_repaired == 1
+    });
     c.until_healthy();
-    assert_eq!(c.s.service::<Hooked<Scaling<1>>>(follower).registers.value(CHANGED), 1);
+    assert_eq!(
+        c.s.service::<Hooked<Scaling<1>>>(follower)
+            .registers
+            .value(CHANGED),
+        1
+    );
 
     for nodes in [1, 3] {
         let mut c = Cluster::new(nodes, |_| {});
@@ -205,7 +230,11 @@ fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise(
         let term = c.s.term(1);
         c.s.run_for(SECOND);
         // No replica has a better state, so no leader transfer could help.
-        assert!(nodes == 1 || c.s.term(1) <= term + 3, "from term {term} to {}", c.s.term(1));
+        assert!(
+            nodes == 1 || c.s.term(1) <= term + 3,
+            "from term {term} to {}",
+            c.s.term(1)
+        );
         assert!(!c.until_one_stops().is_by_upgrade());
     }
 }
@@ -221,9 +250,17 @@ fn a_later_version_that_breaks_the_old_behaviour_is_blamed_within_a_second() {
     c.restart(upgraded, 2, None);
     c.until_healthy();
     c.write(CHANGED);
-    let difference = status(&c.s, upgraded).unwrap().difference.expect("the replica has diverged");
+    let difference = status(&c.s, upgraded)
+        .unwrap()
+        .difference
+        .expect("the replica has diverged");
     assert_eq!(difference.affected_from, equal_at + 1);
-    assert!(difference.upgrade.unwrap().contains("runs version 2 (build 0000000000000002)"));
+    assert!(
+        difference
+            .upgrade
+            .unwrap()
+            .contains("runs version 2 (build 0000000000000002)")
+    );
 }
 
 /// A cluster in which one node runs a build that has just executed a write differently.
@@ -248,8 +285,19 @@ fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
         let members = c.s.node(leader).unwrap().members_report();
         let overview = Overview::new(members, c.all().filter_map(|id| status(&c.s, id)).collect());
         for id in c.all() {
-            assert!(overview.without(NodeId(id)).reasons.concat().contains("go back"), "n{id}");
-            assert_eq!(overview.unready(Some(NodeId(id))).is_empty(), id != upgraded, "n{id}");
+            assert!(
+                overview
+                    .without(NodeId(id))
+                    .reasons
+                    .concat()
+                    .contains("go back"),
+                "n{id}"
+            );
+            assert_eq!(
+                overview.unready(Some(NodeId(id))).is_empty(),
+                id != upgraded,
+                "n{id}"
+            );
         }
         if goes_back {
             c.restart(upgraded, 1, None);
@@ -257,7 +305,12 @@ fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
             c.s.node_mut(upgraded).accept_state_of_leader();
         }
         c.until_healthy();
-        assert_eq!(c.s.service::<Hooked<Scaling<1>>>(upgraded).registers.value(CHANGED), 1);
+        assert_eq!(
+            c.s.service::<Hooked<Scaling<1>>>(upgraded)
+                .registers
+                .value(CHANGED),
+            1
+        );
     }
 }
 
@@ -271,22 +324,36 @@ fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
     });
     for _ in 0..3 {
         (0..40).for_each(|_| _ = c.s.add(1, 1));
-        c.all().filter(|id| *id != kept).for_each(|id| _ = c.s.node_mut(id).take_snapshot());
+        c.all()
+            .filter(|id| *id != kept)
+            .for_each(|id| _ = c.s.node_mut(id).take_snapshot());
         c.s.run_for(SECOND);
     }
-    assert_eq!(c.s.service::<Hooked<Scaling<1>>>(kept).registers.value(CHANGED), 2);
+    assert_eq!(
+        c.s.service::<Hooked<Scaling<1>>>(kept)
+            .registers
+            .value(CHANGED),
+        2
+    );
     c.restart(kept, 2, None);
     c.s.run_for(3 * SECOND);
     assert!(status(&c.s, kept).unwrap().is_repair_held);
 
     // The operator decides that only this node is right.
-    c.all().filter(|id| *id != kept).for_each(|id| c.s.node_mut(id).kill());
+    c.all()
+        .filter(|id| *id != kept)
+        .for_each(|id| c.s.node_mut(id).kill());
     c.s.run_for(SECOND);
     c.s.cluster_mut().begin_recovery(kept);
     c.s.node_mut(kept).recover().unwrap();
     c.s.run_for(3 * SECOND);
     assert!(status(&c.s, kept).unwrap().unready().is_none());
-    assert_eq!(c.s.service::<Hooked<Scaling<1>>>(kept).registers.value(CHANGED), 2);
+    assert_eq!(
+        c.s.service::<Hooked<Scaling<1>>>(kept)
+            .registers
+            .value(CHANGED),
+        2
+    );
 }
 
 #[test]
@@ -314,11 +381,19 @@ struct Cluster {
 impl Cluster {
     fn new(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Self {
         let factor = Rc::new(Cell::new(1));
-        let setup = Scenario::cluster(nodes).clients(2).with(|config| config.client.timeout = 60 * SECOND).with(change);
+        let setup = Scenario::cluster(nodes)
+            .clients(2)
+            .with(|config| config.client.timeout = 60 * SECOND)
+            .with(change);
         let setup = setup.durable();
-        let s = setup.of_programs(vec![Scaling::<1>::program(&factor), Scaling::<2>::program(&factor)]);
+        let s = setup.of_programs(vec![
+            Scaling::<1>::program(&factor),
+            Scaling::<2>::program(&factor),
+        ]);
         let mut cluster = Self { s, factor };
-        cluster.all().for_each(|id| cluster.s.node_mut(id).exempt_state());
+        cluster
+            .all()
+            .for_each(|id| cluster.s.node_mut(id).exempt_state());
         cluster.restart_all(1, None);
         cluster.s.elect();
         cluster
@@ -331,7 +406,9 @@ impl Cluster {
     /// Adds 1 to a register, and waits until the hash of that entry is stored. Returns its index.
     fn write(&mut self, register: u64) -> LogIndex {
         self.s.add(register, 1);
-        let index = self.s.last(self.s.leader().expect("a leader has ordered the write"));
+        let index = self
+            .s
+            .last(self.s.leader().expect("a leader has ordered the write"));
         self.s.run_for(SECOND);
         index
     }
@@ -352,7 +429,8 @@ impl Cluster {
 
     #[track_caller]
     fn until_one_stops(&mut self) -> ChangedReplies {
-        self.s.until("a node stops", |world| !world.nodes().stopped().is_empty());
+        self.s
+            .until("a node stops", |world| !world.nodes().stopped().is_empty());
         match self.s.host(self.s.nodes().stopped()[0]).stopped() {
             Some(StopReason::ChangedReplies(changed)) => *changed,
             other => panic!("the node has stopped because of {other:?}"),
@@ -366,8 +444,9 @@ impl Cluster {
         let all = self.all();
         self.s.repeat("all nodes agree", |world| {
             let is_healthy = |id| {
-                status(world, id)
-                    .is_some_and(|of| of.unready().is_none() && of.disputed_at.is_none() && of.confirmed == of.last)
+                status(world, id).is_some_and(|of| {
+                    of.unready().is_none() && of.disputed_at.is_none() && of.confirmed == of.last
+                })
             };
             let is_done = all.clone().all(is_healthy);
             world.run_for(SECOND / 10);
@@ -377,7 +456,9 @@ impl Cluster {
 }
 
 fn status(world: &World, id: u16) -> Option<StatusReport> {
-    world.node(id).map(|node| node.status(world.local_now(Party::Node(id))))
+    world
+        .node(id)
+        .map(|node| node.status(world.local_now(Party::Node(id))))
 }
 
 /// Registers that multiply each addition to [`CHANGED`] by `factor`. They have no state hash.
@@ -389,17 +470,34 @@ impl<const VERSION: u32> Scaling<VERSION> {
     /// Returns a program whose nodes read their factor when they start.
     fn program(factor: &Rc<Cell<u64>>) -> Program {
         let factor = Rc::clone(factor);
-        Program::new(move || Hooked::new(Self { factor: factor.get() }))
+        Program::new(move || {
+            Hooked::new(Self {
+                factor: factor.get(),
+            })
+        })
     }
 }
 
 impl<const VERSION: u32> Hooks for Scaling<VERSION> {
     const VERSION: u32 = VERSION;
 
-    fn apply(&self, registers: &mut Registers, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+    fn apply(
+        &self,
+        registers: &mut Registers,
+        request: &Bytes,
+        context: &mut Context<'_>,
+        reply: &mut Reply,
+    ) {
         let is_changed = *request == Add(CHANGED, 1).encode();
-        assert!(!is_changed || self.factor != PANICKING, "a mistake of the new program");
-        let request = if is_changed { Add(CHANGED, self.factor).encode() } else { request.clone() };
+        assert!(
+            !is_changed || self.factor != PANICKING,
+            "a mistake of the new program"
+        );
+        let request = if is_changed {
+            Add(CHANGED, self.factor).encode()
+        } else {
+            request.clone()
+        };
         registers.apply(&request, context, reply);
     }
 

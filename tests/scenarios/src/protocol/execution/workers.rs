@@ -10,16 +10,23 @@ fn compare(seed: u64, flaw: Option<Flaw>) -> Compared {
 
 #[test]
 fn workers_change_neither_state_nor_answers() {
-    let on_workers: u64 = sample(0..150, 15).map(|seed| compare(seed, None).on_workers).sum();
+    let on_workers: u64 = sample(0..150, 15)
+        .map(|seed| compare(seed, None).on_workers)
+        .sum();
     if is_full_sweep() {
-        assert!(on_workers > 3000, "only {on_workers} requests have run on workers");
+        assert!(
+            on_workers > 3000,
+            "only {on_workers} requests have run on workers"
+        );
     }
 }
 
 #[test]
 fn skipping_a_panic_changes_no_earlier_answer() {
     for flaw in Flaw::ALL {
-        let halts = sample(0..60, 6).filter(|seed| compare(*seed, Some(flaw)).has_halted).count();
+        let halts = sample(0..60, 6)
+            .filter(|seed| compare(*seed, Some(flaw)).has_halted)
+            .count();
         if is_full_sweep() {
             assert!(halts > 20, "{flaw:?} has halted only {halts} logs");
         }
@@ -28,5 +35,7 @@ fn skipping_a_panic_changes_no_earlier_answer() {
 
 #[test]
 fn only_admitted_requests_begin_early() {
-    (0..20).for_each(|seed| _ = compare_eager(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}")));
+    (0..20).for_each(|seed| {
+        _ = compare_eager(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"))
+    });
 }

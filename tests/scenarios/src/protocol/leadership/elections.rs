@@ -34,7 +34,11 @@ fn a_dead_leader_is_replaced_by_one_election_within_2_ms() {
             s.node_mut(leader.unwrap()).kill();
             s.client(0).begin(Add(1, 1));
             s.client(0).end_within(AT_ONCE, 1);
-            assert_eq!(leader_and_term(&s).1, term + 1, "one election in a group of {nodes} nodes");
+            assert_eq!(
+                leader_and_term(&s).1,
+                term + 1,
+                "one election in a group of {nodes} nodes"
+            );
         }
         assert_eq!(s.observer().failovers().len(), usize::from(nodes - 1) / 2);
     }
@@ -58,7 +62,11 @@ fn of_two_possible_candidates_one_gives_way() {
         s.run_for(10 * MS);
         let (_, term) = leader_and_term(&s);
         s.node_mut(old).kill();
-        assert_eq!(s.until_another_leads(old), if old == 1 { 2 } else { 1 }, "the node whose turn comes first wins");
+        assert_eq!(
+            s.until_another_leads(old),
+            if old == 1 { 2 } else { 1 },
+            "the node whose turn comes first wins"
+        );
         assert_eq!(leader_and_term(&s).1, term + 1);
     }
 }
@@ -98,7 +106,13 @@ fn a_broken_connection_causes_no_election() {
     s.run_for(100 * MS);
     assert_eq!(leader_and_term(&s), before);
     let counters = s.counters(other);
-    assert_eq!((counters.leader_suspected_process_ended, counters.leader_suspicions_withdrawn), (1, 1));
+    assert_eq!(
+        (
+            counters.leader_suspected_process_ended,
+            counters.leader_suspicions_withdrawn
+        ),
+        (1, 1)
+    );
     s.converge();
 }
 
@@ -113,7 +127,13 @@ fn the_end_of_an_earlier_process_causes_no_election() {
     let member: MemberId = s.host(leader).member().unwrap();
     for id in [n2, n3] {
         s.node_mut(id).notify_exit(member, 7);
-        assert_eq!((s.counters(id).process_exits_outdated, s.counters(id).leader_suspected_process_ended), (1, 0));
+        assert_eq!(
+            (
+                s.counters(id).process_exits_outdated,
+                s.counters(id).leader_suspected_process_ended
+            ),
+            (1, 0)
+        );
     }
     s.run_for(100 * MS);
     assert_eq!(leader_and_term(&s), before);
@@ -178,7 +198,10 @@ fn a_leader_with_a_short_log_answers_for_its_predecessor() {
 /// within 16 ms.
 #[test]
 fn a_dead_leader_is_replaced_after_silence_alone() {
-    let mut s = Scenario::cluster(3).with(|config| config.ends.never = 1.0).clients_send_once().registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.ends.never = 1.0)
+        .clients_send_once()
+        .registers();
     let [old, _, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     // After 5 s without pauses the nodes expect short silences only.

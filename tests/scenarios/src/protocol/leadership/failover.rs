@@ -23,7 +23,9 @@ const SOON: Duration = Duration::from_millis(500);
 /// that receives the requests itself.
 #[test]
 fn a_leader_deaf_to_client_multicast_transfers_leadership() {
-    let mut s = Scenario::cluster(3).with(|config| config.client.unicast_after = 1_000_000).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.client.unicast_after = 1_000_000)
+        .registers();
     let [deaf, _, _] = s.cast();
     s.lose("request").to(deaf);
     for round in 1..=40 {
@@ -37,10 +39,15 @@ fn a_leader_deaf_to_client_multicast_transfers_leadership() {
         }
         s.get(1);
     }
-    assert_ne!(s.leader(), Some(deaf), "the deaf leader has transferred leadership");
+    assert_ne!(
+        s.leader(),
+        Some(deaf),
+        "the deaf leader has transferred leadership"
+    );
     let counters = s.counters(deaf);
     assert!(
-        counters.requests_ordered_by_forward_ids > 0 && counters.leadership_transferred_multicast_lost > 0,
+        counters.requests_ordered_by_forward_ids > 0
+            && counters.leadership_transferred_multicast_lost > 0,
         "{counters:?}"
     );
 }
@@ -110,14 +117,24 @@ fn a_restarted_in_memory_node_does_not_vote_again() {
     let third = s.until_another_leads(second);
     let voter = (1..=3).find(|id| ![second, third].contains(id)).unwrap();
     let term = s.term(third);
-    assert!(s.term(second) < term, "this candidate does not know the latest term");
+    assert!(
+        s.term(second) < term,
+        "this candidate does not know the latest term"
+    );
     s.node_mut(voter).kill();
     s.network_mut().heal();
     s.network_mut().isolate(third, &[]);
     s.node_mut(voter).start();
-    s.until("the voter is refused, because its process is a new one", |world| world.host(voter).stopped().is_some());
+    s.until(
+        "the voter is refused, because its process is a new one",
+        |world| world.host(voter).stopped().is_some(),
+    );
     s.run_for(500 * MS);
-    assert_ne!(s.node(second).unwrap().consensus().role(), Role::Leader, "the second vote in one term must not count");
+    assert_ne!(
+        s.node(second).unwrap().consensus().role(),
+        Role::Leader,
+        "the second vote in one term must not count"
+    );
 }
 
 /// docs/internals/protocol/restart.md [late votes elect the second process in the term of the
@@ -133,10 +150,16 @@ fn a_restarted_in_memory_node_inherits_no_votes() {
     s.node_mut(1).kill();
     s.node_mut(1).start();
     let asked = s.watch("vote").from(1);
-    s.until("the second process asks for pre-votes", |_| asked.hits() > 0);
+    s.until("the second process asks for pre-votes", |_| {
+        asked.hits() > 0
+    });
     s.release(&votes);
     s.run_for(MS);
-    assert_eq!(s.term(1), 0, "the second process must not become a candidate");
+    assert_eq!(
+        s.term(1),
+        0,
+        "the second process must not become a candidate"
+    );
 }
 
 /// docs/internals/protocol/restart.md [it acknowledges, forgets, and elects one that has missed
@@ -156,9 +179,10 @@ fn a_follower_that_forgot_its_acknowledgements_elects_no_leader() {
         s.network_mut().heal();
         s.network_mut().isolate(leader, &[]);
         s.node_mut(forgets).start();
-        s.until("the follower is refused, because its process is a new one", |world| {
-            world.host(forgets).stopped().is_some()
-        });
+        s.until(
+            "the follower is refused, because its process is a new one",
+            |world| world.host(forgets).stopped().is_some(),
+        );
         s.run_for(500 * MS);
         assert_ne!(
             s.node(other).unwrap().consensus().role(),
@@ -222,7 +246,14 @@ fn a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nodes() {
         let mut s = Scenario::cluster(5).seed(seed).registers();
         let [old, a, b, both, alone] = s.cast();
         assert_eq!(s.add(1, 1), 1);
-        for (one, other) in [(old, a), (old, b), (alone, old), (alone, a), (alone, b), (alone, both)] {
+        for (one, other) in [
+            (old, a),
+            (old, b),
+            (alone, old),
+            (alone, a),
+            (alone, b),
+            (alone, both),
+        ] {
             s.network_mut().block(Party::Node(one), Party::Node(other));
             s.network_mut().block(Party::Node(other), Party::Node(one));
         }

@@ -43,13 +43,19 @@ fn stall(s: &mut Scenario, nodes: &[u16], millis: u32) {
 }
 
 fn suspicions(s: &Scenario) -> u64 {
-    (1..=3).map(|id| s.counters(id).leader_suspected_silent).sum()
+    (1..=3)
+        .map(|id| s.counters(id).leader_suspected_silent)
+        .sum()
 }
 
 #[track_caller]
 fn assert_one_election(s: &Scenario, leader: u16) {
     let won: u64 = (1..=3).map(|id| s.counters(id).elections_won).sum();
-    assert_eq!((s.leader(), won), (Some(leader), 1), "the first leader stays");
+    assert_eq!(
+        (s.leader(), won),
+        (Some(leader), 1),
+        "the first leader stays"
+    );
 }
 
 /// docs/internals/protocol/elections.md#leader-dies: the leader's machine fails, at any phase of
@@ -94,7 +100,10 @@ fn a_stall_of_15_ms_delays_the_failover_only_while_it_is_remembered() {
         s.client(1).begin(Add(1, 1));
         s.client(1).end(1);
         let took = s.now().since(began);
-        assert!(expected.contains(&took.as_millis()), "{took:?} after {since} ms");
+        assert!(
+            expected.contains(&took.as_millis()),
+            "{took:?} after {since} ms"
+        );
     }
 }
 
@@ -161,14 +170,23 @@ fn followers_that_stall_themselves_do_not_shorten_their_wait() {
 
 /// Links of 10 Mbit/s, whose queues hold `millis` of traffic.
 fn narrow(s: &mut Scenario, millis: usize) {
-    let (bandwidth, queue_max) = (Some(10_000_000), millis * 1250);
-    s.network_mut().set_config(NetworkConfig { bandwidth, queue_max, in_order: true, ..NetworkConfig::default() });
+    let bandwidth = Some(10_000_000);
+    let queue_max = millis * 1250;
+    s.network_mut().set_config(NetworkConfig {
+        bandwidth,
+        queue_max,
+        in_order: true,
+        ..NetworkConfig::default()
+    });
 }
 
 /// Fills the links of all nodes for `millis`, with datagrams from outside the network.
 fn burst(s: &mut Scenario, millis: usize) {
     for _ in 0..millis {
-        s.network_mut().send_raw_to_group("10.99.0.1:9".parse().expect("it is an address"), vec![0; 1250].into());
+        s.network_mut().send_raw_to_group(
+            "10.99.0.1:9".parse().expect("it is an address"),
+            vec![0; 1250].into(),
+        );
     }
 }
 
@@ -204,7 +222,8 @@ fn exchange_forward_ids(s: &mut Scenario, leader: u16) {
 #[test]
 fn any_packet_of_the_leader_shows_that_it_lives() {
     // The leader repeats its Fetches so often that they leave no silence between them.
-    let (mut s, [leader, cut, other]) = cluster(|config| config.node.limits.fetch.retry_max = 10 * MS);
+    let (mut s, [leader, cut, other]) =
+        cluster(|config| config.node.limits.fetch.retry_max = 10 * MS);
     exchange_forward_ids(&mut s, leader);
     load(&mut s, 50);
     s.network_mut().block(Party::Node(leader), Party::Node(cut));
@@ -212,7 +231,10 @@ fn any_packet_of_the_leader_shows_that_it_lives() {
     load(&mut s, 350);
     s.stop(&heartbeats);
     load(&mut s, 50);
-    assert_eq!([cut, other].map(|id| s.counters(id).leader_suspected_silent), [1, 0]);
+    assert_eq!(
+        [cut, other].map(|id| s.counters(id).leader_suspected_silent),
+        [1, 0]
+    );
     assert_one_election(&s, leader);
 }
 
@@ -250,10 +272,13 @@ fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
     let (mut s, [leader, a, _]) = cluster(|_| {});
     let kinds = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
     let seen = kinds.clone();
-    s.watch("append|heartbeat").from(leader).to(a).which(move |flight| {
-        seen.borrow_mut().push((flight.at, flight.what));
-        true
-    });
+    s.watch("append|heartbeat")
+        .from(leader)
+        .to(a)
+        .which(move |flight| {
+            seen.borrow_mut().push((flight.at, flight.what));
+            true
+        });
     for _ in 0..4 {
         // After the pause, a tick and the repetition of an Append are due together.
         let acks = s.lose("append_ack");
@@ -265,9 +290,18 @@ fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
         s.run_for(MS);
     }
     let kinds = kinds.borrow();
-    let together: Vec<_> = kinds.windows(2).filter(|two| two[0].0 == two[1].0 && two[0].1 != two[1].1).collect();
-    assert!(!together.is_empty(), "a heartbeat and an Append leave in one batch: {kinds:?}");
-    assert!(together.iter().all(|two| two[0].1 == "heartbeat"), "{together:?}");
+    let together: Vec<_> = kinds
+        .windows(2)
+        .filter(|two| two[0].0 == two[1].0 && two[0].1 != two[1].1)
+        .collect();
+    assert!(
+        !together.is_empty(),
+        "a heartbeat and an Append leave in one batch: {kinds:?}"
+    );
+    assert!(
+        together.iter().all(|two| two[0].1 == "heartbeat"),
+        "{together:?}"
+    );
 }
 
 /// Eight clients without congestion control offer three times as much as the leader can read, and
@@ -278,9 +312,22 @@ fn flood_the_leader(time: Duration) -> (Experiment, u16) {
     (world.client.congestion_control, world.client.session_expiry) = (false, Some(200 * MS));
     (world.network.socket_max, world.read_at_once) = (128 << 10, 8);
     let mut experiment = Experiment::new(&setup);
-    let leader = experiment.world().leader().expect("an experiment begins with a leader");
-    experiment.world_mut().host_mut(leader).settings_mut().datagram_time = MS / 2;
-    experiment.offer(&[Flow { clients: 0..8, ..setup.flow(Pace::Rate(3000.0)) }], time);
+    let leader = experiment
+        .world()
+        .leader()
+        .expect("an experiment begins with a leader");
+    experiment
+        .world_mut()
+        .host_mut(leader)
+        .settings_mut()
+        .datagram_time = MS / 2;
+    experiment.offer(
+        &[Flow {
+            clients: 0..8,
+            ..setup.flow(Pace::Rate(3000.0))
+        }],
+        time,
+    );
     (experiment, leader)
 }
 
@@ -289,9 +336,14 @@ fn flood_the_leader(time: Duration) -> (Experiment, u16) {
 #[test]
 fn followers_add_no_forward_ids_to_the_load_of_a_flooded_leader() {
     let (experiment, leader) = flood_the_leader(600 * MS);
-    let counters = experiment.world().node(leader).expect("the leader runs").counters();
+    let counters = experiment
+        .world()
+        .node(leader)
+        .expect("the leader runs")
+        .counters();
     assert!(
-        counters.requests_marked > 100 && counters.forward_ids_received + counters.forward_ids_ignored <= 6,
+        counters.requests_marked > 100
+            && counters.forward_ids_received + counters.forward_ids_ignored <= 6,
         "{counters:?}"
     );
     assert_eq!(experiment.elections(), 0);
@@ -302,7 +354,10 @@ fn followers_add_no_forward_ids_to_the_load_of_a_flooded_leader() {
 #[test]
 fn an_idle_session_survives_a_flood_of_the_leader() {
     let (experiment, _) = flood_the_leader(600 * MS);
-    assert_eq!((experiment.expired_sessions(), experiment.elections()), (0, 0));
+    assert_eq!(
+        (experiment.expired_sessions(), experiment.elections()),
+        (0, 0)
+    );
 }
 
 /// docs/internals/protocol/elections.md#leader-dies,
@@ -313,18 +368,35 @@ fn an_idle_session_survives_a_flood_of_the_leader() {
 /// drops heartbeats, and copies of all Appends fill it further.
 #[test]
 fn full_links_cause_no_election_and_few_copies() {
-    let mut setup = Setup { len: 32_000, ..Setup::new(1, 16, Duration::ZERO) };
+    let mut setup = Setup {
+        len: 32_000,
+        ..Setup::new(1, 16, Duration::ZERO)
+    };
     setup.world.client.congestion_control = false;
     (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(100_000_000), 400 << 10);
     let mut experiment = Experiment::new(&setup);
     experiment.offer(&[setup.flow(Pace::InFlight(64))], 600 * MS);
-    let counters = (1..=3).filter_map(|id| experiment.world().node(id)).map(|node| *node.counters());
-    let copies: u64 = counters.map(|counters| counters.multicast_copies_sent).sum();
-    assert!(copies <= 120, "{copies} copies are more than one of each heartbeat for each follower");
+    let counters = (1..=3)
+        .filter_map(|id| experiment.world().node(id))
+        .map(|node| *node.counters());
+    let copies: u64 = counters
+        .map(|counters| counters.multicast_copies_sent)
+        .sum();
+    assert!(
+        copies <= 120,
+        "{copies} copies are more than one of each heartbeat for each follower"
+    );
     let packets = [1, 2, 3].map(|id| experiment.world().host(id).packets());
-    let (sent, received) = packets.iter().fold((0, 0), |sum, packets| (sum.0 + packets.sent, sum.1 + packets.received));
+    let (sent, received) = packets.iter().fold((0, 0), |sum, packets| {
+        (sum.0 + packets.sent, sum.1 + packets.received)
+    });
     // ACKs are short, and replace the copies that clients would otherwise send.
-    let acks: u64 = experiment.world().clients().iter().map(|c| c.counters().acks + c.counters().acks_ignored).sum();
+    let acks: u64 = experiment
+        .world()
+        .clients()
+        .iter()
+        .map(|c| c.counters().acks + c.counters().acks_ignored)
+        .sum();
     assert!(
         (sent - acks) * 4 < received,
         "the nodes have sent {sent} datagrams, {acks} of them ACKs, and received {received}"

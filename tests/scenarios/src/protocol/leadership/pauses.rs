@@ -71,7 +71,10 @@ fn a_leader_stays_in_office_while_its_followers_do_not_run() {
 /// Runs nodes on an overloaded machine for 10 minutes. Each one runs for up to 20 ms, and then
 /// waits for a processor for up to `wait`. Returns the number of terms.
 fn terms_on_an_overloaded_machine(seed: u64, wait: Duration) -> u64 {
-    let mut s: Scenario = Scenario::cluster(3).seed(seed).with(|config| config.node.timing.tick = 5 * MS).registers();
+    let mut s: Scenario = Scenario::cluster(3)
+        .seed(seed)
+        .with(|config| config.node.timing.tick = 5 * MS)
+        .registers();
     let leader = s.elect();
     let first = s.term(leader);
     let mut rng = SmallRng::seed_from_u64(seed);
@@ -79,7 +82,12 @@ fn terms_on_an_overloaded_machine(seed: u64, wait: Duration) -> u64 {
     let mut runs = [true; 3];
     let mut now = Duration::ZERO;
     while now < 600 * SECOND {
-        let (at, which) = next.iter().copied().zip(0..).min().expect("there are nodes");
+        let (at, which) = next
+            .iter()
+            .copied()
+            .zip(0..)
+            .min()
+            .expect("there are nodes");
         s.run_for(at - now);
         now = at;
         runs[which] = !runs[which];
@@ -120,7 +128,9 @@ fn a_leader_that_did_not_run_keeps_its_aggregator() {
     let mut s = setup.registers();
     let [leader, ..] = s.cast::<5>();
     s.until("the aggregator is armed", |world| {
-        world.node(leader).is_some_and(|node| node.counters().aggregator_arms_confirmed > 0)
+        world
+            .node(leader)
+            .is_some_and(|node| node.counters().aggregator_arms_confirmed > 0)
     });
     for _ in 0..20 {
         let sent = s.watch("append").from(leader);

@@ -18,7 +18,10 @@ use crate::common::MS;
 #[test]
 fn all_nodes_move_one_after_the_other_and_no_request_fails() {
     for is_durable in [false, true] {
-        let mut s = Scenario::cluster(3).with(|config| config.node.durable = is_durable).clients(2).registers();
+        let mut s = Scenario::cluster(3)
+            .with(|config| config.node.durable = is_durable)
+            .clients(2)
+            .registers();
         s.elect();
         let mut count = 0;
         for id in 1..=3 {
@@ -27,8 +30,14 @@ fn all_nodes_move_one_after_the_other_and_no_request_fails() {
                 s.client(0).begin(Add(1, 1));
                 s.client(1).begin(Get(1));
                 count += 1;
-                assert!(matches!(s.client(0).end(1).remove(0).outcome, Outcome::Ok(_)));
-                assert!(matches!(s.client(1).end(1).remove(0).outcome, Outcome::Ok(_)));
+                assert!(matches!(
+                    s.client(0).end(1).remove(0).outcome,
+                    Outcome::Ok(_)
+                ));
+                assert!(matches!(
+                    s.client(1).end(1).remove(0).outcome,
+                    Outcome::Ok(_)
+                ));
             }
             s.until("the log states the new address", states_addresses);
         }
@@ -83,7 +92,11 @@ fn a_repeated_datagram_does_not_move_a_member() {
     let to = peer_address(leader);
     s.network_mut().send_raw(thief, to, packet);
     s.run_for(100 * MS);
-    assert_eq!(s.network_mut().mailbox(thief).len(), 1, "the stranger gets one question");
+    assert_eq!(
+        s.network_mut().mailbox(thief).len(),
+        1,
+        "the stranger gets one question"
+    );
     assert_eq!(s.add(1, 1), 2);
     s.run_for(100 * MS);
     assert_eq!(s.network_mut().mailbox(thief).len(), 0, "and nothing else");
@@ -97,25 +110,34 @@ fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
     let [leader, follower, _] = s.cast();
     let seen = Rc::new(RefCell::new(None));
     let there = Rc::clone(&seen);
-    s.watch("located").from(follower).to(leader).which(move |flight: &Flight<'_>| {
-        *there.borrow_mut() = Some(flight.packet.to_vec());
-        true
-    });
+    s.watch("located")
+        .from(follower)
+        .to(leader)
+        .which(move |flight: &Flight<'_>| {
+            *there.borrow_mut() = Some(flight.packet.to_vec());
+            true
+        });
     s.node_mut(follower).move_host();
     s.until("the log states the new address", states_addresses);
     let mut located = seen.take().expect("the member has proved its address");
     let mut questions = 0;
     for port in 9100..9110 {
         let source = Address::v4(Ipv4Addr::new(10, 9, 0, 9), port);
-        s.network_mut().send_raw(source, peer_address(leader), located.clone().into());
+        s.network_mut()
+            .send_raw(source, peer_address(leader), located.clone().into());
         s.run_for(MS);
-        let Some(locate) = s.network_mut().mailbox(source).pop() else { break };
+        let Some(locate) = s.network_mut().mailbox(source).pop() else {
+            break;
+        };
         questions += 1;
         // The number is the end of a Locate, and has the same place in a Located.
         let number = locate.len() - 8..locate.len();
         located[number.clone()].copy_from_slice(&locate[number]);
     }
-    assert_eq!(questions, 1, "only the first wrong number causes another question");
+    assert_eq!(
+        questions, 1,
+        "only the first wrong number causes another question"
+    );
 }
 
 /// docs/internals/protocol/networks.md#members-that-move: all nodes move at once while they run, in
@@ -133,7 +155,9 @@ fn nodes_clients_and_the_gateway_follow_when_all_nodes_move_at_once() {
     s.cluster_mut().publish_addresses();
     assert_eq!(s.add(1, 1), 2);
     s.until("the log states the new addresses", states_addresses);
-    s.until("the gateway knows them", |world| world.gateway().is_some_and(|gateway| gateway.epoch() > 1));
+    s.until("the gateway knows them", |world| {
+        world.gateway().is_some_and(|gateway| gateway.epoch() > 1)
+    });
 }
 
 /// docs/internals/protocol/networks.md#members-that-move, docs/internals/protocol/restart.md: a new
@@ -147,12 +171,18 @@ fn a_process_without_state_is_refused_at_a_new_address() {
     s.node_mut(follower).move_host();
     s.node_mut(follower).start();
     s.cluster_mut().publish_addresses();
-    s.until("the process is refused", |world| world.host(follower).stopped().is_some());
+    s.until("the process is refused", |world| {
+        world.host(follower).stopped().is_some()
+    });
     assert_eq!(s.node(leader).expect("it runs").membership().epoch, 1);
 }
 
 pub(super) fn states_addresses(world: &World) -> bool {
-    let Some(leader) = world.leader().and_then(|leader| world.node(leader)) else { return false };
+    let Some(leader) = world.leader().and_then(|leader| world.node(leader)) else {
+        return false;
+    };
     let members = &leader.committed_membership().members;
-    members.iter().all(|(id, member)| member.addresses == world.host(id.node().0).addresses())
+    members
+        .iter()
+        .all(|(id, member)| member.addresses == world.host(id.node().0).addresses())
 }

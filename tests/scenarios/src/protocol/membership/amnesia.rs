@@ -25,18 +25,22 @@ use crate::common::{MS, begin_pair, call_pair, read_pairs_at_once};
 fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
     for is_durable in [false, true] {
         // In this mode the bodies are in the Appends, so these alone are enough.
-        let setup =
-            Scenario::cluster(3).with(|config| (config.node.mode, config.node.durable) = (Mode::Raft, is_durable));
+        let setup = Scenario::cluster(3)
+            .with(|config| (config.node.mode, config.node.durable) = (Mode::Raft, is_durable));
         let mut s = setup.registers();
         let sent = Rc::new(RefCell::new(Vec::new()));
         let recorded = Rc::clone(&sent);
-        s.watch("append|peer_hello_ack").which(move |flight: &Flight<'_>| {
-            recorded.borrow_mut().push((flight.from, flight.to, flight.packet.clone()));
-            true
-        });
+        s.watch("append|peer_hello_ack")
+            .which(move |flight: &Flight<'_>| {
+                recorded
+                    .borrow_mut()
+                    .push((flight.from, flight.to, flight.packet.clone()));
+                true
+            });
         let [deposed, forgets, other] = s.cast();
         s.run_for(100 * MS);
-        let (shared, copy) = (s.last(deposed), is_durable.then(|| s.host(forgets).volume().copy()));
+        let shared = s.last(deposed);
+        let copy = is_durable.then(|| s.host(forgets).volume().copy());
         for id in [forgets, other] {
             s.lose("*").from(deposed).to(id);
             s.lose("*").from(id).to(deposed);
@@ -53,13 +57,19 @@ fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
         // The last messages of the new leader must not reach the next process.
         s.run_for(MS);
         s.node_mut(forgets).start();
-        for (_, _, packet) in
-            sent.take().into_iter().filter(|sent| (sent.0, sent.1) == (deposed.into(), forgets.into()))
+        for (_, _, packet) in sent
+            .take()
+            .into_iter()
+            .filter(|sent| (sent.0, sent.1) == (deposed.into(), forgets.into()))
         {
-            s.network_mut().send_raw(peer_address(deposed), peer_address(forgets), packet);
+            s.network_mut()
+                .send_raw(peer_address(deposed), peer_address(forgets), packet);
         }
         s.run_for(5 * MS);
-        assert!(s.last(forgets) > shared, "the process has the entry of the deposed leader");
+        assert!(
+            s.last(forgets) > shared,
+            "the process has the entry of the deposed leader"
+        );
         assert!(s.commit(forgets) <= shared);
     }
 }
@@ -99,7 +109,9 @@ fn a_stale_store_does_not_count_through_the_aggregator() {
 /// Moves the leader and a follower. Then the third node returns without its state, or with a copy
 /// of its data from before the moves. Returns that node, which is not started yet.
 fn forget_moves(is_durable: bool) -> (Scenario, u16) {
-    let mut s = Scenario::cluster(3).with(|config| config.node.durable = is_durable).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.node.durable = is_durable)
+        .registers();
     let [leader, forgets, other] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     let copy = is_durable.then(|| s.host(forgets).volume().copy());
@@ -122,10 +134,15 @@ fn a_forgetful_process_learns_from_moved_members_that_it_is_refused() {
     for is_durable in [true, false] {
         let (mut s, forgets) = forget_moves(is_durable);
         s.node_mut(forgets).start();
-        s.until("the process stops", |world| world.host(forgets).stopped().is_some());
+        s.until("the process stops", |world| {
+            world.host(forgets).stopped().is_some()
+        });
         match s.host(forgets).stopped() {
             Some(StopReason::StaleStore { .. }) => assert!(is_durable),
-            reason => assert!(matches!(reason, Some(StopReason::OtherProcess { .. })) && !is_durable, "{reason:?}"),
+            reason => assert!(
+                matches!(reason, Some(StopReason::OtherProcess { .. })) && !is_durable,
+                "{reason:?}"
+            ),
         }
     }
 }
@@ -137,10 +154,14 @@ fn refusals_of_strangers_cause_no_endless_exchange() {
     for is_durable in [true, false] {
         let (mut s, forgets) = forget_moves(is_durable);
         s.lose("located|members").to(forgets);
-        let (heartbeats, refusals) = (s.watch("heartbeat").to(forgets), s.watch("refused").to(forgets));
+        let heartbeats = s.watch("heartbeat").to(forgets);
+        let refusals = s.watch("refused").to(forgets);
         s.node_mut(forgets).start();
         s.run_for(200 * MS);
         // Each heartbeat of a stranger causes one question, which is refused.
-        assert!((1..2 * heartbeats.hits()).contains(&refusals.hits()), "{refusals:?} for {heartbeats:?}");
+        assert!(
+            (1..2 * heartbeats.hits()).contains(&refusals.hits()),
+            "{refusals:?} for {heartbeats:?}"
+        );
     }
 }

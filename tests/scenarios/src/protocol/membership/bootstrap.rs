@@ -15,7 +15,10 @@ use crate::common::{MS, SECOND, US};
 
 fn has_voters(world: &World, count: usize) -> bool {
     world.nodes().members_settled()
-        && world.nodes().members().is_some_and(|all| all.voters().count() == count)
+        && world
+            .nodes()
+            .members()
+            .is_some_and(|all| all.voters().count() == count)
         && world.running().len() == count
 }
 
@@ -23,7 +26,10 @@ fn has_voters(world: &World, count: usize) -> bool {
 /// members.
 fn restart(s: &mut Scenario, id: u16) {
     s.node_mut(id).kill();
-    s.node_mut(id).start_with(Launch { knows_first_only: true, ..Launch::default() });
+    s.node_mut(id).start_with(Launch {
+        knows_first_only: true,
+        ..Launch::default()
+    });
 }
 
 fn wipe(s: &mut Scenario, id: u16) {
@@ -35,15 +41,24 @@ fn wipe(s: &mut Scenario, id: u16) {
 /// Three nodes that wait for `cluster init`.
 fn waiting() -> Scenario {
     Scenario::cluster(3)
-        .with(|config| (config.node.durable, config.waits_for_init, config.operators) = (true, true, 1))
+        .with(|config| {
+            (config.node.durable, config.waits_for_init, config.operators) = (true, true, 1)
+        })
         .registers()
 }
 
 /// Runs `cluster init` with a configuration of the first members.
 fn init(s: &mut Scenario, without: &'static [NodeId]) -> Result<MembersReport, InitError> {
-    let node = |id| ConfiguredNode { node: NodeId(id), address: request_address(id), joins: false };
-    let (nodes, mut terminal) = (Vec::from_iter((1..=s.config().nodes).map(node)), Terminal::new(Purpose::Members));
-    terminal.start(s, "init", None, async move |operator| operator.init(&nodes, without, 5 * SECOND).await);
+    let node = |id| ConfiguredNode {
+        node: NodeId(id),
+        address: request_address(id),
+        joins: false,
+    };
+    let nodes = Vec::from_iter((1..=s.config().nodes).map(node));
+    let mut terminal = Terminal::new(Purpose::Members);
+    terminal.start(s, "init", None, async move |operator| {
+        operator.init(&nodes, without, 5 * SECOND).await
+    });
     loop {
         if let Some(result) = terminal.poll(s) {
             return result;
@@ -57,12 +72,15 @@ fn init(s: &mut Scenario, without: &'static [NodeId]) -> Result<MembersReport, I
 #[test]
 fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
     for (first, all, wiped) in [(3, 3, &[2, 3][..]), (3, 5, &[2, 3]), (1, 3, &[1])] {
-        let setup = Scenario::cluster(first)
-            .with(|config| (config.node.durable, config.spares, config.operators) = (true, all - first, 1));
+        let setup = Scenario::cluster(first).with(|config| {
+            (config.node.durable, config.spares, config.operators) = (true, all - first, 1)
+        });
         let mut s = setup.registers();
         assert_eq!(s.add(1, 1), 1);
         (first + 1..=all).for_each(|id| s.node_mut(id).start_with(Launch::default()));
-        s.until("the cluster has grown", |world| has_voters(world, all.into()));
+        s.until("the cluster has grown", |world| {
+            has_voters(world, all.into())
+        });
         let others: Vec<u16> = (1..=all).filter(|id| !wiped.contains(id)).collect();
         others.iter().for_each(|id| s.node_mut(*id).pause());
         wiped.iter().for_each(|id| wipe(&mut s, *id));
@@ -70,22 +88,32 @@ fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
         assert_eq!(s.running(), others);
         others.iter().for_each(|id| s.node_mut(*id).resume());
         if all > 3 || first == 1 {
-            s.until("the nodes have returned", |world| has_voters(world, all.into()));
+            s.until("the nodes have returned", |world| {
+                has_voters(world, all.into())
+            });
             assert_eq!(s.get(1), 1);
         }
-        assert!(matches!(init(&mut s, &[]), Err(InitError::HasData(NodeId(1)))));
+        assert!(matches!(
+            init(&mut s, &[]),
+            Err(InitError::HasData(NodeId(1)))
+        ));
     }
 }
 
 /// docs/internals/protocol/restart.md [only node 1 knows the entry]
 #[test]
 fn init_fails_while_a_node_is_silent() {
-    let mut s = Scenario::cluster(3).with(|config| config.operators = 1).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.operators = 1)
+        .registers();
     assert_eq!(s.add(1, 1), 1);
     s.network_mut().isolate(1, &[]);
     [2, 3].into_iter().for_each(|id| restart(&mut s, id));
     assert!(matches!(init(&mut s, &[]), Err(InitError::Silent(silent)) if silent == [NodeId(1)]));
-    assert!(matches!(init(&mut s, &[NodeId(1), NodeId(2)]), Err(InitError::Mismatch(_))));
+    assert!(matches!(
+        init(&mut s, &[NodeId(1), NodeId(2)]),
+        Err(InitError::Mismatch(_))
+    ));
     assert_eq!(s.running(), [1]);
 }
 
@@ -93,12 +121,17 @@ fn init_fails_while_a_node_is_silent() {
 /// moved to nodes 4 to 6]
 #[test]
 fn init_fails_while_a_waiting_node_hears_a_member_that_is_not_configured() {
-    let mut s = Scenario::cluster(1).with(|config| (config.spares, config.operators) = (1, 1)).registers();
+    let mut s = Scenario::cluster(1)
+        .with(|config| (config.spares, config.operators) = (1, 1))
+        .registers();
     s.node_mut(2).start_with(Launch::default());
     s.until("the cluster has grown", |world| has_voters(world, 2));
     restart(&mut s, 1);
     s.run_for(SECOND);
-    assert!(matches!(init(&mut s, &[]), Err(InitError::HearsData(NodeId(1)))));
+    assert!(matches!(
+        init(&mut s, &[]),
+        Err(InitError::HearsData(NodeId(1)))
+    ));
 }
 
 /// docs/internals/protocol/restart.md: a node without which the cluster has begun takes its place
@@ -123,10 +156,15 @@ fn the_other_nodes_learn_an_interrupted_init_from_the_first() {
     let mut s = waiting();
     s.cluster_mut().permit_founding();
     let operator = Party::Client(1);
-    let node = |id| ConfiguredNode { node: NodeId(id), address: request_address(id), joins: false };
+    let node = |id| ConfiguredNode {
+        node: NodeId(id),
+        address: request_address(id),
+        joins: false,
+    };
     let mut terminal = Terminal::new(Purpose::Members);
-    terminal
-        .start(&mut s, "init", None, async move |operator| operator.init(&[1, 2, 3].map(node), &[], 5 * SECOND).await);
+    terminal.start(&mut s, "init", None, async move |operator| {
+        operator.init(&[1, 2, 3].map(node), &[], 5 * SECOND).await
+    });
     while s.running().is_empty() {
         terminal.poll(&mut s);
         s.run_for(100 * US);
@@ -140,13 +178,20 @@ fn the_other_nodes_learn_an_interrupted_init_from_the_first() {
 /// voter.
 #[test]
 fn a_learner_without_data_stays_a_learner() {
-    let mut s = Scenario::cluster(3).with(|config| config.spares = 1).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.spares = 1)
+        .registers();
     s.elect();
-    s.repeat("the learner is admitted", |world| world.cluster_mut().admit(4, false));
+    s.repeat("the learner is admitted", |world| {
+        world.cluster_mut().admit(4, false)
+    });
     restart(&mut s, 4);
     s.until("the node runs", |world| world.node(4).is_some());
     let (id, member) = s.nodes().members().unwrap().of_node(NodeId(4)).unwrap();
-    assert_eq!((id.incarnation().0, member.role), (2, MemberRole::Learner { promote: false }));
+    assert_eq!(
+        (id.incarnation().0, member.role),
+        (2, MemberRole::Learner { promote: false })
+    );
 }
 
 /// docs/internals/protocol/restart.md [the node takes the identity that its lost disk had]
@@ -159,10 +204,16 @@ fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
     s.clocks_mut().set_back(Party::Node(deposed), 100 * SECOND);
     s.network_mut().isolate(deposed, &[]);
     wipe(&mut s, wiped);
-    s.until("the second incarnation votes", |world| world.node(wiped).is_some() && world.nodes().members_settled());
+    s.until("the second incarnation votes", |world| {
+        world.node(wiped).is_some() && world.nodes().members_settled()
+    });
     s.network_mut().reconnect();
-    let others: Vec<u16> = (1..=5).filter(|id| ![deposed, wiped].contains(id)).collect();
-    others.iter().for_each(|id| s.network_mut().isolate(*id, &others));
+    let others: Vec<u16> = (1..=5)
+        .filter(|id| ![deposed, wiped].contains(id))
+        .collect();
+    others
+        .iter()
+        .for_each(|id| s.network_mut().isolate(*id, &others));
     wipe(&mut s, wiped);
     s.run_for(100 * MS);
     s.network_mut().heal();
@@ -178,10 +229,18 @@ fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
 fn a_restore_does_not_choose_between_the_backups_of_two_timelines() {
     let backup = |s: &mut Scenario| {
         let leader = s.elect();
-        let (node, written_us) = (s.node(leader).unwrap(), Some(s.now().as_nanos() / 1000));
-        BackupPlace { cluster: node.cluster(), index: node.applied(), term: node.consensus().term(), written_us }
+        let node = s.node(leader).unwrap();
+        let written_us = Some(s.now().as_nanos() / 1000);
+        BackupPlace {
+            cluster: node.cluster(),
+            index: node.applied(),
+            term: node.consensus().term(),
+            written_us,
+        }
     };
-    let mut s = Scenario::cluster(3).with(|config| config.operators = 1).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.operators = 1)
+        .registers();
     let first = backup(&mut s);
     (1..=20).for_each(|n| assert_eq!(s.add(1, 1), n));
     let second = backup(&mut s);
@@ -190,5 +249,8 @@ fn a_restore_does_not_choose_between_the_backups_of_two_timelines() {
     init(&mut s, &[]).unwrap();
     let third = backup(&mut s);
     assert!(third.index < second.index);
-    assert_eq!(latest(&[first, second, third], |backup| *backup), [&second, &third]);
+    assert_eq!(
+        latest(&[first, second, third], |backup| *backup),
+        [&second, &third]
+    );
 }

@@ -22,7 +22,8 @@ const OTHER: ClusterId = ClusterId(9 << 32 | 9);
 fn a_refusal_of_another_cluster_stops_no_node() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
-    let (ours, theirs) = (envelope(&mut s, "append", leader), envelope(&mut s, "append_ack", other));
+    let ours = envelope(&mut s, "append", leader);
+    let theirs = envelope(&mut s, "append_ack", other);
     assert!(ours.cluster.is_complete() && ours.cluster == theirs.cluster);
     let refused = Message::Refused(Refused {
         reason: Refusal::OtherProcess,
@@ -30,10 +31,26 @@ fn a_refusal_of_another_cluster_stops_no_node() {
         process: ours.process,
         stored: 0,
     });
-    send(&mut s, other, leader, &Envelope { cluster: OTHER, term: 0, ..theirs }, &refused);
+    send(
+        &mut s,
+        other,
+        leader,
+        &Envelope {
+            cluster: OTHER,
+            term: 0,
+            ..theirs
+        },
+        &refused,
+    );
     assert_eq!(s.counters(leader).peer_messages_ignored_other_cluster, 1);
     assert_eq!(s.get(1), 2);
-    send(&mut s, other, leader, &Envelope { term: 0, ..theirs }, &refused);
+    send(
+        &mut s,
+        other,
+        leader,
+        &Envelope { term: 0, ..theirs },
+        &refused,
+    );
     assert!(s.host(leader).stopped().is_some());
 }
 
@@ -48,15 +65,22 @@ fn a_client_learns_the_cluster_before_it_sends_to_all_nodes() {
         })
         .registers();
     let (sender, seen) = std::sync::mpsc::channel();
-    let requests = s.watch("request").which(move |flight| sender.send(flight.packet.to_vec()).is_ok());
+    let requests = s
+        .watch("request")
+        .which(move |flight| sender.send(flight.packet.to_vec()).is_ok());
     assert_eq!(s.add(1, 1), 1);
     assert_eq!(s.add(1, 1), 2);
     s.stop(&requests);
     let cluster = s.node(1).map(|node| node.cluster().0);
     let mut named = 0;
     for packet in seen.try_iter() {
-        let extensions = Header::parse(&Packet::new_checked(&packet[..]).unwrap()).unwrap().extensions;
-        assert!(extensions.admin || extensions.cluster == cluster, "{extensions:?}");
+        let extensions = Header::parse(&Packet::new_checked(&packet[..]).unwrap())
+            .unwrap()
+            .extensions;
+        assert!(
+            extensions.admin || extensions.cluster == cluster,
+            "{extensions:?}"
+        );
         named += u32::from(extensions.cluster.is_some());
     }
     assert!(named > 0);
@@ -69,7 +93,10 @@ fn replicas_with_different_configurations_stay_equal() {
     let mut s = Scenario::cluster(3).clients(3).durable().registers();
     let [_, other, _] = s.cast();
     s.node_mut(other).kill();
-    s.host_mut(other).settings_mut().sessions = Some(SessionLimits { sessions_max: 1, ..SessionLimits::default() });
+    s.host_mut(other).settings_mut().sessions = Some(SessionLimits {
+        sessions_max: 1,
+        ..SessionLimits::default()
+    });
     s.node_mut(other).start();
     for round in 1..=3 {
         for client in 0..3 {
@@ -84,7 +111,10 @@ fn replicas_with_different_configurations_stay_equal() {
 #[test]
 fn an_executed_entry_cannot_be_skipped() {
     let mut s = Scenario::cluster(3).registers();
-    assert!(matches!(skip_executed_entry(&mut s), Err(CommandError::CannotSkip { .. })));
+    assert!(matches!(
+        skip_executed_entry(&mut s),
+        Err(CommandError::CannotSkip { .. })
+    ));
     assert_eq!(s.add(1, 1), 2);
 }
 
@@ -94,8 +124,13 @@ fn skip_executed_entry(s: &mut Scenario) -> Result<(), CommandError> {
     s.converge();
     s.cluster_mut().command(|node, now| {
         let log = node.consensus().log();
-        let is_request = |index: &u64| log.get(*index).is_some_and(|record| record.entry.kind == EntryKind::Request);
-        let index = (log.first()..=log.last()).find(is_request).expect("the write has an entry");
+        let is_request = |index: &u64| {
+            log.get(*index)
+                .is_some_and(|record| record.entry.kind == EntryKind::Request)
+        };
+        let index = (log.first()..=log.last())
+            .find(is_request)
+            .expect("the write has an entry");
         node.skip_entry(now, index, 0)
     })
 }
@@ -103,18 +138,24 @@ fn skip_executed_entry(s: &mut Scenario) -> Result<(), CommandError> {
 /// Returns the envelope of the next message of this kind from a node.
 fn envelope(s: &mut Scenario, kind: &'static str, from: u16) -> Envelope {
     let (sender, captured) = std::sync::mpsc::channel();
-    let sent = s.watch(kind).from(from).which(move |flight| sender.send(flight.packet.to_vec()).is_ok());
+    let sent = s
+        .watch(kind)
+        .from(from)
+        .which(move |flight| sender.send(flight.packet.to_vec()).is_ok());
     s.add(1, 1);
     s.until("the message is sent", |_| sent.hits() > 0);
     s.stop(&sent);
     let packet = captured.recv().unwrap();
-    Message::parse(&packet[HEADER_LEN..].to_vec().into()).unwrap().0
+    Message::parse(&packet[HEADER_LEN..].to_vec().into())
+        .unwrap()
+        .0
 }
 
 fn send(s: &mut Scenario, from: u16, to: u16, envelope: &Envelope, message: &Message) {
     assert_eq!(envelope.group, GroupId(1));
     let mut packet = vec![0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1];
     packet.extend_from_slice(&message.emit(envelope));
-    s.network_mut().send_raw(peer_address(from), peer_address(to), packet.into());
+    s.network_mut()
+        .send_raw(peer_address(from), peer_address(to), packet.into());
     s.run_for(Duration::from_micros(100));
 }

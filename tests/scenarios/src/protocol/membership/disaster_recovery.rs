@@ -16,14 +16,19 @@ use crate::protocol::operator::group;
 
 /// Returns three durable voters, a spare host, and an operator.
 fn cluster() -> Scenario {
-    group(3, 1).durable().with(|config| config.operators = 1).registers()
+    group(3, 1)
+        .durable()
+        .with(|config| config.operators = 1)
+        .registers()
 }
 
 /// Runs `cluster recover` for a node.
 fn recover(s: &mut Scenario, id: u16) -> Result<Option<MembersReport>, OperatorError> {
     let mut terminal = Terminal::new(Purpose::Members);
     terminal.start(s, "recover", Some(id), async move |operator| {
-        operator.recover(NodeId(id), request_address(id), 5 * SECOND).await
+        operator
+            .recover(NodeId(id), request_address(id), 5 * SECOND)
+            .await
     });
     loop {
         if let Some(result) = terminal.poll(s) {
@@ -35,7 +40,9 @@ fn recover(s: &mut Scenario, id: u16) -> Result<Option<MembersReport>, OperatorE
 
 #[track_caller]
 fn await_no_leader(s: &mut Scenario, id: u16) {
-    s.until("the node knows no leader", |world| world.node(id).unwrap().consensus().leader().is_none());
+    s.until("the node knows no leader", |world| {
+        world.node(id).unwrap().consensus().leader().is_none()
+    });
 }
 
 /// docs/internals/protocol/membership.md#clients-and-a-group-that-changes Without the rule: a copy
@@ -53,17 +60,29 @@ fn a_late_copy_of_recover_does_nothing_in_a_later_partition() {
 
     for id in [first, second] {
         s.disk_mut(id).replace();
-        s.node_mut(id).start_with(Launch { join: true, ..Launch::default() });
-        s.until("the node has joined", |world| world.node(id).is_some() && world.nodes().members_settled());
+        s.node_mut(id).start_with(Launch {
+            join: true,
+            ..Launch::default()
+        });
+        s.until("the node has joined", |world| {
+            world.node(id).is_some() && world.nodes().members_settled()
+        });
     }
     s.converge();
 
     s.network_mut().isolate(survivor, &[]);
     await_no_leader(&mut s, survivor);
     copies.act(&mut s);
-    assert_eq!(s.counter_totals()["late_commands"], 1, "the copy was delivered");
+    assert_eq!(
+        s.counter_totals()["late_commands"],
+        1,
+        "the copy was delivered"
+    );
     assert_eq!(s.counters(survivor).recoveries, 1);
-    assert_eq!(s.node(survivor).unwrap().cluster(), s.node(first).unwrap().cluster());
+    assert_eq!(
+        s.node(survivor).unwrap().cluster(),
+        s.node(first).unwrap().cluster()
+    );
 }
 
 /// docs/internals/protocol/restart.md Without the rule: only the survivor is cut off, and the
@@ -73,13 +92,18 @@ fn recover_is_refused_while_another_node_reports_a_leader() {
     let mut s = cluster();
     let [leader, cut_off, third] = s.cast();
     for other in [leader, third] {
-        s.network_mut().block(Party::Node(cut_off), Party::Node(other));
-        s.network_mut().block(Party::Node(other), Party::Node(cut_off));
+        s.network_mut()
+            .block(Party::Node(cut_off), Party::Node(other));
+        s.network_mut()
+            .block(Party::Node(other), Party::Node(cut_off));
     }
     await_no_leader(&mut s, cut_off);
 
     let result = recover(&mut s, cut_off);
-    assert!(matches!(result, Err(OperatorError::HasLeader { .. })), "{result:?}");
+    assert!(
+        matches!(result, Err(OperatorError::HasLeader { .. })),
+        "{result:?}"
+    );
     assert_eq!(s.counters(cut_off).recoveries, 0);
 }
 
@@ -87,7 +111,9 @@ fn recover_is_refused_while_another_node_reports_a_leader() {
 fn a_learner_forgets_a_silent_leader_and_does_not_block_recover() {
     let mut s = cluster();
     let [leader, follower, survivor] = s.cast();
-    s.repeat("the learner is admitted", |world| world.cluster_mut().admit(4, false));
+    s.repeat("the learner is admitted", |world| {
+        world.cluster_mut().admit(4, false)
+    });
     s.converge();
     assert!(s.node(4).unwrap().consensus().leader().is_some());
 
@@ -100,7 +126,9 @@ fn a_learner_forgets_a_silent_leader_and_does_not_block_recover() {
     await_no_leader(&mut s, 4);
 
     s.cluster_mut().permit_founding();
-    let report = recover(&mut s, survivor).unwrap().expect("the survivor leads");
+    let report = recover(&mut s, survivor)
+        .unwrap()
+        .expect("the survivor leads");
     assert_eq!(report.leader, Some(NodeId(survivor)));
     assert_eq!(report.membership.members.len(), 1);
 }

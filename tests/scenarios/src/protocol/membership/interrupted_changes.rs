@@ -80,12 +80,18 @@ fn a_leaving_node_that_is_elected_transfers_leadership() {
     assert_eq!(s.add(1, 1), 1);
     s.cluster_mut().remove(leaves).unwrap();
     s.until("all nodes have the joint membership", |world| {
-        (1..=5).all(|id| world.node(id).is_some_and(|node| node.membership().is_joint()))
+        (1..=5).all(|id| {
+            world
+                .node(id)
+                .is_some_and(|node| node.membership().is_joint())
+        })
     });
     s.network_mut().isolate(old, &[]);
     // The nodes that stay may vote, but must not become candidates.
     s.lose("vote").not_from(leaves);
-    s.until("the node that is leaving leads", |world| world.leader() == Some(leaves));
+    s.until("the node that is leaving leads", |world| {
+        world.leader() == Some(leaves)
+    });
     s.network_mut().heal();
     s.until("another node leads, and the change is complete", |world| {
         world.leader() != Some(leaves) && world.nodes().members_settled()
@@ -100,17 +106,30 @@ fn a_leaving_node_that_is_elected_transfers_leadership() {
 #[test]
 fn an_uncommitted_membership_change_is_rolled_back() {
     for is_durable in [false, true] {
-        let mut s = if is_durable { group(3, 1).durable() } else { group(3, 1) }.registers();
+        let mut s = if is_durable {
+            group(3, 1).durable()
+        } else {
+            group(3, 1)
+        }
+        .registers();
         let [old, n2, n3] = s.cast();
         assert_eq!(s.add(1, 1), 1);
         s.network_mut().isolate(old, &[]);
-        assert_eq!(s.cluster_mut().admit(4, true), Ok(None), "the leader does not know yet that it is cut off");
+        assert_eq!(
+            s.cluster_mut().admit(4, true),
+            Ok(None),
+            "the leader does not know yet that it is cut off"
+        );
         assert_eq!(s.node(old).unwrap().membership().members.len(), 4);
         s.until_another_leads(old);
         assert_eq!(s.add(1, 1), 2);
         s.network_mut().heal();
         s.converge();
-        assert_eq!(s.node(old).unwrap().membership().members.len(), 3, "the change was rolled back");
+        assert_eq!(
+            s.node(old).unwrap().membership().members.len(),
+            3,
+            "the change was rolled back"
+        );
         assert!(s.counters(old).entries_replaced > 0);
         // It counts by the previous membership: two of three nodes elect it.
         lead(&mut s, old);
@@ -134,7 +153,8 @@ fn a_restarted_node_uses_the_latest_membership_in_its_log() {
     let appends = s.lose("append").which(carries_joint);
     s.until("the joint membership is on disk", |world| {
         let node = world.node(1).unwrap();
-        node.membership().is_joint() && node.consensus().persisted() == node.consensus().log().last()
+        node.membership().is_joint()
+            && node.consensus().persisted() == node.consensus().log().last()
     });
     s.node_mut(2).kill();
     s.node_mut(1).kill();
@@ -153,7 +173,12 @@ fn a_restarted_node_uses_the_latest_membership_in_its_log() {
 #[test]
 fn a_node_finds_its_group_although_all_others_were_replaced() {
     for is_durable in [false, true] {
-        let mut s = if is_durable { group(3, 2).durable() } else { group(3, 2) }.registers();
+        let mut s = if is_durable {
+            group(3, 2).durable()
+        } else {
+            group(3, 2)
+        }
+        .registers();
         let [n1, n2, absent] = s.cast();
         assert_eq!(s.add(1, 1), 1);
         s.network_mut().isolate(absent, &[]);
@@ -173,7 +198,11 @@ fn a_node_finds_its_group_although_all_others_were_replaced() {
             s.node_mut(absent).start();
         }
         s.converge();
-        assert_eq!(s.term(absent), term, "the node found its group without an election");
+        assert_eq!(
+            s.term(absent),
+            term,
+            "the node found its group without an election"
+        );
         assert_eq!(voters(&s), {
             let mut all = [4, 5, absent];
             all.sort_unstable();
@@ -193,12 +222,16 @@ fn a_node_finds_its_group_although_all_others_were_replaced() {
 #[test]
 fn a_node_that_has_moved_before_it_knew_its_cluster_finds_its_group() {
     for moves_on in [false, true] {
-        let (mut s, absent) = (group(3, 2).registers(), 3);
+        let mut s = group(3, 2).registers();
+        let absent = 3;
         s.lose("vote").from(absent);
         s.lose("append").to(absent);
         s.until_another_leads(absent);
         s.node_mut(absent).move_host();
-        s.until("the log states the new address", super::address_changes::states_addresses);
+        s.until(
+            "the log states the new address",
+            super::address_changes::states_addresses,
+        );
         s.network_mut().isolate(absent, &[]);
         if moves_on {
             s.node_mut(absent).move_host();
@@ -209,7 +242,10 @@ fn a_node_that_has_moved_before_it_knew_its_cluster_finds_its_group() {
             remove(&mut s, old);
             s.node_mut(old).kill();
         }
-        assert!(s.node(absent).is_some_and(|node| !node.cluster().is_complete()));
+        assert!(
+            s.node(absent)
+                .is_some_and(|node| !node.cluster().is_complete())
+        );
         s.network_mut().heal();
         s.cluster_mut().publish_addresses();
         s.converge();
@@ -251,7 +287,12 @@ fn a_removed_node_is_told_by_a_member_it_does_not_know() {
     remove(&mut s, leader);
     s.node_mut(leader).kill();
     s.network_mut().heal();
-    s.until("the removed node stops", |world| matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. })));
+    s.until("the removed node stops", |world| {
+        matches!(
+            world.host(leaves).stopped(),
+            Some(StopReason::Removed { .. })
+        )
+    });
     assert_eq!(s.add(1, 1), 1);
 }
 
@@ -284,10 +325,15 @@ fn a_new_node_gets_the_bodies_although_their_nodes_are_gone() {
 fn a_leader_whose_disk_hangs_transfers_leadership_to_a_voter() {
     let mut s = group(3, 1).durable().registers();
     let [hangs, _, _] = s.cast();
-    s.repeat("the node is admitted", |world| world.cluster_mut().admit(4, false));
+    s.repeat("the node is admitted", |world| {
+        world.cluster_mut().admit(4, false)
+    });
     assert_eq!(s.add(1, 1), 1);
     s.converge();
-    s.host_mut(hangs).volume_mut().set_speed(DiskConfig { latency: 60 * SECOND, jitter: Duration::ZERO });
+    s.host_mut(hangs).volume_mut().set_speed(DiskConfig {
+        latency: 60 * SECOND,
+        jitter: Duration::ZERO,
+    });
     s.client(0).begin_many(10, Add(1, 1));
     s.until_another_leads(hangs);
     s.client(0).end(10);

@@ -15,7 +15,9 @@ use simulator::world::{DiskConfig, addresses};
 use simulator::{Party, World};
 
 use crate::common::{MS, SECOND, US};
-use crate::protocol::operator::{Load, admit, group, lead, outstanding, remove, settle, settle_except, voters};
+use crate::protocol::operator::{
+    Load, admit, group, lead, outstanding, remove, settle, settle_except, voters,
+};
 
 /// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins,
 /// docs/internals/protocol/membership.md#membership: a new node catches up from the log, from the
@@ -53,7 +55,9 @@ fn learners_neither_vote_nor_lead() {
     let mut s = group(2, 2).registers();
     let [leader, other] = s.cast();
     for spare in [3, 4] {
-        s.repeat("the node is admitted", |world| world.cluster_mut().admit(spare, false));
+        s.repeat("the node is admitted", |world| {
+            world.cluster_mut().admit(spare, false)
+        });
     }
     assert_eq!(s.add(1, 1), 1);
     settle(&mut s);
@@ -62,7 +66,11 @@ fn learners_neither_vote_nor_lead() {
     s.node_mut(other).kill();
     s.client(0).begin(Add(1, 1));
     s.run_for(300 * MS);
-    assert_eq!(outstanding(&s), 1, "one of two voters cannot commit, whatever learners acknowledge");
+    assert_eq!(
+        outstanding(&s),
+        1,
+        "one of two voters cannot commit, whatever learners acknowledge"
+    );
     s.node_mut(leader).kill();
     s.run_for(500 * MS);
     assert_eq!(s.leader(), None, "learners do not lead");
@@ -77,10 +85,19 @@ fn a_removed_follower_is_told_and_stops() {
     s.client(0).begin_many(20, Add(1, 1));
     remove(&mut s, leaves);
     s.client(0).end(20);
-    s.until("the removed node stops", |world| matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. })));
+    s.until("the removed node stops", |world| {
+        matches!(
+            world.host(leaves).stopped(),
+            Some(StopReason::Removed { .. })
+        )
+    });
     let term = s.term(leader);
     s.run_for(SECOND);
-    assert_eq!((s.leader(), s.term(leader)), (Some(leader), term), "there was no election");
+    assert_eq!(
+        (s.leader(), s.term(leader)),
+        (Some(leader), term),
+        "there was no election"
+    );
     assert_eq!(s.get(1), 20);
     s.converge();
 }
@@ -90,7 +107,12 @@ fn a_removed_follower_is_told_and_stops() {
 #[test]
 fn a_node_removed_while_cut_off_causes_no_election() {
     for is_durable in [false, true] {
-        let mut s = if is_durable { group(3, 0).durable() } else { group(3, 0) }.registers();
+        let mut s = if is_durable {
+            group(3, 0).durable()
+        } else {
+            group(3, 0)
+        }
+        .registers();
         let [leader, leaves, _] = s.cast();
         s.network_mut().isolate(leaves, &[]);
         remove(&mut s, leaves);
@@ -99,13 +121,22 @@ fn a_node_removed_while_cut_off_causes_no_election() {
         let term = s.term(leader);
         s.network_mut().heal();
         s.until("the removed node stops", |world| {
-            matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. }))
+            matches!(
+                world.host(leaves).stopped(),
+                Some(StopReason::Removed { .. })
+            )
         });
         s.run_for(300 * MS);
-        assert_eq!((s.leader(), s.term(leader)), (Some(leader), term), "there was no election");
+        assert_eq!(
+            (s.leader(), s.term(leader)),
+            (Some(leader), term),
+            "there was no election"
+        );
         if is_durable {
             s.node_mut(leaves).start();
-            s.until("the removed node stops again", |world| world.host(leaves).stopped().is_some());
+            s.until("the removed node stops again", |world| {
+                world.host(leaves).stopped().is_some()
+            });
         }
         assert_eq!(s.get(1), 1);
     }
@@ -125,10 +156,15 @@ fn a_leader_that_forgot_a_removal_can_complete_it() {
         let mut s = group(2, 1).durable().seed(seed).registers();
         let [leader, leaves] = s.cast();
         // With this learner the leader continues to send its Appends to all nodes.
-        s.repeat("a learner is admitted", |world| world.cluster_mut().admit(3, false));
+        s.repeat("a learner is admitted", |world| {
+            world.cluster_mut().admit(3, false)
+        });
         assert_eq!(s.add(1, 1), 1);
         s.converge();
-        s.host_mut(leader).volume_mut().set_speed(DiskConfig { latency: 20 * MS, jitter: Duration::ZERO });
+        s.host_mut(leader).volume_mut().set_speed(DiskConfig {
+            latency: 20 * MS,
+            jitter: Duration::ZERO,
+        });
         s.repeat("the removal is in the leader's log", |world| {
             _ = world.cluster_mut().remove(leaves);
             let members = world.node(leader).expect("the node runs").membership();
@@ -137,9 +173,17 @@ fn a_leader_that_forgot_a_removal_can_complete_it() {
         s.run_for(MS);
         s.node_mut(leader).kill();
         s.node_mut(leader).start();
-        forgotten += u32::from(s.node(leader).expect("the node runs").membership().of_node(NodeId(leaves)).is_some());
+        forgotten += u32::from(
+            s.node(leader)
+                .expect("the node runs")
+                .membership()
+                .of_node(NodeId(leaves))
+                .is_some(),
+        );
         assert_eq!(s.add(1, 1), 2);
-        s.until("the removal is complete", |world| world.nodes().members_settled());
+        s.until("the removal is complete", |world| {
+            world.nodes().members_settled()
+        });
         assert_eq!(voters(&s), [leader]);
     }
     // The entry may also have reached the disk although it was not synced. So not every seed loses
@@ -159,9 +203,15 @@ fn a_leader_transfers_leadership_before_it_is_removed() {
     remove(&mut s, old);
     s.client(0).end(20);
     assert_eq!(voters(&s), [n2, n3]);
-    s.until("the removed node stops", |world| world.host(old).stopped().is_some());
+    s.until("the removed node stops", |world| {
+        world.host(old).stopped().is_some()
+    });
     assert_eq!(s.get(1), 21);
-    assert_eq!(s.counters(s.leader().unwrap()).elections_won, 1, "the only election is the requested one");
+    assert_eq!(
+        s.counters(s.leader().unwrap()).elections_won,
+        1,
+        "the only election is the requested one"
+    );
 }
 
 /// docs/internals/protocol/membership.md#membership: one of three nodes is dead. It is removed, and
@@ -186,7 +236,10 @@ fn a_dead_node_can_be_replaced() {
 fn all_nodes_can_be_replaced_under_load() {
     for seed in sample(0..5, 1) {
         for is_durable in [false, true] {
-            let setup = group(3, 3).seed(seed).clients(2).with(|config| config.network.loss = 0.01);
+            let setup = group(3, 3)
+                .seed(seed)
+                .clients(2)
+                .with(|config| config.network.loss = 0.01);
             let mut s = if is_durable { setup.durable() } else { setup }.registers();
             s.elect();
             let mut load = Load::default();
@@ -234,9 +287,17 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
     let [leader, forgets, other] = s.cast();
     let overview = |world: &World| {
         let statuses = (1..=3).filter_map(|id| Some(world.node(id)?.status(world.now())));
-        Overview::new(world.node(leader).expect("the leader runs").members_report(), statuses.collect())
+        Overview::new(
+            world
+                .node(leader)
+                .expect("the leader runs")
+                .members_report(),
+            statuses.collect(),
+        )
     };
-    s.until("all members are ready", |world| overview(world).unready(None).is_empty());
+    s.until("all members are ready", |world| {
+        overview(world).unready(None).is_empty()
+    });
     s.node_mut(forgets).kill();
     for step in 0.. {
         assert!(step < 100_000, "the node becomes ready");
@@ -245,10 +306,16 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
         }
         s.run_for(5 * US);
         let has_vote = s.node(forgets).is_some_and(|node| {
-            node.committed_membership().get(node.me()).is_some_and(|member| member.role == MemberRole::Voter)
+            node.committed_membership()
+                .get(node.me())
+                .is_some_and(|member| member.role == MemberRole::Voter)
         });
-        let (is_ready, verdict) = (overview(&s).unready(None).is_empty(), overview(&s).without(NodeId(other)));
-        assert!(has_vote || !is_ready && !verdict.reasons.is_empty(), "step {step}");
+        let is_ready = overview(&s).unready(None).is_empty();
+        let verdict = overview(&s).without(NodeId(other));
+        assert!(
+            has_vote || !is_ready && !verdict.reasons.is_empty(),
+            "step {step}"
+        );
         if is_ready {
             assert_eq!(verdict.reasons, [""; 0]);
             break;
@@ -264,17 +331,27 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
 fn a_node_that_waits_for_its_vote_is_not_ready() {
     let mut s = group(3, 2).registers();
     let [_, n2, n3] = s.cast();
-    s.repeat("the learner is admitted", |world| world.cluster_mut().admit(4, false));
-    s.until("the learner is ready", |world| world.node(4).is_some_and(|node| node.ready_until().is_some()));
+    s.repeat("the learner is admitted", |world| {
+        world.cluster_mut().admit(4, false)
+    });
+    s.until("the learner is ready", |world| {
+        world
+            .node(4)
+            .is_some_and(|node| node.ready_until().is_some())
+    });
     admit(&mut s, 5);
     // Without a majority the leader cannot commit the promotion, but it still sends heartbeats.
     let held = [n2, n3].map(|voter| s.hold("append_ack").from(voter));
     let status = |world: &World| world.node(5).expect("the node runs").status(world.now());
-    s.until("the new node has executed the log", |world| status(world).behind_us.is_some());
+    s.until("the new node has executed the log", |world| {
+        status(world).behind_us.is_some()
+    });
     assert_eq!(status(&s).unready().as_deref(), Some("it has no vote yet"));
     assert_eq!(s.node(5).expect("the node runs").ready_until(), None);
     held.iter().for_each(|rule| s.release(rule));
-    s.until("the new node is ready", |world| status(world).unready().is_none());
+    s.until("the new node is ready", |world| {
+        status(world).unready().is_none()
+    });
     assert_eq!(voters(&s), [1, 2, 3, 5]);
 }
 
@@ -283,7 +360,12 @@ fn a_node_that_waits_for_its_vote_is_not_ready() {
 #[test]
 fn a_leader_that_lost_its_state_can_rejoin_and_lead() {
     for is_durable in [false, true] {
-        let mut s = if is_durable { group(3, 0).durable() } else { group(3, 0) }.registers();
+        let mut s = if is_durable {
+            group(3, 0).durable()
+        } else {
+            group(3, 0)
+        }
+        .registers();
         let [old, _, _] = s.cast();
         assert_eq!(s.add(1, 1), 1);
         s.node_mut(old).kill();
@@ -362,13 +444,28 @@ fn impossible_changes_are_refused_with_a_reason() {
     s.elect();
     let because = |error: ChangeError| CommandError::Change(error);
     let [n1, n2] = [1, 2].map(|id| MemberId::new(NodeId(id), Incarnation(1)));
-    assert_eq!(s.cluster_mut().remove(1), Err(because(ChangeError::LastVoter(n1))));
-    assert_eq!(s.cluster_mut().remove(9), Err(because(ChangeError::Unknown(NodeId(9)))));
-    assert_eq!(s.cluster_mut().request_transfer(Some(9)), Err(because(ChangeError::Unknown(NodeId(9)))));
-    s.repeat("the node is admitted", |world| world.cluster_mut().admit(2, false));
-    assert_eq!(s.cluster_mut().request_transfer(Some(2)), Err(because(ChangeError::NotVoter(n2))));
-    let there =
-        s.cluster_mut().command(|node, now| node.admit(now, &Applicant::announced(NodeId(3), addresses(2), false)));
+    assert_eq!(
+        s.cluster_mut().remove(1),
+        Err(because(ChangeError::LastVoter(n1)))
+    );
+    assert_eq!(
+        s.cluster_mut().remove(9),
+        Err(because(ChangeError::Unknown(NodeId(9))))
+    );
+    assert_eq!(
+        s.cluster_mut().request_transfer(Some(9)),
+        Err(because(ChangeError::Unknown(NodeId(9))))
+    );
+    s.repeat("the node is admitted", |world| {
+        world.cluster_mut().admit(2, false)
+    });
+    assert_eq!(
+        s.cluster_mut().request_transfer(Some(2)),
+        Err(because(ChangeError::NotVoter(n2)))
+    );
+    let there = s.cluster_mut().command(|node, now| {
+        node.admit(now, &Applicant::announced(NodeId(3), addresses(2), false))
+    });
     assert_eq!(there, Err(because(ChangeError::AddressTaken(n2))));
     assert_eq!(
         s.cluster_mut().remove(1),
@@ -383,8 +480,14 @@ fn impossible_changes_are_refused_with_a_reason() {
     // acknowledgements of node 2.
     let acks = s.lose("append_ack").from(2);
     assert_eq!(s.cluster_mut().admit(3, true), Ok(None));
-    assert_eq!(s.cluster_mut().admit(3, true), Err(because(ChangeError::UnderWay)));
-    assert_eq!(s.cluster_mut().remove(2), Err(because(ChangeError::UnderWay)));
+    assert_eq!(
+        s.cluster_mut().admit(3, true),
+        Err(because(ChangeError::UnderWay))
+    );
+    assert_eq!(
+        s.cluster_mut().remove(2),
+        Err(because(ChangeError::UnderWay))
+    );
     s.stop(&acks);
     settle_except(&mut s, 3);
 }
@@ -419,18 +522,27 @@ fn a_leader_that_is_cut_off_is_no_source_for_a_backup() {
     let [old, ..] = s.cast::<3>();
     let seen_at = |s: &Scenario, leader: u16, heard: &[u16]| {
         let node = |id| s.node(id).expect("the node runs");
-        let statuses = heard.iter().map(|id| node(*id).status(s.local_now(Party::Node(*id))));
+        let statuses = heard
+            .iter()
+            .map(|id| node(*id).status(s.local_now(Party::Node(*id))));
         Overview::new(node(leader).members_report(), statuses.collect())
     };
     assert!(seen_at(&s, old, &[1, 2, 3]).confirmed_leader().is_ok());
     // The followers take the broken connections for the end of the leader, and elect another at
     // once.
     s.network_mut().isolate(old, &[]);
-    (1..=3).filter(|id| *id != old).for_each(|id| s.node_mut(id).break_connection(old));
+    (1..=3)
+        .filter(|id| *id != old)
+        .for_each(|id| s.node_mut(id).break_connection(old));
     s.until_another_leads(old);
     assert_eq!(s.add(1, 1), 1);
     let overview = seen_at(&s, old, &[old]);
-    let status = overview.leader().expect("the old leader has not noticed its successor");
-    assert!(status.applied == status.last && status.last < s.commit(s.leader().expect("another node leads")));
+    let status = overview
+        .leader()
+        .expect("the old leader has not noticed its successor");
+    assert!(
+        status.applied == status.last
+            && status.last < s.commit(s.leader().expect("another node leads"))
+    );
     assert!(overview.confirmed_leader().is_err());
 }

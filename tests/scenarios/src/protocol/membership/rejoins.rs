@@ -29,13 +29,18 @@ fn start_superseded(s: &mut Scenario, id: u16) {
     s.node_mut(id).start();
     s.until("the node stops", |world| world.host(id).stopped().is_some());
     let reason = s.host(id).stopped();
-    assert!(matches!(reason, Some(StopReason::OtherIncarnation { .. })), "{reason:?}");
+    assert!(
+        matches!(reason, Some(StopReason::OtherIncarnation { .. })),
+        "{reason:?}"
+    );
 }
 
 /// Waits until a starting node is a voter, and returns its incarnation.
 #[track_caller]
 fn await_vote(s: &mut Scenario, id: u16) -> Incarnation {
-    s.until("the node votes", |world| world.node(id).is_some() && world.nodes().members_settled());
+    s.until("the node votes", |world| {
+        world.node(id).is_some() && world.nodes().members_settled()
+    });
     s.converge();
     s.node(id).expect("the node runs").me().incarnation()
 }
@@ -47,7 +52,10 @@ fn stores_set_aside(s: &Scenario) -> u64 {
 /// Returns whether a datagram belongs to an operation, rather than to a query or a keep-alive.
 fn is_of_operation(flight: &Flight<'_>) -> bool {
     let header = Header::parse(&Packet::new_checked(&flight.packet[..]).unwrap()).unwrap();
-    header.extensions.session.is_some_and(|session| session.seq != 0)
+    header
+        .extensions
+        .session
+        .is_some_and(|session| session.seq != 0)
 }
 
 #[test]
@@ -60,7 +68,11 @@ fn a_returned_volume_is_set_aside_and_its_node_admitted_again() {
 
     s.disk_mut(id).mount(volume);
     start_superseded(&mut s, id);
-    assert_eq!(stores_set_aside(&s), 0, "the data stays until a leader has admitted the node");
+    assert_eq!(
+        stores_set_aside(&s),
+        0,
+        "the data stays until a leader has admitted the node"
+    );
 
     s.node_mut(id).start();
     assert_eq!(await_vote(&mut s, id), Incarnation(3));
@@ -76,7 +88,14 @@ fn a_returned_volume_rejoins_if_its_successor_is_only_awaited() {
     let leader = s.first_leader();
     let volume = s.disk_mut(id).unmount();
     s.node_mut(id).start_with(Launch::default());
-    s.until("the removal starts", |world| world.node(leader).unwrap().membership().awaited.contains(&NodeId(id)));
+    s.until("the removal starts", |world| {
+        world
+            .node(leader)
+            .unwrap()
+            .membership()
+            .awaited
+            .contains(&NodeId(id))
+    });
     s.node_mut(id).kill();
     settle(&mut s);
     assert!(s.nodes().members().unwrap().of_node(NodeId(id)).is_none());
@@ -95,18 +114,26 @@ fn old_data_claims_a_member_announced_elsewhere_only_with_join() {
     remove(&mut s, id);
     let elsewhere = Applicant::announced(NodeId(id), addresses(9), false);
     let successor = s.repeat("the successor is announced", |world| {
-        world.cluster_mut().command(|node, now| node.admit(now, &elsewhere))
+        world
+            .cluster_mut()
+            .command(|node, now| node.admit(now, &elsewhere))
     });
 
     start_superseded(&mut s, id);
     s.node_mut(id).start();
     s.run_for(300 * MS);
     assert!(s.host(id).is_starting());
-    assert_eq!(s.nodes().members().unwrap().boot_ids.get(&successor), Some(&UNCLAIMED));
+    assert_eq!(
+        s.nodes().members().unwrap().boot_ids.get(&successor),
+        Some(&UNCLAIMED)
+    );
     assert_eq!(stores_set_aside(&s), 0);
 
     s.node_mut(id).kill();
-    s.node_mut(id).start_with(Launch { join: true, ..Launch::default() });
+    s.node_mut(id).start_with(Launch {
+        join: true,
+        ..Launch::default()
+    });
     assert_eq!(await_vote(&mut s, id), successor.incarnation());
 }
 
@@ -118,11 +145,18 @@ fn a_rejoined_node_answers_the_entries_of_its_predecessor_only_if_they_are_retra
 
     // The client acknowledges none of these replies, so they stay in the cache of its session.
     let client = Party::Client(0);
-    let replies = s.watch("response").from(id).to(client).which(is_of_operation);
+    let replies = s
+        .watch("response")
+        .from(id)
+        .to(client)
+        .which(is_of_operation);
     s.lose("response").to(client);
     let (sender, requests) = std::sync::mpsc::channel();
-    let capture =
-        s.watch("request").from(client).to(id).which(move |flight| sender.send(flight.packet.clone()).is_ok());
+    let capture = s
+        .watch("request")
+        .from(client)
+        .to(id)
+        .which(move |flight| sender.send(flight.packet.clone()).is_ok());
     s.client(0).begin_many(20, Add(1, 1));
     s.run_for(20 * MS);
     s.stop(&capture);
@@ -135,7 +169,10 @@ fn a_rejoined_node_answers_the_entries_of_its_predecessor_only_if_they_are_retra
     assert_eq!(replies.hits(), of_predecessor);
 
     for packet in requests.try_iter() {
-        s.network_mut().send_raw(client_address(0), request_address(id), packet);
+        s.network_mut()
+            .send_raw(client_address(0), request_address(id), packet);
     }
-    s.until("the retransmissions are answered", |_| replies.hits() >= 2 * of_predecessor);
+    s.until("the retransmissions are answered", |_| {
+        replies.hits() >= 2 * of_predecessor
+    });
 }

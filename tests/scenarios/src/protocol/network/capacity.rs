@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, MS, SECOND, US, begin, call, cluster, converge, drain, last, term_of, value};
+use crate::common::{
+    Cluster, MS, SECOND, US, begin, call, cluster, converge, drain, last, term_of, value,
+};
 use r2p2::client::Class;
 use simulator::registers::Request;
 use simulator::{Latency, NetworkConfig};
@@ -17,7 +19,11 @@ fn burst(world: &mut Cluster, count: u64) -> Duration {
     let mut replies: Vec<u64> = drain(world, 0, count as usize).iter().map(value).collect();
     replies.sort_unstable();
     let first = replies[0];
-    assert_eq!(replies, (first..first + count).collect::<Vec<u64>>(), "each once");
+    assert_eq!(
+        replies,
+        (first..first + count).collect::<Vec<u64>>(),
+        "each once"
+    );
     world.now().since(before)
 }
 
@@ -25,7 +31,9 @@ fn burst(world: &mut Cluster, count: u64) -> Duration {
 /// acknowledgement to the leader, reply to the client. Nothing else takes time.
 #[test]
 fn with_constant_latency_an_operation_takes_four_times_that() {
-    let mut world = cluster(3, |config| config.network.latency = Latency::Constant(7 * US));
+    let mut world = cluster(3, |config| {
+        config.network.latency = Latency::Constant(7 * US)
+    });
     let leader = world.elect();
     call(&mut world, 0, Request::Add(1, 1));
     for _ in 0..20 {
@@ -101,7 +109,11 @@ fn overload_fills_the_sockets_of_slow_nodes() {
     assert_eq!(world.observer().faults().overflowed, 0);
     burst(&mut world, 1000);
     assert!(world.observer().faults().overflowed > 0);
-    assert_eq!(term_of(&world, leader), term, "overload by clients causes no election");
+    assert_eq!(
+        term_of(&world, leader),
+        term,
+        "overload by clients causes no election"
+    );
     converge(&mut world);
 }
 
@@ -144,7 +156,11 @@ fn every_kind_of_latency_is_survived() {
     let latencies = [
         Latency::Constant(500 * US),
         Latency::jittered(10 * US, 3 * MS),
-        Latency::LogNormal { median: 100 * US, sigma: 1.5, max },
+        Latency::LogNormal {
+            median: 100 * US,
+            sigma: 1.5,
+            max,
+        },
         Latency::HeavyTail { min: 20 * US, max },
     ];
     for latency in latencies {

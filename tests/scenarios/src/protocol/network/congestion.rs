@@ -30,7 +30,12 @@ fn the_leader_orders_no_request_that_was_given_up_in_its_queue() {
     s.converge();
     (1..=3).for_each(|id| s.host_mut(id).settings_mut().service_time = 80 * MS);
     s.client(0).begin_many(2, Add(1, 1));
-    assert!(s.client(0).end(2).iter().all(|completion| completion.outcome == Outcome::Unknown));
+    assert!(
+        s.client(0)
+            .end(2)
+            .iter()
+            .all(|completion| completion.outcome == Outcome::Unknown)
+    );
     s.run_for(400 * MS);
     assert_eq!(s.service::<Registers>(leader).value(1), 2);
     assert!(s.counters(leader).requests_refused_given_up > 0);
@@ -50,19 +55,34 @@ fn a_client_that_pauses_keeps_its_session() {
     let [leader, ..] = s.cast::<3>();
     assert_eq!(s.add(1, 1), 1);
     let write = Add(1, 1).encode();
-    s.lose("request").which(move |flight| flight.packet.ends_with(&write));
+    s.lose("request")
+        .which(move |flight| flight.packet.ends_with(&write));
     // The first operation that is given up causes no pause.
     (0..2).for_each(|_| assert_eq!(s.client(0).call(Add(1, 1)), Outcome::Unknown));
-    assert!(s.clients().iter().all(|client| client.core().window() < 1.0), "the client does not pause");
+    assert!(
+        s.clients()
+            .iter()
+            .all(|client| client.core().window() < 1.0),
+        "the client does not pause"
+    );
     s.run_for(1_000 * MS);
-    assert_eq!(s.applier(leader).expect("the leader runs").sessions().counters().expired, 0);
+    assert_eq!(
+        s.applier(leader)
+            .expect("the leader runs")
+            .sessions()
+            .counters()
+            .expired,
+        0
+    );
 }
 
 /// docs/internals/protocol/flow-control.md [keep-alives take effect and their replies are lost, and
 /// the client drops its locks]
 #[test]
 fn a_client_keeps_a_session_whose_keep_alives_get_no_replies() {
-    let mut s = Scenario::cluster(3).with(|config| config.client.session_expiry = Some(200 * MS)).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.client.session_expiry = Some(200 * MS))
+        .registers();
     let [leader, ..] = s.cast::<3>();
     assert_eq!(s.add(1, 1), 1);
     let lost = s.lose("response");
@@ -71,19 +91,34 @@ fn a_client_keeps_a_session_whose_keep_alives_get_no_replies() {
     s.run_for(300 * MS);
     s.stop(&lost);
     assert_eq!(s.client(0).values(1), [2]);
-    assert!(s.clients().iter().all(|client| client.core().counters().sessions_opened == 1));
-    assert_eq!(s.applier(leader).expect("the leader runs").sessions().counters().expired, 0);
+    assert!(
+        s.clients()
+            .iter()
+            .all(|client| client.core().counters().sessions_opened == 1)
+    );
+    assert_eq!(
+        s.applier(leader)
+            .expect("the leader runs")
+            .sessions()
+            .counters()
+            .expired,
+        0
+    );
 }
 
 /// Lets clients keep 200 operations ready, and checks that they wait there and not in the cluster.
 fn assert_short_queue(mut setup: Setup, goodput_min: f64) {
     // Timeouts would shrink the windows too, and hide a missing signal.
     setup.world.client.retransmit_min = 500 * MS;
-    let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::InFlight(200))]);
+    let mut experiment = Experiment::new(&setup);
+    let flows = [setup.flow(Pace::InFlight(200))];
     experiment.offer(&flows, 800 * MS);
     let span = experiment.offer(&flows, 200 * MS);
     let measured = experiment.measure(&span, 0);
-    assert!(measured.latency(0.5) < 15 * MS && measured.goodput() > goodput_min, "{measured}");
+    assert!(
+        measured.latency(0.5) < 15 * MS && measured.goodput() > goodput_min,
+        "{measured}"
+    );
 }
 
 /// docs/internals/protocol/flow-control.md: the service is the limit, so requests wait after they
@@ -97,7 +132,10 @@ fn clients_slow_down_for_a_queue_before_the_service() {
 /// sockets of the node.
 #[test]
 fn clients_slow_down_for_a_queue_in_the_socket() {
-    let mut setup = Setup { datagram_time: MS / 5, ..Setup::new(1, 4, Duration::ZERO) };
+    let mut setup = Setup {
+        datagram_time: MS / 5,
+        ..Setup::new(1, 4, Duration::ZERO)
+    };
     (setup.world.nodes, setup.world.read_at_once) = (1, 8);
     assert_short_queue(setup, 1_500.0);
 }
@@ -106,14 +144,21 @@ fn clients_slow_down_for_a_queue_in_the_socket() {
 /// loses nothing. No request is marked.
 #[test]
 fn clients_slow_down_for_a_queue_in_the_network() {
-    let mut setup = Setup { len: 1_200, ..Setup::new(1, 4, Duration::ZERO) };
+    let mut setup = Setup {
+        len: 1_200,
+        ..Setup::new(1, 4, Duration::ZERO)
+    };
     (setup.world.nodes, setup.world.network.bandwidth) = (1, Some(20_000_000));
     assert_short_queue(setup, 1_200.0);
 }
 
 /// Turns a setup into that of an unreplicated node.
 fn alone(mut setup: Setup) -> Setup {
-    (setup.world.nodes, setup.world.node.mode, setup.world.client.fan_out) = (1, Mode::Unreplicated, Route::Sticky);
+    (
+        setup.world.nodes,
+        setup.world.node.mode,
+        setup.world.client.fan_out,
+    ) = (1, Mode::Unreplicated, Route::Sticky);
     setup
 }
 
@@ -127,14 +172,25 @@ fn alone(mut setup: Setup) -> Setup {
 fn a_slow_service_answers_hundreds_of_clients_in_time() {
     let mut writes = Setup::new(1, 300, 25 * MS);
     writes.world.client.timeout = 1000 * MS;
-    let mut direct_reads = Setup { class: Class::Read, ..writes.clone() };
+    let mut direct_reads = Setup {
+        class: Class::Read,
+        ..writes.clone()
+    };
     direct_reads.world.client.direct_reads = true;
-    let unreplicated = alone(Setup { class: Class::Read, ..writes.clone() });
-    for (setup, capacity) in sample([(writes, 40.0), (direct_reads, 120.0), (unreplicated, 40.0)], 1) {
-        let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::Rate(18.0 * capacity))]);
+    let unreplicated = alone(Setup {
+        class: Class::Read,
+        ..writes.clone()
+    });
+    for (setup, capacity) in sample(
+        [(writes, 40.0), (direct_reads, 120.0), (unreplicated, 40.0)],
+        1,
+    ) {
+        let mut experiment = Experiment::new(&setup);
+        let flows = [setup.flow(Pace::Rate(18.0 * capacity))];
         experiment.offer(&[setup.flow(Pace::Rate(capacity / 2.0))], 2000 * MS);
         experiment.offer(&flows, 2500 * MS);
-        let (start, mut unready) = (experiment.world().now(), None);
+        let start = experiment.world().now();
+        let mut unready = None;
         for _ in 0..15 {
             experiment.offer(&flows, 100 * MS);
             let world = experiment.world();
@@ -159,20 +215,31 @@ fn an_unreplicated_node_executes_a_waiting_read_once() {
     let mut s = setup.registers();
     assert_eq!(s.add(1, 1), 1);
     s.host_mut(1).settings_mut().service_time = 100 * MS;
-    let (copies, lost) = (s.watch("request"), s.lose("*").from(1));
+    let copies = s.watch("request");
+    let lost = s.lose("*").from(1);
     s.client(0).begin(Get(1));
     s.run_for(110 * MS);
     s.stop(&lost);
     s.client(0).end(1);
     s.run_for(1000 * MS);
     assert!(copies.hits() > 2, "{}", copies.hits());
-    assert_eq!(s.applier(1).expect("the node runs").counters().reads_executed, 2);
+    assert_eq!(
+        s.applier(1)
+            .expect("the node runs")
+            .counters()
+            .reads_executed,
+        2
+    );
 }
 
 /// Returns a lone client whose requests have 4 kB, on links of 22 Mbit/s with distant followers.
 fn narrow_and_distant(seed: u64) -> Setup {
     let follower_distance = 6_654 * US;
-    let mut setup = Setup { len: 4_000, follower_distance, ..Setup::new(seed, 1, Duration::ZERO) };
+    let mut setup = Setup {
+        len: 4_000,
+        follower_distance,
+        ..Setup::new(seed, 1, Duration::ZERO)
+    };
     (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(22_000_000), 300_000);
     (setup.datagram_time, setup.world.client.timeout) = (Duration::ZERO, 600 * MS);
     setup.as_shipped()
@@ -180,9 +247,15 @@ fn narrow_and_distant(seed: u64) -> Setup {
 
 /// Offers 1.5 times `capacity` operations per second, and checks that two thirds of it are used.
 fn assert_link_is_used(setup: &Setup, capacity: f64) {
-    let (mut experiment, flows) = (Experiment::new(setup), [setup.flow(Pace::Rate(1.5 * capacity))]);
+    let mut experiment = Experiment::new(setup);
+    let flows = [setup.flow(Pace::Rate(1.5 * capacity))];
     // Short requests give each path a base that no long one reaches.
-    let short = |in_flight| [Flow { len: SHORT, ..setup.flow(Pace::InFlight(in_flight)) }];
+    let short = |in_flight| {
+        [Flow {
+            len: SHORT,
+            ..setup.flow(Pace::InFlight(in_flight))
+        }]
+    };
     experiment.offer(&short(1), 1_000 * MS);
     experiment.offer(&short(49), Duration::ZERO);
     experiment.offer(&flows, 1_000 * MS);
@@ -214,18 +287,38 @@ fn a_client_does_not_take_the_copies_of_its_earlier_requests_for_a_queue() {
 /// and their client uses a third of a narrow link.
 #[test]
 fn a_client_does_not_take_its_own_bursts_for_a_queue() {
-    assert_link_is_used(&Setup { class: Class::Read, ..narrow_and_distant(1) }, 660.0);
+    assert_link_is_used(
+        &Setup {
+            class: Class::Read,
+            ..narrow_and_distant(1)
+        },
+        660.0,
+    );
 }
 
 /// Timeout of the clients in [`overloaded_processors`].
 const INTERVAL: Duration = Duration::from_millis(600);
 
 /// Lets 32 clients offer ten times as much as the processors can do without bundles.
-fn overloaded_processors(seed: u64, class: Class, datagram_micros: u64, rate: f64) -> (Experiment, [Flow; 1]) {
+fn overloaded_processors(
+    seed: u64,
+    class: Class,
+    datagram_micros: u64,
+    rate: f64,
+) -> (Experiment, [Flow; 1]) {
     let datagram_time = Duration::from_micros(datagram_micros);
-    let mut setup = Setup { class, datagram_time, ..Setup::new(seed, 32, Duration::ZERO) }.as_shipped();
+    let mut setup = Setup {
+        class,
+        datagram_time,
+        ..Setup::new(seed, 32, Duration::ZERO)
+    }
+    .as_shipped();
     let world = &mut setup.world;
-    (world.read_at_once, world.client.timeout, world.client.direct_reads) = (8, INTERVAL, false);
+    (
+        world.read_at_once,
+        world.client.timeout,
+        world.client.direct_reads,
+    ) = (8, INTERVAL, false);
     world.client.session_expiry = Some(SECOND);
     (Experiment::new(&setup), [setup.flow(Pace::Rate(rate))])
 }
@@ -235,15 +328,28 @@ fn overloaded_processors(seed: u64, class: Class, datagram_micros: u64, rate: f6
 #[test]
 #[ignore = "second tier"]
 fn clients_do_not_split_into_those_with_bundles_and_those_without() {
-    for (class, datagram_micros, rate) in [(Class::Read, 179, 23_250.0), (Class::Write, 224, 17_070.0)] {
+    for (class, datagram_micros, rate) in
+        [(Class::Read, 179, 23_250.0), (Class::Write, 224, 17_070.0)]
+    {
         let (mut experiment, flows) = overloaded_processors(1, class, datagram_micros, rate);
         experiment.offer(&flows, 5 * INTERVAL);
         let bundles = |experiment: &Experiment| -> Vec<u64> {
-            experiment.world().clients().iter().map(|client| client.counters().bundles_sent).collect()
+            experiment
+                .world()
+                .clients()
+                .iter()
+                .map(|client| client.counters().bundles_sent)
+                .collect()
         };
         let before = bundles(&experiment);
         experiment.offer(&flows, 3 * INTERVAL);
-        assert!(bundles(&experiment).iter().zip(&before).all(|(after, before)| after > before), "{class:?}");
+        assert!(
+            bundles(&experiment)
+                .iter()
+                .zip(&before)
+                .all(|(after, before)| after > before),
+            "{class:?}"
+        );
         // A client may pause for 1.5 s after a bundle, so shares are equal only over several
         // pauses.
         let span = experiment.offer(&flows, 8 * INTERVAL);
@@ -259,6 +365,9 @@ fn a_sudden_overload_does_not_stop_all_answers() {
     let (mut experiment, flows) = overloaded_processors(1, Class::Read, 179, 23_250.0);
     for _ in 0..10 {
         let span = experiment.offer(&flows, INTERVAL / 3);
-        assert!(experiment.measure(&span, 0).answered() > 0, "no operation is answered in {span:?}");
+        assert!(
+            experiment.measure(&span, 0).answered() > 0,
+            "no operation is answered in {span:?}"
+        );
     }
 }

@@ -11,9 +11,16 @@ use simulator::registers::Request::{Add, Get};
 use simulator::swarm::{self, Case, Options, Verdict};
 use simulator::{Party, WorldConfig};
 
-fn behind_a_gateway(seed: u64, in_flight_max: usize, adapt: impl FnOnce(&mut WorldConfig)) -> Cluster {
+fn behind_a_gateway(
+    seed: u64,
+    in_flight_max: usize,
+    adapt: impl FnOnce(&mut WorldConfig),
+) -> Cluster {
     cluster_of(seed, 3, |config| {
-        config.gateway = Some(GatewayConfig { in_flight_max, ..GatewayConfig::default() });
+        config.gateway = Some(GatewayConfig {
+            in_flight_max,
+            ..GatewayConfig::default()
+        });
         config.client.unicast_after = AROUND_GATEWAY_AFTER;
         adapt(config);
     })
@@ -24,7 +31,9 @@ fn answered(world: &mut Cluster, clients: usize, each: u64) -> u64 {
     for _ in 0..each {
         for client in 0..clients {
             let request = Add(1, 1);
-            world.client_mut(client).submit(class_of(request), request.encode());
+            world
+                .client_mut(client)
+                .submit(class_of(request), request.encode());
         }
     }
     let mut sum = 0;
@@ -32,7 +41,10 @@ fn answered(world: &mut Cluster, clients: usize, each: u64) -> u64 {
     world.run_until(20 * SECOND, |world| {
         for client in 0..clients {
             let ended = world.client_mut(client).take_completions();
-            sum += ended.iter().filter(|(_, ended)| matches!(ended.outcome, Outcome::Ok(_))).count() as u64;
+            sum += ended
+                .iter()
+                .filter(|(_, ended)| matches!(ended.outcome, Outcome::Ok(_)))
+                .count() as u64;
         }
         sum >= total
     });
@@ -42,7 +54,9 @@ fn answered(world: &mut Cluster, clients: usize, each: u64) -> u64 {
 #[test]
 fn every_request_passes_the_gateway_and_returns_its_credit() {
     for unicast in [false, true] {
-        let mut world = behind_a_gateway(1, 1024, |config| (config.clients, config.unicast) = (4, unicast));
+        let mut world = behind_a_gateway(1, 1024, |config| {
+            (config.clients, config.unicast) = (4, unicast)
+        });
         world.elect();
         assert_eq!(answered(&mut world, 4, 50), 200);
         converge(&mut world);
@@ -51,7 +65,14 @@ fn every_request_passes_the_gateway_and_returns_its_credit() {
         let gateway = world.gateway().unwrap();
         let credits = gateway.credits();
         // 200 writes, one session for each of the 4 clients, and the last read.
-        assert_eq!((credits.credits_charged, credits.credits_expired, gateway.in_flight()), (205, 0, 0));
+        assert_eq!(
+            (
+                credits.credits_charged,
+                credits.credits_expired,
+                gateway.in_flight()
+            ),
+            (205, 0, 0)
+        );
         assert_eq!(gateway.gateway_counters().requests_refused, 0);
     }
 }
@@ -71,11 +92,16 @@ fn without_feedback_credits_return_at_the_deadline() {
         config.gateway.as_mut().unwrap().credit_deadline = 20 * MS;
     });
     world.elect();
-    world.network_mut().lose_when(|flight| flight.what == "feedback");
+    world
+        .network_mut()
+        .lose_when(|flight| flight.what == "feedback");
     assert_eq!(answered(&mut world, 1, 20), 20);
     world.run_for(100 * MS);
     let gateway = world.gateway().unwrap();
-    assert_eq!((gateway.in_flight(), gateway.credits().credits_returned), (0, 0));
+    assert_eq!(
+        (gateway.in_flight(), gateway.credits().credits_returned),
+        (0, 0)
+    );
     assert!(gateway.credits().credits_expired >= 20);
 }
 
@@ -97,13 +123,20 @@ fn credits_held_by_a_dead_replier_return() {
     let leader = world.elect();
     assert_eq!(answered(&mut world, 4, 5), 20);
     let victim = (1..=3).find(|id| *id != leader).unwrap();
-    world.network_mut().lose_when(move |flight| flight.from == Party::Node(victim) && flight.what == "feedback");
+    world
+        .network_mut()
+        .lose_when(move |flight| flight.from == Party::Node(victim) && flight.what == "feedback");
     for client in 0..4 {
-        world.client_mut(client).submit(class_of(Add(1, 1)), Add(1, 1).encode());
+        world
+            .client_mut(client)
+            .submit(class_of(Add(1, 1)), Add(1, 1).encode());
     }
     world.run_for(50 * US);
     world.node_mut(victim).kill();
-    assert!(answered(&mut world, 4, 20) >= 80, "operations submitted before the node died are answered too");
+    assert!(
+        answered(&mut world, 4, 20) >= 80,
+        "operations submitted before the node died are answered too"
+    );
     world.run_for(2 * SECOND);
     assert_eq!(world.gateway().unwrap().in_flight(), 0);
 }
@@ -119,7 +152,9 @@ fn swarm_runs_behind_gateways_are_clean() {
             delay_target: number.is_multiple_of(5).then_some(5 * MS),
             ..GatewayConfig::default()
         });
-        let report = lab::swarm::registers().run_options(&Case::of(options.seed), &options, None).0;
+        let report = lab::swarm::registers()
+            .run_options(&Case::of(options.seed), &options, None)
+            .0;
         assert_eq!(report.verdict, Verdict::Clean, "{options}");
     }
 }

@@ -31,9 +31,16 @@ fn a_group_works_without_multicast() {
         for count in 2..=50 {
             assert_eq!(s.add(1, 1), count + done);
         }
-        assert!(s.now().since(began) < 50 * MS, "the client waits for retransmissions");
+        assert!(
+            s.now().since(began) < 50 * MS,
+            "the client waits for retransmissions"
+        );
         s.run_for(5 * SECOND);
-        assert_eq!((s.leader(), s.term(leader)), (Some(leader), term), "there was no election");
+        assert_eq!(
+            (s.leader(), s.term(leader)),
+            (Some(leader), term),
+            "there was no election"
+        );
 
         // It works again, so the copies end.
         s.network_mut().remove_rule(rule);
@@ -58,17 +65,27 @@ fn work(s: &mut Scenario, seconds: u32) {
 /// follower. Within a second, that follower alone gets copies of requests.
 #[test]
 fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
-    for (sender, gateway) in [(Party::Client(0), None), (Party::Gateway, Some(GatewayConfig::default()))] {
-        let mut s =
-            Scenario::cluster(3).with(|config| (config.client.remote, config.gateway) = (true, gateway)).registers();
+    for (sender, gateway) in [
+        (Party::Client(0), None),
+        (Party::Gateway, Some(GatewayConfig::default())),
+    ] {
+        let mut s = Scenario::cluster(3)
+            .with(|config| (config.client.remote, config.gateway) = (true, gateway))
+            .registers();
         let [_, deaf, other] = s.cast();
         work(&mut s, 1);
-        let rule = s
-            .network_mut()
-            .lose_when(move |flight| (flight.from, flight.to, flight.via) == (sender, Party::Node(deaf), Via::Group));
+        let rule = s.network_mut().lose_when(move |flight| {
+            (flight.from, flight.to, flight.via) == (sender, Party::Node(deaf), Via::Group)
+        });
         work(&mut s, 1);
-        let waste =
-            |s: &Scenario| [deaf, other].map(|id| (s.counters(id).bodies_fetched, s.counters(id).requests_duplicate));
+        let waste = |s: &Scenario| {
+            [deaf, other].map(|id| {
+                (
+                    s.counters(id).bodies_fetched,
+                    s.counters(id).requests_duplicate,
+                )
+            })
+        };
         let before = waste(&s);
         work(&mut s, 1);
         assert!(before[0].0 > 0);
@@ -98,7 +115,9 @@ fn an_aggregator_works_without_multicast() {
             s.run_for(10 * MS);
         }
     };
-    let rule = s.network_mut().lose_when(|flight| (flight.to, flight.via) == (Party::Aggregator(0), Via::Group));
+    let rule = s
+        .network_mut()
+        .lose_when(|flight| (flight.to, flight.via) == (Party::Aggregator(0), Via::Group));
     work(&mut s, 1);
     let before = s.counters(leader).agg_commits_received;
     work(&mut s, 1);

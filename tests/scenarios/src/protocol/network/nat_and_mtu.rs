@@ -15,7 +15,11 @@ use crate::common::MS;
 /// out, from the first one on and whichever node answers.
 #[test]
 fn a_client_behind_nat_never_waits_for_a_timeout() {
-    for (nat, has_gateway) in [(Nat::Cone, false), (Nat::Symmetric, false), (Nat::Cone, true)] {
+    for (nat, has_gateway) in [
+        (Nat::Cone, false),
+        (Nat::Symmetric, false),
+        (Nat::Cone, true),
+    ] {
         let mut s = Scenario::cluster(3)
             .clients(4)
             .with(|config| {
@@ -31,10 +35,19 @@ fn a_client_behind_nat_never_waits_for_a_timeout() {
             s.client(client).begin_many(20, Get(1));
         }
         (0..4).for_each(|client| _ = s.client(client).values(40));
-        assert!(s.clients().iter().all(|client| client.counters().timeouts == 0), "{nat:?}, gateway: {has_gateway}");
+        assert!(
+            s.clients()
+                .iter()
+                .all(|client| client.counters().timeouts == 0),
+            "{nat:?}, gateway: {has_gateway}"
+        );
         assert!(s.counters(follower).replies_assigned > 0);
         s.run_for(300 * MS);
-        assert_eq!(s.counters(leader).requests_ordered, 4 * 41, "each client has opened one session");
+        assert_eq!(
+            s.counters(leader).requests_ordered,
+            4 * 41,
+            "each client has opened one session"
+        );
     }
 }
 
@@ -43,7 +56,9 @@ fn a_client_behind_nat_never_waits_for_a_timeout() {
 #[test]
 fn answers_follow_a_client_behind_a_gateway_to_new_ports() {
     let mut s = Scenario::cluster(3)
-        .with(|config| (config.client.remote, config.gateway) = (true, Some(GatewayConfig::default())))
+        .with(|config| {
+            (config.client.remote, config.gateway) = (true, Some(GatewayConfig::default()))
+        })
         .registers();
     s.elect();
     s.lose("request")
@@ -60,17 +75,29 @@ fn answers_follow_a_client_behind_a_gateway_to_new_ports() {
 /// operations are in flight.
 #[test]
 fn a_client_that_moves_keeps_its_session() {
-    let mut s = Scenario::cluster(3).with(|config| config.client.remote = true).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.client.remote = true)
+        .registers();
     s.elect();
     s.add(1, 1);
-    let session = s.clients().iter().next().and_then(|client| client.core().session());
+    let session = s
+        .clients()
+        .iter()
+        .next()
+        .and_then(|client| client.core().session());
     for nat in [Some(Nat::Cone), Some(Nat::Symmetric), None] {
         s.client(0).begin_many(5, Add(1, 1));
         s.network_mut().set_nat(0, nat);
         s.client(0).values(5);
     }
     assert_eq!(s.get(1), 16);
-    assert_eq!(s.clients().iter().next().and_then(|client| client.core().session()), session);
+    assert_eq!(
+        s.clients()
+            .iter()
+            .next()
+            .and_then(|client| client.core().session()),
+        session
+    );
 }
 
 /// docs/internals/protocol/networks.md#length-of-datagrams [a tunnel drops long datagrams silently:
@@ -86,10 +113,15 @@ fn datagrams_shrink_and_grow_with_the_path() {
         s.client(0).begin_many(100, Add(1, 1));
         s.client(0).values(100);
         s.network_mut().heal();
-        s.network_mut().lose_when(move |flight| flight.to == Party::Node(follower) && flight.packet.len() > path);
+        s.network_mut().lose_when(move |flight| {
+            flight.to == Party::Node(follower) && flight.packet.len() > path
+        });
         s.run_for(1500 * MS);
         assert_eq!(s.commit(follower), s.commit(leader));
-        assert_eq!(s.node(leader).expect("it runs").status(s.now()).packet_max, expected);
+        assert_eq!(
+            s.node(leader).expect("it runs").status(s.now()).packet_max,
+            expected
+        );
     }
 }
 
@@ -116,14 +148,19 @@ fn a_client_behind_a_symmetric_nat_goes_around_the_gateway() {
 /// group before they receive one of their own.
 #[test]
 fn followers_of_a_deaf_leader_refuse_a_long_request_soon() {
-    let mut s = Scenario::cluster(3).with(|config| config.node.limits.request_max = 3_000).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.node.limits.request_max = 3_000)
+        .registers();
     let leader = s.elect();
     assert_eq!(s.add(1, 1), 1);
     s.lose("request").to(leader);
     s.client_mut(0).submit(Class::Write, vec![0; 3_001]);
     s.run_for(500 * MS);
     assert_eq!(
-        s.client_mut(0).take_completions().pop().map(|(_, done)| done.outcome),
+        s.client_mut(0)
+            .take_completions()
+            .pop()
+            .map(|(_, done)| done.outcome),
         Some(Outcome::TooLarge { limit: 3_000 })
     );
 }

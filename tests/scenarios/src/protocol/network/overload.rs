@@ -34,11 +34,15 @@ fn cluster(nodes: u16) -> Setup {
 }
 
 fn alone() -> Setup {
-    cluster(1).with(|config| (config.node.mode, config.client.fan_out) = (Mode::Unreplicated, Route::Sticky))
+    cluster(1).with(|config| {
+        (config.node.mode, config.client.fan_out) = (Mode::Unreplicated, Route::Sticky)
+    })
 }
 
 fn status(s: &Scenario, id: u16) -> StatusReport {
-    s.node(id).expect("the node runs").status(s.local_now(Party::Node(id)))
+    s.node(id)
+        .expect("the node runs")
+        .status(s.local_now(Party::Node(id)))
 }
 
 /// Returns the node that leads, or is unreplicated.
@@ -49,16 +53,23 @@ fn leader(s: &Scenario) -> u16 {
 
 /// Keeps `each` requests of `len` bytes outstanding in each of the first `clients`, for `tenths` of
 /// a second. Returns the verdict of the leader after each tenth.
-fn offer(s: &mut Scenario, (clients, each): (usize, usize), len: usize, tenths: usize) -> Vec<bool> {
+fn offer(
+    s: &mut Scenario,
+    (clients, each): (usize, usize),
+    len: usize,
+    tenths: usize,
+) -> Vec<bool> {
     let mut body = Add(1, 1).encode().to_vec();
     body.resize(len, 0);
-    let (body, first) = (Bytes::from(body), leader(s));
+    let body = Bytes::from(body);
+    let first = leader(s);
     let verdict = |_| {
         for _ in 0..100 {
             for client in 0..clients {
                 s.client_mut(client).take_completions();
                 let missing = each.saturating_sub(s.client(client).outstanding());
-                s.client(client).begin_many(missing, (Class::Write, body.clone()));
+                s.client(client)
+                    .begin_many(missing, (Class::Write, body.clone()));
             }
             s.run_for(MS);
         }
@@ -66,10 +77,17 @@ fn offer(s: &mut Scenario, (clients, each): (usize, usize), len: usize, tenths: 
         for report in s.running().into_iter().map(|id| status(s, id)) {
             assert_eq!(report.unready(), None);
             assert!(report.is_serving);
-            assert!(report.node == u32::from(first) || !report.is_overloaded, "only the leader judges");
+            assert!(
+                report.node == u32::from(first) || !report.is_overloaded,
+                "only the leader judges"
+            );
         }
         let counters = s.counters(first);
-        let counts = [counters.requests_received, counters.requests_marked, counters.requests_over_full_link];
+        let counts = [
+            counters.requests_received,
+            counters.requests_marked,
+            counters.requests_over_full_link,
+        ];
         println!("received, marked, over a full link: {counts:?}");
         status(s, first).is_overloaded
     };
@@ -81,28 +99,42 @@ fn offer(s: &mut Scenario, (clients, each): (usize, usize), len: usize, tenths: 
 fn overload(mut s: Scenario, len: usize) -> Vec<Waits> {
     assert_eq!(s.add(1, 1), 1);
     s.run_for(100 * MS);
-    assert_eq!(offer(&mut s, (1, 1), len, 10), [false; 10], "one request at a time");
+    assert_eq!(
+        offer(&mut s, (1, 1), len, 10),
+        [false; 10],
+        "one request at a time"
+    );
     let heavy = offer(&mut s, (CLIENTS, 16), len, 40);
     // Clients report a full link only once they no longer retransmit, which may take a second.
     assert_eq!(heavy[25..], [true; 15], "{heavy:?}");
     let mut ids = s.running();
     ids.sort_by_key(|id| *id != leader(&s));
     let waits = ids.into_iter().map(|id| status(&s, id).waits).collect();
-    s.until("the clients have sent everything", |world| world.clients().iter().all(|client| client.outstanding() == 0));
+    s.until("the clients have sent everything", |world| {
+        world
+            .clients()
+            .iter()
+            .all(|client| client.outstanding() == 0)
+    });
     assert_eq!(offer(&mut s, (1, 1), len, 30).last(), Some(&false));
     waits
 }
 
 fn with_slow_services(setup: Setup) -> Scenario {
     let mut s = setup.registers();
-    s.running().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_time = MS / 2);
+    s.running()
+        .into_iter()
+        .for_each(|id| s.host_mut(id).settings_mut().service_time = MS / 2);
     s
 }
 
 #[test]
 fn slow_services_show_in_the_service_wait() {
     let waits = overload(with_slow_services(cluster(3)), SHORT);
-    assert!(waits[0].service_us >= 1000 && waits[0].disk_us == 0, "{waits:?}");
+    assert!(
+        waits[0].service_us >= 1000 && waits[0].disk_us == 0,
+        "{waits:?}"
+    );
 }
 
 #[test]
@@ -124,10 +156,16 @@ fn slow_disks_of_the_followers_show_in_their_disk_waits() {
     let mut s = cluster(3).durable().registers();
     let [_, followers @ ..] = s.cast::<3>();
     for id in followers {
-        s.host_mut(id).volume_mut().set_speed(DiskConfig { latency: 10 * MS, jitter: MS });
+        s.host_mut(id).volume_mut().set_speed(DiskConfig {
+            latency: 10 * MS,
+            jitter: MS,
+        });
     }
     let waits = overload(s, SHORT);
-    assert!(waits[0].disk_us < 5000 && waits[1].disk_us >= 9000, "{waits:?}");
+    assert!(
+        waits[0].disk_us < 5000 && waits[1].disk_us >= 9000,
+        "{waits:?}"
+    );
 }
 
 #[test]
@@ -167,14 +205,19 @@ fn followers_that_wait_for_a_processor_are_an_overload() {
 /// The client holds most requests back, and the leader sees only a few in each period.
 #[test]
 fn a_client_that_holds_long_requests_back_for_a_narrow_link_shows_the_overload() {
-    let mut s = cluster(3).with(|config| config.network.bandwidth = Some(5_000_000)).registers();
+    let mut s = cluster(3)
+        .with(|config| config.network.bandwidth = Some(5_000_000))
+        .registers();
     s.elect();
     let verdicts = offer(&mut s, (1, 16), 50_000, 40);
     assert_eq!(verdicts[25..], [true; 15], "{verdicts:?}");
 }
 
 fn set_disk(s: &mut Scenario, id: u16, latency: Duration) {
-    s.host_mut(id).volume_mut().set_speed(DiskConfig { latency, jitter: Duration::ZERO });
+    s.host_mut(id).volume_mut().set_speed(DiskConfig {
+        latency,
+        jitter: Duration::ZERO,
+    });
 }
 
 /// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss [equally slow disks pass
@@ -190,7 +233,10 @@ fn disks_that_stall_in_turn_move_no_leader_and_a_frozen_one_does() {
         set_disk(&mut s, id, MS);
         s.run_for(1500 * MS);
     }
-    assert_eq!((leader(&s), s.counters(first).leadership_transferred_hang), (first, 0));
+    assert_eq!(
+        (leader(&s), s.counters(first).leadership_transferred_hang),
+        (first, 0)
+    );
     set_disk(&mut s, first, 60_000 * MS);
     s.client(0).begin(Add(1, 1));
     s.run_for(3000 * MS);
@@ -214,7 +260,10 @@ fn disks_that_stall_for_seconds_are_an_overload() {
 }
 
 fn serving(s: &Scenario) -> Vec<bool> {
-    s.running().into_iter().map(|id| status(s, id).is_serving).collect()
+    s.running()
+        .into_iter()
+        .map(|id| status(s, id).is_serving)
+        .collect()
 }
 
 #[test]

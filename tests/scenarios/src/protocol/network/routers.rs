@@ -17,7 +17,11 @@ pub(crate) fn one_worker() -> Setup {
 }
 
 pub(crate) fn await_worker(s: &mut Scenario) {
-    s.until("the worker has registered", |world| world.router().is_some_and(|router| router.workers().count() == 1));
+    s.until("the worker has registered", |world| {
+        world
+            .router()
+            .is_some_and(|router| router.workers().count() == 1)
+    });
 }
 
 /// docs/internals/protocol/flow-control.md Without the rule: the router removes the restarted

@@ -80,8 +80,8 @@ fn under_load_the_leader_hears_little_from_its_followers() {
     let mut s = cluster(9).registers();
     let [leader, ..] = s.cast::<9>();
     begin(&mut s);
-    let (entries, replies) =
-        (s.watch("append_ack").to(leader).which(is_no_heartbeat), s.watch("append_ack").to(leader));
+    let entries = s.watch("append_ack").to(leader).which(is_no_heartbeat);
+    let replies = s.watch("append_ack").to(leader);
     let follower = s.followers()[0];
     let heartbeats = s.watch("heartbeat").to(follower);
     while heartbeats.hits() < 20 {
@@ -89,7 +89,11 @@ fn under_load_the_leader_hears_little_from_its_followers() {
         s.add(1, 1);
     }
     assert_eq!(entries.hits(), 0);
-    assert!((8 * 8..=8 * 12).contains(&replies.hits()), "{} replies to 20 heartbeats", replies.hits());
+    assert!(
+        (8 * 8..=8 * 12).contains(&replies.hits()),
+        "{} replies to 20 heartbeats",
+        replies.hits()
+    );
 }
 
 #[test]
@@ -97,19 +101,37 @@ fn the_leader_receives_acknowledgements_as_one_message() {
     let mut s = cluster(5).registers();
     let [leader, ..] = s.cast::<5>();
     begin(&mut s);
-    let (direct, folded) = (s.watch("append_ack").to(leader).which(is_no_heartbeat), s.watch("append_ack"));
+    let direct = s.watch("append_ack").to(leader).which(is_no_heartbeat);
+    let folded = s.watch("append_ack");
     let _ = folded.clone().to(Party::Aggregator(0));
-    let (commits, notices) = (s.watch("agg_commit").to(leader), s.watch("commit_notice"));
+    let commits = s.watch("agg_commit").to(leader);
+    let notices = s.watch("commit_notice");
     for expected in 2..=50 {
         assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
-    assert_eq!(direct.hits(), 0, "only replies to heartbeats go directly to the leader");
+    assert_eq!(
+        direct.hits(),
+        0,
+        "only replies to heartbeats go directly to the leader"
+    );
     // A few notices remain, for entries that a reply to a heartbeat commits before the AggCommit
     // arrives.
-    assert!(notices.hits() <= 10, "nodes that receive AggCommits need no commit notices: {}", notices.hits());
-    assert!(folded.hits() >= 4 * 49, "all four followers acknowledge every entry: {}", folded.hits());
+    assert!(
+        notices.hits() <= 10,
+        "nodes that receive AggCommits need no commit notices: {}",
+        notices.hits()
+    );
+    assert!(
+        folded.hits() >= 4 * 49,
+        "all four followers acknowledge every entry: {}",
+        folded.hits()
+    );
     // One AggCommit when a majority has an entry, and at most one more for later acknowledgements.
-    assert!((49..=2 * 49 + 10).contains(&commits.hits()), "{}", commits.hits());
+    assert!(
+        (49..=2 * 49 + 10).contains(&commits.hits()),
+        "{}",
+        commits.hits()
+    );
     assert_eq!(s.counters(leader).agg_commits_missed, 0);
     s.converge();
 }
@@ -131,7 +153,11 @@ fn the_group_works_without_a_dead_aggregator_and_arms_the_next() {
     begin(&mut s);
     s.aggregator_mut(0).kill();
     let began = s.now();
-    assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 2, "the write succeeds without a retransmission");
+    assert_eq!(
+        call_pair(&mut s, 0, Add(1, 1)),
+        2,
+        "the write succeeds without a retransmission"
+    );
     let took = s.now().since(began);
     // The first Append is retransmitted without an arm id after at most 1 ms, because round trips
     // are short.
@@ -140,11 +166,18 @@ fn the_group_works_without_a_dead_aggregator_and_arms_the_next() {
         world.node(leader).unwrap().counters().agg_commits_missed == 1
     });
     let without = s.now().since(began);
-    assert!(without <= 3 * hovercraft_core::Timing::default().aggregate_min, "{without:?}");
+    assert!(
+        without <= 3 * hovercraft_core::Timing::default().aggregate_min,
+        "{without:?}"
+    );
     for expected in 3..=20 {
         assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
-    assert_eq!(s.counters(leader).agg_commits_missed, 1, "Appends without an arm id do not wait for the aggregator");
+    assert_eq!(
+        s.counters(leader).agg_commits_missed,
+        1,
+        "Appends without an arm id do not wait for the aggregator"
+    );
     let armings = s.counters(leader).aggregator_arms_confirmed;
     s.aggregator_mut(0).start();
     until_armed(&mut s, armings);
@@ -161,7 +194,11 @@ fn doing_without_a_dead_aggregator_begins_within_three_deadlines() {
     println!("deadline of an AggCommit: {deadline:?}");
     println!("nodes  copies by   leader goes on after  longest operation");
     for (nodes, unicast) in [(3, false), (5, false), (9, false), (3, true), (9, true)] {
-        let mut s = cluster(nodes).with(|config| config.unicast = unicast).clients(8).clients_send_once().registers();
+        let mut s = cluster(nodes)
+            .with(|config| config.unicast = unicast)
+            .clients(8)
+            .clients_send_once()
+            .registers();
         let leader = s.elect();
         until_armed(&mut s, 0);
         for client in 0..8 {
@@ -179,7 +216,9 @@ fn doing_without_a_dead_aggregator_begins_within_three_deadlines() {
         let mut longest = Duration::ZERO;
         for client in 0..8 {
             let ended = s.client(client).end(1);
-            assert!(matches!(ended[0].outcome, r2p2::client::Outcome::Ok(_)) && ended[0].attempts == 1);
+            assert!(
+                matches!(ended[0].outcome, r2p2::client::Outcome::Ok(_)) && ended[0].attempts == 1
+            );
             longest = longest.max(s.now().since(began));
         }
         let copies = if unicast { "aggregator" } else { "network" };
@@ -200,12 +239,21 @@ fn a_restarted_aggregator_counts_nothing_until_it_is_armed() {
     s.aggregator_mut(0).start();
     assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 2);
     let counters = *s.aggregator(0).expect("the process runs").totals();
-    assert!(counters.appends_ignored_other_arm > 0 && counters.acks_ignored_other_arm > 0, "{counters:?}");
+    assert!(
+        counters.appends_ignored_other_arm > 0 && counters.acks_ignored_other_arm > 0,
+        "{counters:?}"
+    );
     assert_eq!(counters.acks_counted, 0);
     let armings = s.counters(leader).aggregator_arms_confirmed;
     until_armed(&mut s, armings);
     assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 3);
-    assert!(s.aggregator(0).expect("the process runs").totals().acks_counted > 0);
+    assert!(
+        s.aggregator(0)
+            .expect("the process runs")
+            .totals()
+            .acks_counted
+            > 0
+    );
 }
 
 /// docs/internals/protocol/invariants.md#notices-commit-only-verified-entries: an AggCommit that
@@ -223,12 +271,16 @@ fn an_agg_commit_commits_nothing_in_a_divergent_log() {
     s.lose("append").from(old).not_to(f);
     let last = s.last(f);
     begin_pair(&mut s, 0, Set(1, 100));
-    s.until("only F has the entry", |world| world.node(f).unwrap().consensus().log().last() > last);
+    s.until("only F has the entry", |world| {
+        world.node(f).unwrap().consensus().log().last() > last
+    });
     s.network_mut().heal();
     s.network_mut().isolate(old, &[]);
     s.network_mut().isolate(f, &[]);
     s.until("one of the other three nodes leads", |world| {
-        world.leader().is_some_and(|leader| leader != old && leader != f)
+        world
+            .leader()
+            .is_some_and(|leader| leader != old && leader != f)
     });
     let new = s.leader().unwrap();
     until_armed(&mut s, 0);
@@ -236,7 +288,9 @@ fn an_agg_commit_commits_nothing_in_a_divergent_log() {
     s.network_mut().isolate(old, &[]);
     let appends = s.lose("append").to(f);
     // F now is in the new leader's term, but still has the old leader's entry in its log.
-    s.until("F knows the new leader's term", |world| world.node(f).unwrap().consensus().term() == term_of(world, new));
+    s.until("F knows the new leader's term", |world| {
+        world.node(f).unwrap().consensus().term() == term_of(world, new)
+    });
     let quiet = s.lose("heartbeat|commit_notice").to(f);
     let heard = s.watch("agg_commit").to(f);
     let commit = s.commit(f);
@@ -245,7 +299,11 @@ fn an_agg_commit_commits_nothing_in_a_divergent_log() {
     call_pair(&mut s, 1, Add(1, 10));
     s.run_for(2 * MS);
     assert!(heard.hits() > 0);
-    assert_eq!(s.commit(f), commit, "F must not commit an entry that it cannot have verified");
+    assert_eq!(
+        s.commit(f),
+        commit,
+        "F must not commit an entry that it cannot have verified"
+    );
     s.stop(&appends);
     s.stop(&quiet);
     s.network_mut().heal();
@@ -268,7 +326,10 @@ fn a_second_aggregator_at_the_same_address_does_no_harm() {
         assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
     let second = *s.aggregator(1).expect("the process runs").totals();
-    assert!(second.acks_ignored_other_arm > 0 && second.acks_counted == 0, "{second:?}");
+    assert!(
+        second.acks_ignored_other_arm > 0 && second.acks_counted == 0,
+        "{second:?}"
+    );
     // Both aggregators answer the next leader.
     s.node_mut(leader).kill();
     let next = s.until_another_leads(leader);
@@ -338,7 +399,8 @@ fn the_group_works_while_leader_and_aggregator_are_cut_off() {
         let mut s = cluster(5).registers();
         let [leader, ..] = s.cast::<5>();
         begin(&mut s);
-        let (node, aggregator) = (Party::Node(leader), Party::Aggregator(0));
+        let node = Party::Node(leader);
+        let aggregator = Party::Aggregator(0);
         if hears {
             s.network_mut().block(aggregator, node)
         } else {
@@ -368,13 +430,22 @@ fn the_aggregator_counts_only_what_the_leader_has_synced() {
     begin(&mut s);
     s.network_mut().isolate(one, &[]);
     s.network_mut().isolate(other, &[]);
-    s.host_mut(leader).volume_mut().set_speed(DiskConfig { latency: 20 * MS, jitter: Duration::ZERO });
+    s.host_mut(leader).volume_mut().set_speed(DiskConfig {
+        latency: 20 * MS,
+        jitter: Duration::ZERO,
+    });
     let commit = s.commit(f);
     begin_pair(&mut s, 0, Set(1, 7));
     let last = s.last(f);
-    s.until("F has the entry on disk", |world| world.node(f).unwrap().consensus().persisted() > last);
+    s.until("F has the entry on disk", |world| {
+        world.node(f).unwrap().consensus().persisted() > last
+    });
     s.run_for(5 * MS);
-    assert_eq!(s.commit(f), commit, "only two of five nodes have synced the entry");
+    assert_eq!(
+        s.commit(f),
+        commit,
+        "only two of five nodes have synced the entry"
+    );
     s.client(0).values(2);
     s.network_mut().heal();
     s.converge();
@@ -396,7 +467,10 @@ fn the_aggregator_is_disarmed_while_the_membership_changes() {
     for expected in 2..=20 {
         assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
-    assert!(s.counters(6).acks_sent_to_aggregator > 0, "the new member uses the aggregator too");
+    assert!(
+        s.counters(6).acks_sent_to_aggregator > 0,
+        "the new member uses the aggregator too"
+    );
     s.converge();
 }
 
@@ -427,8 +501,12 @@ fn forged_agg_commits_are_counted_and_commit_nothing() {
     let [leader, f, ..] = s.cast::<5>();
     begin(&mut s);
     s.network_mut().isolate(leader, &[]);
-    let (commit, term) = (s.commit(leader), s.term(leader));
-    let arm = s.aggregator(0).and_then(|core| core.arm_id(GroupId(1))).expect("the aggregator is armed");
+    let commit = s.commit(leader);
+    let term = s.term(leader);
+    let arm = s
+        .aggregator(0)
+        .and_then(|core| core.arm_id(GroupId(1)))
+        .expect("the aggregator is armed");
     let epoch = s.node(leader).unwrap().membership().epoch;
     for (arm, matched, from) in [
         (arm, 1 << 40, aggregator_address()),
@@ -436,16 +514,38 @@ fn forged_agg_commits_are_counted_and_commit_nothing() {
         (arm, commit + 1, peer_address(f)),
     ] {
         let member = |node| MemberId::new(NodeId(node), Incarnation(1));
-        let members = vec![Figures { id: member(f), matched, applied: 0, tag: 0 }];
-        let said = Message::AggCommit(AggCommit { arm, epoch, commit: commit + 1, members });
-        let envelope = Envelope::new(GroupId(1), MemberId::new(NodeId::NONE, Incarnation(0)), 1, term);
+        let members = vec![Figures {
+            id: member(f),
+            matched,
+            applied: 0,
+            tag: 0,
+        }];
+        let said = Message::AggCommit(AggCommit {
+            arm,
+            epoch,
+            commit: commit + 1,
+            members,
+        });
+        let envelope = Envelope::new(
+            GroupId(1),
+            MemberId::new(NodeId::NONE, Incarnation(0)),
+            1,
+            term,
+        );
         let mut packet = vec![0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1];
         packet.extend_from_slice(&said.emit(&envelope));
-        s.network_mut().send_raw(from, peer_address(leader), Bytes::from(packet));
+        s.network_mut()
+            .send_raw(from, peer_address(leader), Bytes::from(packet));
         s.run_for(100 * US);
     }
     let counters = s.counters(leader);
-    assert_eq!((counters.agg_commit_indexes_ignored_beyond_log, counters.agg_commits_ignored_other_arm), (1, 1));
+    assert_eq!(
+        (
+            counters.agg_commit_indexes_ignored_beyond_log,
+            counters.agg_commits_ignored_other_arm
+        ),
+        (1, 1)
+    );
     assert_eq!(counters.peer_messages_ignored_unknown_sender, 1);
     assert_eq!(s.commit(leader), commit);
     s.network_mut().heal();
@@ -458,7 +558,9 @@ fn forged_agg_commits_are_counted_and_commit_nothing() {
 fn the_aggregator_does_not_count_learners() {
     let mut s = cluster(4).with(|config| config.spares = 1).registers();
     begin(&mut s);
-    s.repeat("the learner is admitted", |world| world.cluster_mut().admit(5, false));
+    s.repeat("the learner is admitted", |world| {
+        world.cluster_mut().admit(5, false)
+    });
     settle(&mut s);
     let leader = s.leader().expect("there is a leader");
     // A learner that is in step gets the shared Appends, and acknowledges them to the aggregator
@@ -467,19 +569,32 @@ fn the_aggregator_does_not_count_learners() {
     while s.counters(5).acks_sent_to_aggregator == 0 {
         assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
         expected += 1;
-        assert!(expected < 1_000, "the learner never acknowledges to the aggregator");
+        assert!(
+            expected < 1_000,
+            "the learner never acknowledges to the aggregator"
+        );
     }
     let others: Vec<u16> = (1..=4).filter(|id| *id != leader).collect();
     // Two voters are cut off.
     s.network_mut().isolate(others[0], &[]);
     s.network_mut().isolate(others[1], &[]);
-    let (commit, last) = (s.commit(others[2]), s.last(5));
+    let commit = s.commit(others[2]);
+    let last = s.last(5);
     begin_pair(&mut s, 0, Set(1, 7));
     s.until("the learner has the entry", |world| {
-        world.node(5).expect("the process runs").consensus().log().last() > last
+        world
+            .node(5)
+            .expect("the process runs")
+            .consensus()
+            .log()
+            .last()
+            > last
     });
     s.run_for(3 * MS);
-    assert_eq!((s.commit(leader), s.commit(others[2]), s.commit(5)), (commit, commit, commit));
+    assert_eq!(
+        (s.commit(leader), s.commit(others[2]), s.commit(5)),
+        (commit, commit, commit)
+    );
     s.network_mut().heal();
     s.client(0).end(2);
     s.converge();
@@ -493,11 +608,23 @@ fn the_aggregator_announces_no_index_of_an_earlier_term() {
     let mut s = cluster(5).durable().registers();
     let [_, next, ..] = s.cast::<5>();
     begin(&mut s);
-    s.host_mut(next).volume_mut().set_speed(DiskConfig { latency: 8 * MS, jitter: Duration::ZERO });
+    s.host_mut(next).volume_mut().set_speed(DiskConfig {
+        latency: 8 * MS,
+        jitter: Duration::ZERO,
+    });
     lead(&mut s, next);
-    let arm =
-        |world: &simulator::World| world.node(next).expect("the process runs").counters().aggregator_arms_confirmed > 0;
-    s.until("the aggregator is armed before the leader's first entry is on disk", arm);
+    let arm = |world: &simulator::World| {
+        world
+            .node(next)
+            .expect("the process runs")
+            .counters()
+            .aggregator_arms_confirmed
+            > 0
+    };
+    s.until(
+        "the aggregator is armed before the leader's first entry is on disk",
+        arm,
+    );
     let consensus = s.node(next).expect("the process runs").consensus();
     assert!(consensus.persisted() < consensus.log().last());
     let commits = s.watch("agg_commit");
@@ -522,16 +649,22 @@ fn an_agg_commit_of_an_unknown_term_commits_nothing() {
     s.lose("append").from(old).not_to(f);
     let last = s.last(f);
     s.client(0).begin_many(3, Set(1, 100));
-    s.until("only F has the entries", |world| world.node(f).unwrap().consensus().log().last() > last + 2);
+    s.until("only F has the entries", |world| {
+        world.node(f).unwrap().consensus().log().last() > last + 2
+    });
     s.network_mut().heal();
     s.network_mut().isolate(old, &[]);
     s.network_mut().isolate(f, &[]);
     s.until("one of the other three nodes leads", |world| {
-        world.leader().is_some_and(|leader| leader != old && leader != f)
+        world
+            .leader()
+            .is_some_and(|leader| leader != old && leader != f)
     });
     s.until("the aggregator is armed", |world| {
         let leader = world.leader().and_then(|id| world.node(id));
-        leader.is_some_and(|node| node.counters().aggregator_arms_confirmed > 0 && node.consensus().commit_is_current())
+        leader.is_some_and(|node| {
+            node.counters().aggregator_arms_confirmed > 0 && node.consensus().commit_is_current()
+        })
     });
     s.network_mut().reconnect();
     s.network_mut().isolate(old, &[]);
@@ -542,8 +675,14 @@ fn an_agg_commit_of_an_unknown_term_commits_nothing() {
         call_pair(&mut s, 1, Add(1, 10));
     }
     s.run_for(2 * MS);
-    assert!(heard.hits() > 0 && s.term(f) == term, "F receives AggCommits and does not know their term");
-    assert!(s.commit(f) <= last, "F must not commit entries that were replaced");
+    assert!(
+        heard.hits() > 0 && s.term(f) == term,
+        "F receives AggCommits and does not know their term"
+    );
+    assert!(
+        s.commit(f) <= last,
+        "F must not commit entries that were replaced"
+    );
     s.stop(&quiet);
     s.network_mut().heal();
     s.converge();

@@ -26,7 +26,9 @@ fn followers_fetch_a_body_that_only_the_leader_received() {
 /// was in step.
 #[test]
 fn a_follower_that_is_far_behind_gets_bodies_with_its_entries() {
-    let mut s = Scenario::cluster(3).with(|config| config.node.limits.in_step_entries_max = 16).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.node.limits.in_step_entries_max = 16)
+        .registers();
     let [_, _, away] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     s.lose("request").to(away);
@@ -35,7 +37,11 @@ fn a_follower_that_is_far_behind_gets_bodies_with_its_entries() {
     s.client(0).end(100);
     s.stop(&appends);
     s.converge();
-    assert!(s.counters(away).bodies_fetched <= 16, "{}", s.counters(away).bodies_fetched);
+    assert!(
+        s.counters(away).bodies_fetched <= 16,
+        "{}",
+        s.counters(away).bodies_fetched
+    );
 }
 
 /// docs/internals/protocol/loss.md#missing-body [overload: bodies expire on followers while still
@@ -87,7 +93,9 @@ fn the_request_of_a_replaced_entry_is_ordered_again() {
     s.lose("append").from(old).not_to(f);
     let last = s.last(f);
     s.client(0).begin(Add(1, 10));
-    s.until("F has the entry in its log", |world| world.node(f).unwrap().consensus().log().last() > last);
+    s.until("F has the entry in its log", |world| {
+        world.node(f).unwrap().consensus().log().last() > last
+    });
     s.network_mut().isolate(f, &[]);
     s.node_mut(old).kill();
     s.until_another_leads(old);
@@ -133,7 +141,10 @@ fn a_follower_that_is_behind_sends_no_forward_ids_for_old_requests() {
 #[test]
 fn a_follower_behind_a_short_log_sends_no_forward_ids() {
     let setup = Scenario::cluster(3).with(|config| {
-        (config.node.limits.retention.entries_max, config.node.limits.snapshots.hold_entries_max) = (10, 10);
+        (
+            config.node.limits.retention.entries_max,
+            config.node.limits.snapshots.hold_entries_max,
+        ) = (10, 10);
     });
     let mut s = setup.registers();
     let [leader, f, _] = s.cast();
@@ -150,7 +161,13 @@ fn a_follower_behind_a_short_log_sends_no_forward_ids() {
     s.run_for(100 * MS);
     s.stop(&chunks);
     s.converge();
-    assert_eq!((s.counters(f).snapshots_installed, s.counters(leader).requests_ordered), (1, ordered));
+    assert_eq!(
+        (
+            s.counters(f).snapshots_installed,
+            s.counters(leader).requests_ordered
+        ),
+        (1, ordered)
+    );
     assert_eq!(s.node(f).map(|node| node.unordered().len()), Some(0));
 }
 
@@ -158,13 +175,17 @@ fn a_follower_behind_a_short_log_sends_no_forward_ids() {
 /// flight]
 #[test]
 fn outdated_forward_ids_do_not_delay_a_deaf_leader() {
-    let mut s = Scenario::cluster(3).with(|config| config.node.limits.fetch.in_flight_max = 1).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.node.limits.fetch.in_flight_max = 1)
+        .registers();
     let leader = s.elect();
     assert_eq!(s.add(1, 1), 1);
     s.lose("request").to(leader);
     let forward_ids = s.hold("forward_ids");
     for _ in 0..10 {
-        let ticket = s.client_mut(0).submit(r2p2::client::Class::Write, Add(1, 1).encode());
+        let ticket = s
+            .client_mut(0)
+            .submit(r2p2::client::Class::Write, Add(1, 1).encode());
         s.client_mut(0).cancel(ticket);
     }
     // Longer than requests stay in an unordered set.
@@ -174,7 +195,11 @@ fn outdated_forward_ids_do_not_delay_a_deaf_leader() {
     let released = s.now();
     assert_eq!(s.add(1, 1), 2);
     assert!(s.counters(leader).bodies_missing > 10);
-    assert!(s.now().since(released) < 100 * MS, "{:?}", s.now().since(released));
+    assert!(
+        s.now().since(released) < 100 * MS,
+        "{:?}",
+        s.now().since(released)
+    );
 }
 
 /// Lets a follower learn of the next operation of `client` through a snapshot, so that its log does
@@ -182,12 +207,16 @@ fn outdated_forward_ids_do_not_delay_a_deaf_leader() {
 /// scenario at that moment, with the leader and the follower.
 fn old_copies_reach_a_follower(client: usize) -> (Scenario, u16, u16) {
     let setup = Scenario::cluster(3).clients(2).with(|config| {
-        (config.node.limits.retention.entries_max, config.node.limits.snapshots.hold_entries_max) = (10, 10);
+        (
+            config.node.limits.retention.entries_max,
+            config.node.limits.snapshots.hold_entries_max,
+        ) = (10, 10);
     });
     let mut s = setup.registers();
     let [leader, f, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
-    let (entries, requests) = (s.lose("append|behind").to(f), s.lose("request").to(f));
+    let entries = s.lose("append|behind").to(f);
+    let requests = s.lose("request").to(f);
     s.client(0).begin_many(40, Add(1, 1));
     s.client(0).end(40);
     s.stop(&requests);
@@ -209,7 +238,13 @@ fn the_leader_fetches_a_copy_of_an_old_request_for_a_session_only_twice() {
     let answered = s.counters(leader).requests_answered_from_cache;
     let bodies = s.watch("bodies").from(f);
     s.run_for(3 * SECOND);
-    assert_eq!((bodies.hits(), s.counters(leader).requests_answered_from_cache - answered), (2, 2));
+    assert_eq!(
+        (
+            bodies.hits(),
+            s.counters(leader).requests_answered_from_cache - answered
+        ),
+        (2, 2)
+    );
 }
 
 /// docs/internals/protocol/loss.md#retransmission [a deaf leader replies from its cache, and never
@@ -217,7 +252,8 @@ fn the_leader_fetches_a_copy_of_an_old_request_for_a_session_only_twice() {
 #[test]
 fn a_follower_answers_an_old_write_that_the_leader_knows_only_by_forward_ids() {
     let (mut s, leader, _) = old_copies_reach_a_follower(0);
-    let (of_leader, of_all) = (s.watch("response").from(leader), s.watch("response"));
+    let of_leader = s.watch("response").from(leader);
+    let of_all = s.watch("response");
     s.run_for(3 * SECOND);
     assert_eq!((of_leader.hits(), of_all.hits()), (0, 1));
     assert_eq!(s.add(1, 1), 43, "the write has taken effect once");
@@ -268,7 +304,10 @@ fn forward_ids_begin_again_for_a_new_leader() {
 #[test]
 fn a_leader_that_gives_up_one_forwarded_id_after_the_other_is_in_no_endless_exchange() {
     let setup = Scenario::cluster(3).clients_send_once().with(|config| {
-        (config.client.congestion_control, config.node.limits.fetch.in_flight_max) = (false, 1);
+        (
+            config.client.congestion_control,
+            config.node.limits.fetch.in_flight_max,
+        ) = (false, 1);
         (config.node.limits.request_max, config.node.limits.reply_max) = (3_000, 3_000);
         config.node.timing.order_age_max = 200 * MS;
         config.node.limits.unordered.age_max = 600 * MS;
@@ -283,5 +322,8 @@ fn a_leader_that_gives_up_one_forwarded_id_after_the_other_is_in_no_endless_exch
     s.release(&forward_ids);
     s.run_for(100 * MS);
     let given_up = s.counters(leader).bodies_of_forward_ids_given_up;
-    assert!(given_up >= 40, "{given_up} bodies are too few for a long exchange");
+    assert!(
+        given_up >= 40,
+        "{given_up} bodies are too few for a long exchange"
+    );
 }

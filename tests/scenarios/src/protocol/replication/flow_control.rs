@@ -48,7 +48,11 @@ impl StateMachine for Ballast {
 /// and datagrams keep their order.
 fn cluster(state_len: usize, change: impl FnOnce(&mut WorldConfig)) -> (Scenario, [u16; 3]) {
     let setup = Scenario::cluster(3).clients_send_once().with(|config| {
-        (config.node.timing.tick, config.node.durable, config.network.in_order) = (5 * MS, true, true);
+        (
+            config.node.timing.tick,
+            config.node.durable,
+            config.network.in_order,
+        ) = (5 * MS, true, true);
         config.client.congestion_control = false;
         change(config);
     });
@@ -80,12 +84,16 @@ fn load(
     millis: u32,
     is_done: impl Fn(&Scenario) -> bool,
 ) -> (Duration, Vec<Duration>) {
-    let (begun, mut latencies) = (s.now(), Vec::new());
+    let begun = s.now();
+    let mut latencies = Vec::new();
     while s.now().since(begun) < millis * MS && !is_done(s) {
         s.client(0).begin_many(count, (Class::Write, body(len)));
         s.run_for(MS);
         for (at, completion) in s.client_mut(0).take_completions() {
-            assert!(matches!(completion.outcome, Outcome::Ok(_)), "{completion:?}");
+            assert!(
+                matches!(completion.outcome, Outcome::Ok(_)),
+                "{completion:?}"
+            );
             latencies.push(at.since(completion.submitted));
         }
     }
@@ -113,24 +121,43 @@ fn miss_a_snapshot(s: &mut Scenario, leader: u16, id: u16, count: usize, one_way
 fn lose_some(s: &mut Scenario, id: u16) {
     use rand::{Rng, SeedableRng};
     let mut rng = rand::rngs::SmallRng::seed_from_u64(1);
-    s.lose("*").to(id).not_from(Party::Client(0)).which(move |_| rng.random_bool(0.01));
+    s.lose("*")
+        .to(id)
+        .not_from(Party::Client(0))
+        .which(move |_| rng.random_bool(0.01));
 }
 
 /// docs/internals/protocol/loss.md#lost-or-reordered-append: a node at a second site was down, and
 /// the clients go on writing.
 #[test]
 fn a_distant_node_catches_up_under_load() {
-    for (count, len, one_way, round_trips) in
-        sample([(2000, 500, 30, 13), (2000, 500, 100, 13), (150, 30_000, 30, 15)], 1)
-    {
+    for (count, len, one_way, round_trips) in sample(
+        [
+            (2000, 500, 30, 13),
+            (2000, 500, 100, 13),
+            (150, 30_000, 30, 15),
+        ],
+        1,
+    ) {
         let (mut s, [leader, _, far]) = cluster(0, |_| {});
         miss(&mut s, far, count, len, one_way * MS);
         let is_near = |s: &Scenario| s.last(far) + u64::from(one_way) + 10 >= s.last(leader);
         let (took, _) = load(&mut s, (1, 500), 2 * one_way * round_trips, is_near);
-        println!("{len} bytes, {one_way} ms: {took:?}, {} fetched", s.counters(far).bodies_fetched);
-        assert!(is_near(&s), "{len} bytes, {one_way} ms: at {} of {}", s.last(far), s.last(leader));
+        println!(
+            "{len} bytes, {one_way} ms: {took:?}, {} fetched",
+            s.counters(far).bodies_fetched
+        );
+        assert!(
+            is_near(&s),
+            "{len} bytes, {one_way} ms: at {} of {}",
+            s.last(far),
+            s.last(leader)
+        );
         let fetched = s.counters(far).bodies_fetched;
-        assert!(len > PIECE_LEN || fetched < count as u64 / 10, "{fetched} short bodies were fetched");
+        assert!(
+            len > PIECE_LEN || fetched < count as u64 / 10,
+            "{fetched} short bodies were fetched"
+        );
     }
 }
 
@@ -141,11 +168,16 @@ fn a_distant_node_catches_up_although_datagrams_are_lost() {
     let (mut s, [leader, _, far]) = cluster(0, |_| {});
     miss(&mut s, far, 2000, 1000, 30 * MS);
     lose_some(&mut s, far);
-    let (before, goal) = (s.counters(leader).appends_unicast, s.last(leader));
+    let before = s.counters(leader).appends_unicast;
+    let goal = s.last(leader);
     let (took, _) = load(&mut s, (1, 100), 1500, |s| s.last(far) >= goal);
     let sent = s.counters(leader).appends_unicast - before;
     println!("{took:?}, {sent} Appends");
-    assert!(s.last(far) >= goal && sent < 2600, "at {} of {goal} after {sent} Appends", s.last(far));
+    assert!(
+        s.last(far) >= goal && sent < 2600,
+        "at {} of {goal} after {sent} Appends",
+        s.last(far)
+    );
 }
 
 /// docs/internals/protocol/loss.md#lost-or-reordered-append [each report of a gap starts the
@@ -154,7 +186,8 @@ fn a_distant_node_catches_up_although_datagrams_are_lost() {
 /// The leader has dropped the lost entries from its memory when the follower reports the gap.
 #[test]
 fn gaps_in_entries_from_the_journal_cost_only_the_lost_appends() {
-    let (mut s, [leader, _, far]) = cluster(0, |config| config.node.limits.retention.entries_max = 50);
+    let (mut s, [leader, _, far]) =
+        cluster(0, |config| config.node.limits.retention.entries_max = 50);
     miss(&mut s, far, 1300, 1000, 30 * MS);
     s.network_mut().set_config(NetworkConfig {
         bandwidth: Some(20_000_000),
@@ -162,11 +195,16 @@ fn gaps_in_entries_from_the_journal_cost_only_the_lost_appends() {
         ..NetworkConfig::default()
     });
     lose_some(&mut s, far);
-    let (before, goal) = (s.counters(leader).appends_unicast, s.last(leader));
+    let before = s.counters(leader).appends_unicast;
+    let goal = s.last(leader);
     let (took, _) = load(&mut s, (0, 0), 2000, |s| s.last(far) >= goal);
     let sent = s.counters(leader).appends_unicast - before;
     println!("{took:?}, {sent} Appends");
-    assert!(s.last(far) >= goal && sent < 1600, "at {} of {goal} after {sent} Appends", s.last(far));
+    assert!(
+        s.last(far) >= goal && sent < 1600,
+        "at {} of {goal} after {sent} Appends",
+        s.last(far)
+    );
 }
 
 /// docs/internals/protocol/loss.md#lost-or-reordered-append [the wait for one gap counts as a round
@@ -202,7 +240,11 @@ fn a_gap_that_stayed_open_does_not_delay_the_repair_of_the_next_one() {
 
     s.stop(&second_loss);
     s.run_for(150 * MS);
-    assert!(s.last(away) >= second_gap, "the follower is still at {}", s.last(away));
+    assert!(
+        s.last(away) >= second_gap,
+        "the follower is still at {}",
+        s.last(away)
+    );
 }
 
 /// Narrows all links to 20 Mbit/s, and runs light load until the node `id` has all entries so far.
@@ -213,12 +255,20 @@ fn share_a_narrow_link(s: &mut Scenario, leader: u16, id: u16) {
         in_order: true,
         ..NetworkConfig::default()
     });
-    let (goal, term) = (s.last(leader), s.term(leader));
+    let goal = s.last(leader);
+    let term = s.term(leader);
     let (took, mut latencies) = load(s, (1, 20), 1600, |s| s.last(id) >= goal);
     latencies.sort_unstable();
     let median = latencies[latencies.len() / 2];
-    println!("{took:?}, median {median:?}, longest {:?}", latencies.last());
-    assert!(s.last(id) >= goal && median < 20 * MS, "at {} of {goal}; clients wait for {median:?}", s.last(id));
+    println!(
+        "{took:?}, median {median:?}, longest {:?}",
+        latencies.last()
+    );
+    assert!(
+        s.last(id) >= goal && median < 20 * MS,
+        "at {} of {goal}; clients wait for {median:?}",
+        s.last(id)
+    );
     assert_eq!(s.term(leader), term);
 }
 
@@ -240,13 +290,17 @@ fn a_node_behind_a_full_link_slows_no_client_and_catches_up_when_the_load_falls(
     let setup = narrow_links();
     let mut experiment = Experiment::new(&setup);
     let heavy = [setup.flow(Pace::Rate(1000.0))];
-    let leader = experiment.world().leader().expect("an experiment begins with a leader");
+    let leader = experiment
+        .world()
+        .leader()
+        .expect("an experiment begins with a leader");
     let away = leader % 3 + 1;
     experiment.world_mut().node_mut(away).kill();
     experiment.offer(&heavy, 3000 * MS);
     experiment.world_mut().node_mut(away).start();
 
-    let behind = |experiment: &Experiment| last(experiment.world(), leader) - last(experiment.world(), away);
+    let behind =
+        |experiment: &Experiment| last(experiment.world(), leader) - last(experiment.world(), away);
     for _ in 0..5 {
         let span = experiment.offer(&heavy, 1000 * MS);
         let answered = experiment.measure(&span, 0).answered();
@@ -255,7 +309,11 @@ fn a_node_behind_a_full_link_slows_no_client_and_catches_up_when_the_load_falls(
     }
 
     experiment.offer(&[setup.flow(Pace::Rate(100.0))], 20_000 * MS);
-    assert!(behind(&experiment) < 50, "{} entries behind", behind(&experiment));
+    assert!(
+        behind(&experiment) < 50,
+        "{} entries behind",
+        behind(&experiment)
+    );
     assert_eq!(experiment.elections(), 0);
 }
 
@@ -263,7 +321,11 @@ fn a_node_behind_a_full_link_slows_no_client_and_catches_up_when_the_load_falls(
 /// for ever, whose link queues 30 kB]
 #[test]
 fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
-    for (mode, mbit) in [(Mode::Hovercraft, 5), (Mode::Hovercraft, 100), (Mode::Raft, 20)] {
+    for (mode, mbit) in [
+        (Mode::Hovercraft, 5),
+        (Mode::Hovercraft, 100),
+        (Mode::Raft, 20),
+    ] {
         let (mut s, [leader, _, away]) = cluster(0, |config| config.node.mode = mode);
         miss(&mut s, away, 20, 50_000, Duration::ZERO);
         let bandwidth = Some(mbit * 1_000_000);
@@ -273,10 +335,15 @@ fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
             in_order: true,
             ..NetworkConfig::default()
         });
-        let (goal, term) = (s.last(leader), s.term(leader));
+        let goal = s.last(leader);
+        let term = s.term(leader);
         let (took, _) = load(&mut s, (0, 0), 5000, |s| s.last(away) >= goal);
         println!("{mode:?}, {mbit} Mbit/s: {took:?} for 8 Mbit");
-        assert_eq!((s.last(away), s.term(leader)), (goal, term), "{mode:?}, {mbit} Mbit/s");
+        assert_eq!(
+            (s.last(away), s.term(leader)),
+            (goal, term),
+            "{mode:?}, {mbit} Mbit/s"
+        );
     }
 }
 
@@ -285,7 +352,8 @@ fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
 #[test]
 fn a_follower_that_was_only_unheard_is_sent_no_long_bodies() {
     let (mut s, [leader, _, unheard]) = cluster(0, |_| {});
-    let (appends, acks) = (s.lose("append").to(unheard), s.lose("*").from(unheard));
+    let appends = s.lose("append").to(unheard);
+    let acks = s.lose("*").from(unheard);
     s.client(0).begin_many(20, (Class::Write, body(50_000)));
     s.run_for(100 * MS);
     let fragments = s.watch("fragment").from(leader);
@@ -302,9 +370,15 @@ fn bodies_that_only_the_leader_has_are_asked_of_the_leader() {
     for _ in 0..30 {
         write(&mut s, 1, 100);
     }
-    let in_vain: u64 = followers.iter().map(|id| s.counters(*id).bodies_unavailable).sum();
+    let in_vain: u64 = followers
+        .iter()
+        .map(|id| s.counters(*id).bodies_unavailable)
+        .sum();
     println!("{in_vain} questions in vain");
-    assert!(in_vain < 100 && s.counters(leader).bodies_sent > 100, "{in_vain} questions in vain");
+    assert!(
+        in_vain < 100 && s.counters(leader).bodies_sent > 100,
+        "{in_vain} questions in vain"
+    );
 }
 
 /// docs/internals/protocol/loss.md#missing-body [the followers pause for 256 ms after they have
@@ -324,7 +398,9 @@ fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers() {
 /// clients too.
 #[test]
 fn a_snapshot_leaves_room_for_clients() {
-    let (mut s, [leader, _, away]) = cluster(2 << 20, |config| config.node.limits.retention.entries_max = 100);
+    let (mut s, [leader, _, away]) = cluster(2 << 20, |config| {
+        config.node.limits.retention.entries_max = 100
+    });
     miss_a_snapshot(&mut s, leader, away, 200, Duration::ZERO);
     share_a_narrow_link(&mut s, leader, away);
     assert_eq!(s.counters(away).snapshots_installed, 1);
@@ -335,15 +411,22 @@ fn a_snapshot_leaves_room_for_clients() {
 #[test]
 fn a_snapshot_fills_a_long_path() {
     for (is_lossy, millis, sent_max) in [(false, 900, 1050), (true, 2200, 1150)] {
-        let (mut s, [leader, near, far]) = cluster(8 << 20, |config| config.node.limits.retention.entries_max = 20);
+        let (mut s, [leader, near, far]) = cluster(8 << 20, |config| {
+            config.node.limits.retention.entries_max = 20
+        });
         miss_a_snapshot(&mut s, leader, far, 50, 30 * MS);
         if is_lossy {
             lose_some(&mut s, far);
         }
-        let (took, _) = load(&mut s, (0, 0), millis, |s| s.counters(far).snapshots_installed > 0);
+        let (took, _) = load(&mut s, (0, 0), millis, |s| {
+            s.counters(far).snapshots_installed > 0
+        });
         let sent = s.counters(leader).snapshot_chunks_sent + s.counters(near).snapshot_chunks_sent;
         println!("{took:?}, {sent} chunks");
-        assert!(s.counters(far).snapshots_installed == 1 && sent < sent_max, "{sent} chunks in {took:?}");
+        assert!(
+            s.counters(far).snapshots_installed == 1 && sent < sent_max,
+            "{sent} chunks in {took:?}"
+        );
     }
 }
 
@@ -358,9 +441,13 @@ fn a_distant_node_fetches_bodies_as_fast_as_they_are_written() {
     let sent = |s: &Scenario| s.counters(leader).bodies_sent + s.counters(near).bodies_sent;
     let before = sent(&s);
     load(&mut s, (2, 500), 300, |_| false);
-    let (behind, sent) = (s.last(leader) - s.last(far), sent(&s) - before);
+    let behind = s.last(leader) - s.last(far);
+    let sent = sent(&s) - before;
     println!("{behind} behind, {sent} bodies");
-    assert!(behind < 250 && sent < 700, "{behind} entries behind; {sent} bodies were sent for 600 writes");
+    assert!(
+        behind < 250 && sent < 700,
+        "{behind} entries behind; {sent} bodies were sent for 600 writes"
+    );
 }
 
 /// docs/internals/protocol/loss.md#missing-body [after an overload the follower fetches one body in
@@ -377,13 +464,19 @@ fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
     load(&mut s, (1, 500), 300, |_| false);
     s.run_for(600 * MS);
     s.stop(&lost);
-    let (last, begun) = (s.last(leader), s.now());
+    let last = s.last(leader);
+    let begun = s.now();
     s.until("the node has caught up", |world| {
-        world.node(far).is_some_and(|node| node.consensus().log().last() >= last)
+        world
+            .node(far)
+            .is_some_and(|node| node.consensus().log().last() >= last)
     });
     let took = s.now().since(begun);
     println!("{took:?}");
-    assert!(took < 110 * MS, "300 bodies took {took:?}, and a round trip takes 10 ms");
+    assert!(
+        took < 110 * MS,
+        "300 bodies took {took:?}, and a round trip takes 10 ms"
+    );
 }
 
 /// docs/internals/protocol/normal-case.md#order-and-replier [the group orders only 32 entries for
@@ -392,7 +485,11 @@ fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
 fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
     for has_slow_disks in [false, true] {
         let (mut s, [_, near, far]) = cluster(0, |config| {
-            config.disk.latency = if has_slow_disks { 15 * MS } else { config.disk.latency };
+            config.disk.latency = if has_slow_disks {
+                15 * MS
+            } else {
+                config.disk.latency
+            };
         });
         if !has_slow_disks {
             s.network_mut().set_distance(Party::Node(far), 15 * MS);
@@ -403,7 +500,10 @@ fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
         let (_, latencies) = load(&mut s, (6, 20), 50, |_| false);
         let longest = latencies.iter().max();
         println!("{} answers, longest {longest:?}", latencies.len());
-        assert!(longest.is_some_and(|longest| *longest < 65 * MS), "{longest:?} with slow disks: {has_slow_disks}");
+        assert!(
+            longest.is_some_and(|longest| *longest < 65 * MS),
+            "{longest:?} with slow disks: {has_slow_disks}"
+        );
     }
 }
 
@@ -412,13 +512,21 @@ fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
 #[test]
 fn the_queues_of_slow_nodes_stay_short() {
     let (mut s, cast @ [leader, ..]) = cluster(0, |_| {});
-    cast.into_iter().for_each(|id| s.host_mut(id).settings_mut().service_time = MS);
+    cast.into_iter()
+        .for_each(|id| s.host_mut(id).settings_mut().service_time = MS);
     s.client(0).begin_many(800, (Class::Write, body(20)));
     let mut longest = 0;
     for _ in 0..70 {
         s.run_for(10 * MS);
-        let status = s.node(leader).expect("the leader runs").status(s.local_now(Party::Node(leader)));
-        longest = status.peers.iter().map(|peer| peer.owed).fold(longest, u64::max);
+        let status = s
+            .node(leader)
+            .expect("the leader runs")
+            .status(s.local_now(Party::Node(leader)));
+        longest = status
+            .peers
+            .iter()
+            .map(|peer| peer.owed)
+            .fold(longest, u64::max);
     }
     assert!((32..48).contains(&longest), "{longest}");
 }
@@ -437,17 +545,23 @@ fn an_overtaken_piece_of_a_long_body_is_fetched_again_at_once() {
         write(&mut s, 1, 60_000);
         s.converge();
     }
-    let (lost, index) = (s.lose("fragment").to(far).first(1), s.last(leader) + 1);
+    let lost = s.lose("fragment").to(far).first(1);
+    let index = s.last(leader) + 1;
     s.client(0).begin((Class::Write, body(60_000)));
     s.until("a part of a piece is lost", |_| lost.hits() > 0);
     s.within(36 * MS, "the follower has the entry", |world| {
-        world.node(far).is_some_and(|node| node.consensus().log().last() >= index)
+        world
+            .node(far)
+            .is_some_and(|node| node.consensus().log().last() >= index)
     });
 }
 
 /// Durable nodes behind links of 20 Mbit/s, and 16 clients with requests of 4000 bytes.
 fn narrow_links() -> overload::Setup {
-    let mut setup = overload::Setup { len: 4000, ..overload::Setup::new(1, 16, Duration::ZERO) };
+    let mut setup = overload::Setup {
+        len: 4000,
+        ..overload::Setup::new(1, 16, Duration::ZERO)
+    };
     (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(20_000_000), 400_000);
     (setup.world.node.durable, setup.world.client.timeout) = (true, 1000 * MS);
     setup
@@ -455,10 +569,14 @@ fn narrow_links() -> overload::Setup {
 
 /// Returns nine nodes, their leader, and the followers, which receive no further requests.
 fn nine_with_deaf_followers() -> (Scenario, u16, [u16; 8]) {
-    let mut s =
-        Scenario::cluster(9).clients_send_once().with(|config| config.node.timing.tick = 5 * MS).of(|| Ballast(0));
+    let mut s = Scenario::cluster(9)
+        .clients_send_once()
+        .with(|config| config.node.timing.tick = 5 * MS)
+        .of(|| Ballast(0));
     let [leader, followers @ ..] = s.cast::<9>();
     write(&mut s, 1, 0);
-    followers.iter().for_each(|id| _ = s.lose("request").to(*id));
+    followers
+        .iter()
+        .for_each(|id| _ = s.lose("request").to(*id));
     (s, leader, followers)
 }

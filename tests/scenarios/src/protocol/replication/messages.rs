@@ -24,12 +24,16 @@ fn a_commit_notice_commits_nothing_in_a_divergent_log() {
     s.lose("append").from(old).not_to(f);
     let last = s.last(f);
     s.client(0).begin(Set(1, 100));
-    s.until("only F has the entry", |world| world.node(f).unwrap().consensus().log().last() > last);
+    s.until("only F has the entry", |world| {
+        world.node(f).unwrap().consensus().log().last() > last
+    });
     s.network_mut().heal();
     s.network_mut().isolate(old, &[]);
     s.network_mut().isolate(f, &[]);
     s.until("one of the other three nodes leads", |world| {
-        world.leader().is_some_and(|leader| leader != old && leader != f)
+        world
+            .leader()
+            .is_some_and(|leader| leader != old && leader != f)
     });
     let new = s.leader().unwrap();
     s.client(1).value(Add(1, 10));
@@ -42,7 +46,11 @@ fn a_commit_notice_commits_nothing_in_a_divergent_log() {
     s.run_for(50 * MS);
     assert!(heard.hits() > 0);
     assert_eq!(s.leader(), Some(new));
-    assert_eq!(s.commit(f), commit, "F must not commit an entry that it cannot have verified");
+    assert_eq!(
+        s.commit(f),
+        commit,
+        "F must not commit an entry that it cannot have verified"
+    );
     s.stop(&appends);
     s.network_mut().heal();
     s.converge();
@@ -64,10 +72,15 @@ fn the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost() {
                 assert_eq!(s.add(1, 1), 1);
                 s.run_for(200 * MS);
                 let lost = s.lose(what).first(victims);
-                let _ = if what == "append_ack" { lost.to(leader) } else { lost.not_to(leader) };
+                let _ = if what == "append_ack" {
+                    lost.to(leader)
+                } else {
+                    lost.not_to(leader)
+                };
                 s.client(0).begin(Add(1, 1));
-                let healed =
-                    s.run_until(100 * MS, |world| (1..=nodes).all(|id| world.service::<Registers>(id).value(1) == 2));
+                let healed = s.run_until(100 * MS, |world| {
+                    (1..=nodes).all(|id| world.service::<Registers>(id).value(1) == 2)
+                });
                 assert!(healed, "{what} lost {victims} times with {nodes} nodes");
                 assert_eq!(s.client(0).values(1), [2]);
             }
@@ -79,7 +92,10 @@ fn the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost() {
 /// committed gets a commit notice at once.
 #[test]
 fn a_reply_does_not_wait_for_a_heartbeat() {
-    let mut s = Scenario::cluster(5).clients(2).clients_send_once().registers();
+    let mut s = Scenario::cluster(5)
+        .clients(2)
+        .clients_send_once()
+        .registers();
     s.elect();
     (0..2).for_each(|client| _ = s.client(client).value(Add(1, 1)));
     let heartbeats = s.lose("heartbeat");
@@ -100,7 +116,8 @@ fn followers_report_applied_entries_with_their_acknowledgements() {
     assert_eq!(s.add(1, 1), 1);
     s.client(0).begin_many(64, Add(1, 1));
     s.client(0).end(64);
-    let (appends, acks) = (s.watch("append").to(f), s.watch("append_ack").from(f));
+    let appends = s.watch("append").to(f);
+    let acks = s.watch("append_ack").from(f);
     let before = s.counters(f).replies_assigned;
     for _ in 0..200 {
         // Two clients send at the same time, so the leader does not answer all operations itself.
@@ -111,5 +128,10 @@ fn followers_report_applied_entries_with_their_acknowledgements() {
     }
     let replies = s.counters(f).replies_assigned - before;
     assert!(replies >= 100, "{replies}");
-    assert!(acks.hits() <= appends.hits() + replies / 4, "{} for {} Appends", acks.hits(), appends.hits());
+    assert!(
+        acks.hits() <= appends.hits() + replies / 4,
+        "{} for {} Appends",
+        acks.hits(),
+        appends.hits()
+    );
 }

@@ -2,7 +2,8 @@
 //! (docs/internals/protocol/normal-case.md, docs/internals/protocol.md).
 
 use crate::common::{
-    MS, SECOND, US, begin, call, class_of, cluster, cluster_of, converge, counters, drain, jitter, value,
+    MS, SECOND, US, begin, call, class_of, cluster, cluster_of, converge, counters, drain, jitter,
+    value,
 };
 use hovercraft_core::{Mode, Timing};
 use prerequisites::sample;
@@ -41,17 +42,30 @@ fn nodes_share_the_replies_evenly_and_each_read_runs_once() {
     while tickets < operations {
         for _ in 0..30 {
             let request = if tickets % 2 == 0 { Get(1) } else { Add(1, 1) };
-            world.client_mut(0).submit(class_of(request), request.encode());
+            world
+                .client_mut(0)
+                .submit(class_of(request), request.encode());
             tickets += 1;
         }
         world.run_for(2 * MS);
     }
     drain(&mut world, 0, operations);
     converge(&mut world);
-    let shares: Vec<u64> = (1..=3).map(|id| counters(&world, id).replies_assigned).collect();
-    assert!(shares.iter().all(|share| *share > operations as u64 / 6), "{shares:?}");
-    let queries: u64 = (1..=3).map(|id| world.service::<Registers>(id).queries()).sum();
-    assert_eq!(queries, operations as u64 / 2, "each read runs on one node only");
+    let shares: Vec<u64> = (1..=3)
+        .map(|id| counters(&world, id).replies_assigned)
+        .collect();
+    assert!(
+        shares.iter().all(|share| *share > operations as u64 / 6),
+        "{shares:?}"
+    );
+    let queries: u64 = (1..=3)
+        .map(|id| world.service::<Registers>(id).queries())
+        .sum();
+    assert_eq!(
+        queries,
+        operations as u64 / 2,
+        "each read runs on one node only"
+    );
 }
 
 #[test]
@@ -66,7 +80,10 @@ fn one_shared_append_serves_all_followers() {
             call(&mut world, 0, Add(1, 1));
         }
         let after = counters(&world, leader);
-        assert_eq!(after.appends_unicast, before.appends_unicast, "{nodes} nodes");
+        assert_eq!(
+            after.appends_unicast, before.appends_unicast,
+            "{nodes} nodes"
+        );
         packets.push(after.appends_shared - before.appends_shared);
     }
     assert_eq!(packets, [50, 50, 50]);
@@ -86,12 +103,25 @@ fn a_stopping_leader_transfers_leadership_without_an_election_timeout() {
         let began = world.now();
         assert!(world.node_mut(leader).resign());
         let follower = leader % nodes + 1;
-        assert!(!world.node_mut(follower).resign(), "only a leader can resign");
-        let over = world.run_until(SECOND, |world| world.leader().is_some_and(|now| now != leader));
+        assert!(
+            !world.node_mut(follower).resign(),
+            "only a leader can resign"
+        );
+        let over = world.run_until(SECOND, |world| {
+            world.leader().is_some_and(|now| now != leader)
+        });
         assert!(over, "{nodes} nodes");
         assert_eq!(value(&drain(&mut world, 0, 1)[0]), 21);
-        let election_min = Timing { tick: MS, ..Timing::default() }.election_min();
-        assert!(world.now().since(began) < election_min, "{:?}", world.now().since(began));
+        let election_min = Timing {
+            tick: MS,
+            ..Timing::default()
+        }
+        .election_min();
+        assert!(
+            world.now().since(began) < election_min,
+            "{:?}",
+            world.now().since(began)
+        );
         converge(&mut world);
     }
 }
@@ -193,11 +223,17 @@ fn a_node_that_needs_a_snapshot_is_reported_and_gets_no_replies_to_send() {
     }
     world.network_mut().heal();
     // The node never learns that it is behind, so it asks for no snapshot.
-    world.network_mut().lose_when(|flight| flight.what == "behind");
+    world
+        .network_mut()
+        .lose_when(|flight| flight.what == "behind");
     world.run_for(500 * MS);
     let leader = world.leader().unwrap();
     let status = world.node(leader).unwrap().status(world.now());
-    let peer = status.peers.iter().find(|peer| peer.node == u32::from(lagging)).unwrap();
+    let peer = status
+        .peers
+        .iter()
+        .find(|peer| peer.node == u32::from(lagging))
+        .unwrap();
     assert!(peer.needs_snapshot, "{peer:?}");
     assert_eq!(peer.owed, 0);
     assert_eq!(call(&mut world, 0, Add(1, 1)), 201);
@@ -222,7 +258,11 @@ fn a_node_catches_up_from_the_leaders_log_under_load() {
 #[test]
 fn multi_packet_requests_survive_loss_and_reordering() {
     let mut world = cluster_of(3, 3, |config| {
-        config.network = NetworkConfig { loss: 0.02, latency: jitter(200), ..NetworkConfig::default() };
+        config.network = NetworkConfig {
+            loss: 0.02,
+            latency: jitter(200),
+            ..NetworkConfig::default()
+        };
     });
     world.elect();
     for round in 1..=30 {
@@ -268,7 +308,11 @@ fn a_sessionless_client_is_answered_once_in_the_c_format() {
         packet.extend_from_slice(&request.encode());
         // A copy of a write is not a second request. A copy of a read is
         // (docs/internals/protocol/sessions.md).
-        (0..copies).for_each(|_| world.network_mut().send_raw_to_group(me, packet.clone().into()));
+        (0..copies).for_each(|_| {
+            world
+                .network_mut()
+                .send_raw_to_group(me, packet.clone().into())
+        });
         world.run_for(50 * MS);
         let answers = world.network_mut().mailbox(me);
         assert_eq!(answers.len(), 1, "{answers:?}");
@@ -292,11 +336,16 @@ fn only_the_leader_sends_an_ack_for_a_sessionless_multi_packet_request() {
     world.run_for(MS);
     let acks = world.network_mut().mailbox(me);
     assert_eq!(acks.len(), 1, "a second ACK aborts the C client");
-    assert_eq!(acks[0][..], [&[0xcc, 8, 0x31, 0xc0, 0, 9, 0, 1][..], b"ACK"].concat());
+    assert_eq!(
+        acks[0][..],
+        [&[0xcc, 8, 0x31, 0xc0, 0, 9, 0, 1][..], b"ACK"].concat()
+    );
     for (order, last, range) in [(1, 0, 14..1478), (2, 0x40, 1478..2000)] {
         let mut packet = vec![0xcc, 8, 2, last, 0, 9, 0, order];
         packet.extend_from_slice(&body[range]);
-        world.network_mut().send_raw(me, simulator::world::request_address(leader), packet.into());
+        world
+            .network_mut()
+            .send_raw(me, simulator::world::request_address(leader), packet.into());
     }
     world.run_for(50 * MS);
     let replies = world.network_mut().mailbox(me);
@@ -318,7 +367,11 @@ fn the_same_seed_gives_the_same_trace() {
             }
         }
         drain(&mut world, 0, 50);
-        (world.network().trace(), world.network().delivered(), world.now())
+        (
+            world.network().trace(),
+            world.network().delivered(),
+            world.now(),
+        )
     };
     assert_eq!(run(1), run(1));
     assert_ne!(run(1), run(2));

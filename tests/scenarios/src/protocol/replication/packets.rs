@@ -46,28 +46,49 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
     let leader = world.elect();
     write(&mut world, 100);
     let counts = |world: &World| {
-        let answers = |id| world.applier(id).expect("the node runs").counters().replies_sent;
+        let answers = |id| {
+            world
+                .applier(id)
+                .expect("the node runs")
+                .counters()
+                .replies_sent
+        };
         (1..=nodes)
-            .map(|id| (world.host(id).packets().sent - answers(id), world.host(id).packets().received))
+            .map(|id| {
+                (
+                    world.host(id).packets().sent - answers(id),
+                    world.host(id).packets().received,
+                )
+            })
             .collect::<Vec<_>>()
     };
-    let (before, began) = (counts(&world), world.now());
+    let before = counts(&world);
+    let began = world.now();
     write(&mut world, PAIRS);
     let after = counts(&world);
     // Heartbeats and their replies depend on time, not on operations, so they are subtracted. Under
     // load, followers answer every second one.
-    let heartbeats = world.now().since(began).as_secs_f64() / Duration::from_millis(10).as_secs_f64();
+    let heartbeats =
+        world.now().since(began).as_secs_f64() / Duration::from_millis(10).as_secs_f64();
     let others = f64::from(nodes - 1);
     // Receivers of a heartbeat sent by unicast: the other nodes, and the aggregator if there is
     // one.
-    let copies = if unicast { others + f64::from(u8::from(mode == Mode::HovercraftPlusPlus)) } else { 1.0 };
+    let copies = if unicast {
+        others + f64::from(u8::from(mode == Mode::HovercraftPlusPlus))
+    } else {
+        1.0
+    };
     let per_pair = |count: u64, rhythm: f64| (count as f64 - rhythm).max(0.0) / PAIRS as f64;
     let mut follower = (0.0, 0.0);
     let mut of_leader = (0.0, 0.0);
     for (at, (now, then)) in after.iter().zip(&before).enumerate() {
-        let (sent, received) = (now.0 - then.0, now.1 - then.1);
+        let sent = now.0 - then.0;
+        let received = now.1 - then.1;
         if at as u16 + 1 == leader {
-            of_leader = (per_pair(sent, heartbeats * copies), per_pair(received, heartbeats * others / 2.0));
+            of_leader = (
+                per_pair(sent, heartbeats * copies),
+                per_pair(received, heartbeats * others / 2.0),
+            );
         } else {
             follower.0 += per_pair(sent, heartbeats / 2.0) / others;
             follower.1 += per_pair(received, heartbeats) / others;
@@ -111,8 +132,10 @@ fn by_hand(mode: Mode, unicast: bool, nodes: u16) -> (f64, f64) {
 #[test]
 #[ignore = "second tier"]
 fn with_an_aggregator_the_leaders_datagrams_do_not_grow_with_the_group() {
-    let mut table =
-        String::from("mode                   N  leader sent  by hand  received  by hand  follower sent  received\n");
+    let mut table = String::from(
+        "mode                   N  leader sent  by hand  received  by hand  follower sent  \
+         received\n",
+    );
     let mut leaders = Vec::new();
     let kinds = [
         (Mode::Raft, false),
@@ -140,15 +163,31 @@ fn with_an_aggregator_the_leaders_datagrams_do_not_grow_with_the_group() {
     println!("{table}");
     for ((mode, unicast), nodes, cost) in &leaders {
         let (sent, received) = by_hand(*mode, *unicast, *nodes);
-        let fits = (cost.leader_sent - sent).abs() < 0.1 && (cost.leader_received - received).abs() < 0.1;
-        assert!(fits, "{mode:?} with {nodes} nodes: {cost:?}, by hand {sent} sent and {received} received\n{table}");
+        let fits =
+            (cost.leader_sent - sent).abs() < 0.1 && (cost.leader_received - received).abs() < 0.1;
+        assert!(
+            fits,
+            "{mode:?} with {nodes} nodes: {cost:?}, by hand {sent} sent and {received} \
+             received\n{table}"
+        );
     }
-    let of = |kind, nodes| leaders.iter().find(|(k, n, _)| (*k, *n) == (kind, nodes)).map(|(_, _, cost)| cost.leader());
+    let of = |kind, nodes| {
+        leaders
+            .iter()
+            .find(|(k, n, _)| (*k, *n) == (kind, nodes))
+            .map(|(_, _, cost)| cost.leader())
+    };
     let growth = |kind| {
-        of(kind, 9).zip(of(kind, 3)).map(|(nine, three)| nine / three).expect("every combination has been measured")
+        of(kind, 9)
+            .zip(of(kind, 3))
+            .map(|(nine, three)| nine / three)
+            .expect("every combination has been measured")
     };
     for unicast in [false, true] {
-        assert!(growth((Mode::HovercraftPlusPlus, unicast)) <= 1.1, "{table}");
+        assert!(
+            growth((Mode::HovercraftPlusPlus, unicast)) <= 1.1,
+            "{table}"
+        );
         assert!(growth((Mode::Hovercraft, unicast)) > 1.5, "{table}");
     }
     assert!(growth((Mode::Raft, false)) > 2.0, "{table}");

@@ -15,8 +15,9 @@ const HOP: Duration = Duration::from_micros(200);
 
 /// A group whose leader has measured the round trips to its followers.
 fn cluster(nodes: u16, durable: bool) -> Scenario {
-    let setup = Scenario::cluster(nodes)
-        .with(|config| (config.network.latency, config.node.durable) = (Latency::Constant(HOP), durable));
+    let setup = Scenario::cluster(nodes).with(|config| {
+        (config.network.latency, config.node.durable) = (Latency::Constant(HOP), durable)
+    });
     let mut s = setup.registers();
     s.elect();
     writes(&mut s, 50);
@@ -27,7 +28,9 @@ fn cluster(nodes: u16, durable: bool) -> Scenario {
 fn writes(s: &mut Scenario, count: usize) -> Vec<(Duration, Completion)> {
     let write = |_| {
         s.client(0).begin(Add(1, 1));
-        s.until("the write has ended", |world| world.clients().has_completions_of(0));
+        s.until("the write has ended", |world| {
+            world.clients().has_completions_of(0)
+        });
         let (at, completion) = s.client_mut(0).take_completions().remove(0);
         (at.since(completion.submitted), completion)
     };
@@ -38,9 +41,24 @@ fn writes(s: &mut Scenario, count: usize) -> Vec<(Duration, Completion)> {
 #[track_caller]
 fn replier(s: &mut Scenario) -> (u16, u128) {
     let writes = writes(s, 50);
-    let answers_all = |id: &u16| writes.iter().all(|(_, done)| done.from == Some(request_address(*id)));
-    let node = s.all().into_iter().find(answers_all).unwrap_or_else(|| panic!("{writes:?}"));
-    (node, writes.iter().map(|(took, _)| took.as_nanos() / HOP.as_nanos()).max().unwrap())
+    let answers_all = |id: &u16| {
+        writes
+            .iter()
+            .all(|(_, done)| done.from == Some(request_address(*id)))
+    };
+    let node = s
+        .all()
+        .into_iter()
+        .find(answers_all)
+        .unwrap_or_else(|| panic!("{writes:?}"));
+    (
+        node,
+        writes
+            .iter()
+            .map(|(took, _)| took.as_nanos() / HOP.as_nanos())
+            .max()
+            .unwrap(),
+    )
 }
 
 #[test]
@@ -48,10 +66,18 @@ fn a_follower_of_three_answers_in_three_hops_and_otherwise_the_leader_in_four() 
     for (nodes, hops) in [(3, 3), (5, 4)] {
         let mut s = cluster(nodes, false);
         let (node, taken) = replier(&mut s);
-        assert_eq!((node == s.first_leader(), taken), (hops == 4, hops), "{nodes} nodes");
+        assert_eq!(
+            (node == s.first_leader(), taken),
+            (hops == 4, hops),
+            "{nodes} nodes"
+        );
     }
     let mut s = cluster(3, true);
-    assert_eq!(replier(&mut s).0, s.first_leader(), "a follower would wait for the leader's disk");
+    assert_eq!(
+        replier(&mut s).0,
+        s.first_leader(),
+        "a follower would wait for the leader's disk"
+    );
 }
 
 #[test]
@@ -80,8 +106,14 @@ fn a_replier_that_dies_or_pauses_costs_one_timeout_at_most() {
                 s.node_mut(node).pause()
             }
             let first = s.client(0).end(1)[0].attempts - 1;
-            let later: u32 = writes(&mut s, 200).iter().map(|(_, done)| done.attempts - 1).sum();
-            assert!(first + later <= 1, "dies: {dies}, after {delay:?}: {first} and {later} retransmissions");
+            let later: u32 = writes(&mut s, 200)
+                .iter()
+                .map(|(_, done)| done.attempts - 1)
+                .sum();
+            assert!(
+                first + later <= 1,
+                "dies: {dies}, after {delay:?}: {first} and {later} retransmissions"
+            );
         }
     }
 }

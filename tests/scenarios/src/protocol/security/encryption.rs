@@ -12,7 +12,8 @@ use crate::common::{begin, call, cluster, converge};
 /// Three durable nodes behind a gateway, with a client that has written once.
 fn sealed() -> World {
     let mut world = cluster(3, |config| {
-        (config.seals, config.node.durable, config.gateway) = (true, true, Some(GatewayConfig::default()));
+        (config.seals, config.node.durable, config.gateway) =
+            (true, true, Some(GatewayConfig::default()));
         (config.clients, config.client.fan_out) = (2, r2p2::client::Route::Group);
     });
     world.elect();
@@ -22,7 +23,11 @@ fn sealed() -> World {
 
 /// Takes a step of the replacement of keys, and restarts the nodes one after the other.
 fn take(world: &mut World, step: Rotation) {
-    world.seals_mut().expect("the world has seals").rotate(step).expect("the step is due");
+    world
+        .seals_mut()
+        .expect("the world has seals")
+        .rotate(step)
+        .expect("the step is due");
     world.cluster_mut().install_keys(Party::Gateway);
     for id in 1..=3 {
         world.cluster_mut().install_keys(Party::Node(id));
@@ -44,6 +49,9 @@ fn a_client_is_served_during_a_replacement_of_keys_only_if_it_gets_a_new_key() {
     take(&mut world, Rotation::Drop);
     begin(&mut world, 0, Request::Add(0, 100));
     world.run_for(Duration::from_millis(300));
-    assert!(!world.clients().has_completions_of(0) && world.counter_totals()["protector_refused_unknown_key"] > 0);
+    assert!(
+        !world.clients().has_completions_of(0)
+            && world.counter_totals()["protector_refused_unknown_key"] > 0
+    );
     assert_eq!(call(&mut world, 1, Request::Add(0, 1)), 4);
 }

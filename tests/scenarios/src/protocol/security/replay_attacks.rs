@@ -38,7 +38,8 @@ impl Recorder {
     /// Lets `act` run, and withholds all requests of the client for `time`. Answers each of them
     /// with everything that was recorded before.
     fn answer(&self, s: &mut Scenario, time: Duration, act: impl FnOnce(&mut Scenario)) {
-        let (replies, rids) = (self.answers.take(), Rc::new(RefCell::new(Vec::new())));
+        let replies = self.answers.take();
+        let rids = Rc::new(RefCell::new(Vec::new()));
         let seen = rids.clone();
         s.lose("request").from(CLIENT).which(move |flight| {
             seen.borrow_mut().push([flight.packet[4], flight.packet[5]]);
@@ -50,7 +51,8 @@ impl Recorder {
         for rid in rids.take() {
             for reply in &replies {
                 let packet = [&reply[..4], &rid, &reply[6..]].concat();
-                s.network_mut().send_raw(request_address(1), client_address(0), packet.into());
+                s.network_mut()
+                    .send_raw(request_address(1), client_address(0), packet.into());
             }
         }
         s.run_for(MS);
@@ -61,15 +63,22 @@ impl Recorder {
 /// node runs. A recorded DROP denies one.
 #[test]
 fn no_recorded_packet_completes_a_request_behind_a_router() {
-    let mut s = routers::one_worker().with(|config| config.client.nonce_seed = Some(77)).registers();
+    let mut s = routers::one_worker()
+        .with(|config| config.client.nonce_seed = Some(77))
+        .registers();
     routers::await_worker(&mut s);
     let recorder = Recorder::start(&mut s);
     assert_eq!([s.add(1, 1), s.get(1)], [1, 1]);
     s.node_mut(1).resign();
     s.node_mut(1).kill();
     s.run_for(MS);
-    assert_eq!(s.client(0).call(Add(1, 1)), Outcome::NotExecuted(NotExecuted::Dropped));
-    recorder.answer(&mut s, MS, |s| _ = [s.client(0).begin(Add(1, 1)), s.client(0).begin(Get(1))]);
+    assert_eq!(
+        s.client(0).call(Add(1, 1)),
+        Outcome::NotExecuted(NotExecuted::Dropped)
+    );
+    recorder.answer(&mut s, MS, |s| {
+        _ = [s.client(0).begin(Add(1, 1)), s.client(0).begin(Get(1))]
+    });
     assert!(!s.clients().has_completions_of(0));
 }
 
@@ -85,9 +94,15 @@ fn no_recorded_packet_completes_a_sessionless_request_behind_a_gateway() {
     let recorder = Recorder::start(&mut s);
     (0..12).for_each(|_| _ = s.client(0).begin(Get(1)));
     assert!(
-        s.client(0).end(12).iter().all(|read| matches!(read.outcome, Outcome::Ok(_)) && read.entry_index.is_none())
+        s.client(0)
+            .end(12)
+            .iter()
+            .all(|read| matches!(read.outcome, Outcome::Ok(_)) && read.entry_index.is_none())
     );
-    assert!([one, other].iter().all(|id| s.applier(*id).is_some_and(|applier| applier.counters().replies_sent > 0)));
+    assert!([one, other].iter().all(|id| {
+        s.applier(*id)
+            .is_some_and(|applier| applier.counters().replies_sent > 0)
+    }));
     recorder.answer(&mut s, MS, |s| _ = s.client(0).begin(Add(1, 1)));
     assert!(!s.clients().has_completions_of(0));
 }
@@ -97,13 +112,23 @@ fn no_recorded_packet_completes_a_sessionless_request_behind_a_gateway() {
 #[test]
 fn no_recorded_reply_extends_a_lease() {
     let expiry = 400 * MS;
-    let mut s = Scenario::cluster(3).with(|config| config.client.session_expiry = Some(expiry)).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| config.client.session_expiry = Some(expiry))
+        .registers();
     s.elect();
     let recorder = Recorder::start(&mut s);
     assert_eq!(s.add(1, 1), 1);
     s.run_for(expiry * 3 / 8);
-    let until = |s: &Scenario| s.clients().iter().next().and_then(|client| client.session_until());
+    let until = |s: &Scenario| {
+        s.clients()
+            .iter()
+            .next()
+            .and_then(|client| client.session_until())
+    };
     let before = until(&s);
     recorder.answer(&mut s, expiry / 4, |s| _ = s.client(0).begin(Add(1, 1)));
-    assert_eq!((until(&s), s.clients().has_completions_of(0)), (before, false));
+    assert_eq!(
+        (until(&s), s.clients().has_completions_of(0)),
+        (before, false)
+    );
 }

@@ -41,16 +41,31 @@ fn an_uncommitted_tail_that_a_later_leader_replaces_is_not_archived() {
     c.catch_up();
 
     // The archiver and the client still reach the old leader, and only that node.
-    let cut = [first, second].map(|id| [c.s.lose("*").from(old).to(id), c.s.lose("*").from(id).to(old)]);
+    let cut = [first, second].map(|id| {
+        [
+            c.s.lose("*").from(old).to(id),
+            c.s.lose("*").from(id).to(old),
+        ]
+    });
     let requests = c.s.lose("request").from(Party::Client(0)).not_to(old);
-    let replies = c.s.watch("response").from(old).to(c.host_of(Purpose::Archiver));
+    let replies =
+        c.s.watch("response")
+            .from(old)
+            .to(c.host_of(Purpose::Archiver));
     c.s.client(0).begin_many(5, Add(1, 1));
-    c.until("another node leads", |c| c.s.leader().is_some_and(|leader| leader != old));
+    c.until("another node leads", |c| {
+        c.s.leader().is_some_and(|leader| leader != old)
+    });
     assert!(c.s.last(old) > committed && replies.hits() > 0);
     assert_eq!(c.list().histories()[0].last(), committed);
 
-    cut.iter().flatten().chain([&requests]).for_each(|rule| c.s.stop(rule));
-    c.until("the tail is replaced", |c| c.s.counters(old).entries_replaced > 0 && c.s.client(0).outstanding() == 0);
+    cut.iter()
+        .flatten()
+        .chain([&requests])
+        .for_each(|rule| c.s.stop(rule));
+    c.until("the tail is replaced", |c| {
+        c.s.counters(old).entries_replaced > 0 && c.s.client(0).outstanding() == 0
+    });
     c.catch_up();
     assert_eq!(c.replay_every_entry().len(), 1);
 }
@@ -70,17 +85,26 @@ fn a_restore_from_before_a_bad_write_starts_another_history_under_the_running_ar
     c.s.cluster_mut().begin_restore(lost, good);
     for (id, backup) in backups {
         c.s.disk_mut(id).discard_data();
-        assert!(matches!(c.s.disk_mut(id).restore(&[1, 2, 3], backup, false), Restoration::Complete(..)));
+        assert!(matches!(
+            c.s.disk_mut(id).restore(&[1, 2, 3], backup, false),
+            Restoration::Complete(..)
+        ));
         c.s.node_mut(id).start();
     }
     c.client = 1;
     assert_eq!(c.call(Get(1)), 3);
     c.catch_up();
-    assert!(c.write(10) > end, "the new cluster uses the same indexes again");
+    assert!(
+        c.write(10) > end,
+        "the new cluster uses the same indexes again"
+    );
     c.catch_up();
 
     let archive = c.list();
-    assert_eq!(Vec::from_iter(archive.histories().iter().map(|history| history.cluster())), [lost, c.id()]);
+    assert_eq!(
+        Vec::from_iter(archive.histories().iter().map(|history| history.cluster())),
+        [lost, c.id()]
+    );
     assert_eq!(archive.histories()[0].last(), end);
     c.replay_every_entry();
 }
@@ -94,10 +118,14 @@ fn a_recovery_from_a_survivor_that_is_behind_starts_another_history() {
     let end = c.write(8);
     c.catch_up();
 
-    [leader, follower].into_iter().for_each(|id| c.s.node_mut(id).kill());
+    [leader, follower]
+        .into_iter()
+        .for_each(|id| c.s.node_mut(id).kill());
     c.pass(10 * MS);
     c.s.network_mut().heal();
-    c.until("the survivor knows no leader", |c| c.node(survivor).consensus().leader().is_none());
+    c.until("the survivor knows no leader", |c| {
+        c.node(survivor).consensus().leader().is_none()
+    });
     assert!(c.s.cluster_mut().begin_recovery(survivor) < end);
     c.s.node_mut(survivor).recover().unwrap();
     c.client = 1;
@@ -117,13 +145,17 @@ fn a_skipped_entry_is_replayed_although_the_archive_ends_before_the_decision() {
     let leader = c.s.elect();
     c.write(1);
     c.s.client(1).begin(Add(POISONED, 1));
-    c.until("the leader halts", |c| c.s.applier(leader).unwrap().halted().is_some());
+    c.until("the leader halts", |c| {
+        c.s.applier(leader).unwrap().halted().is_some()
+    });
     let skipped = c.s.applier(leader).unwrap().halted().unwrap();
     c.pass(20 * MS);
     assert_eq!(c.list().histories()[0].last(), skipped - 1);
 
     c.until("the entry is skipped", |c| {
-        c.s.cluster_mut().command(|node, now| node.skip_entry(now, skipped, 0)).is_ok()
+        c.s.cluster_mut()
+            .command(|node, now| node.skip_entry(now, skipped, 0))
+            .is_ok()
     });
     let end = c.write(2);
     c.catch_up();
@@ -140,7 +172,9 @@ fn a_base_that_takes_longer_than_the_log_lasts_is_not_followed_by_a_gap() {
     let leader = c.s.elect();
     c.write(1);
     c.archiving.start(&mut c.s);
-    c.until("the leader has the snapshot", |c| c.node(leader).snapshots().next().is_some());
+    c.until("the leader has the snapshot", |c| {
+        c.node(leader).snapshots().next().is_some()
+    });
 
     let chunks = c.s.lose("response").to(c.host_of(Purpose::Bases));
     for _ in 0..2 * SHORT_LOG {
@@ -152,9 +186,17 @@ fn a_base_that_takes_longer_than_the_log_lasts_is_not_followed_by_a_gap() {
     c.s.stop(&chunks);
     c.catch_up();
 
-    let [range] = c.replay_every_entry()[..] else { panic!("the archive has a gap") };
-    assert!(range.first + 1 < oldest, "the log had lost the entries after the base");
-    assert_eq!((c.archiving.status().bases, c.archiving.status().gaps), (1, 0));
+    let [range] = c.replay_every_entry()[..] else {
+        panic!("the archive has a gap")
+    };
+    assert!(
+        range.first + 1 < oldest,
+        "the log had lost the entries after the base"
+    );
+    assert_eq!(
+        (c.archiving.status().bases, c.archiving.status().gaps),
+        (1, 0)
+    );
 }
 
 #[test]
@@ -169,19 +211,34 @@ fn a_dead_archiver_costs_the_nodes_nothing_and_returns_to_a_gap() {
     let snapshots = c.s.total(|counters| counters.snapshots_taken);
     let after = c.write(5 * SHORT_LOG);
     c.s.converge();
-    assert!(c.s.all().into_iter().all(|id| c.node(id).consensus().log().len() <= SHORT_LOG));
-    assert_eq!((datagrams.hits(), c.s.total(|counters| counters.snapshots_taken)), (0, snapshots));
+    assert!(
+        c.s.all()
+            .into_iter()
+            .all(|id| c.node(id).consensus().log().len() <= SHORT_LOG)
+    );
+    assert_eq!(
+        (
+            datagrams.hits(),
+            c.s.total(|counters| counters.snapshots_taken)
+        ),
+        (0, snapshots)
+    );
 
     c.archiving.start(&mut c.s);
     c.catch_up();
     c.write(2);
     c.catch_up();
     assert_eq!(c.archiving.status().gaps, 1);
-    let [old, new] = c.replay_every_entry()[..] else { panic!("the archive does not have two ranges") };
+    let [old, new] = c.replay_every_entry()[..] else {
+        panic!("the archive does not have two ranges")
+    };
     assert_eq!((old.last, new.first), (before, after));
 
     let error = c.replay(Target::Entry(before + 5)).unwrap_err();
-    assert!(matches!(error, ArchiveError::Gap { first, last, .. } if (first, last) == (before + 1, after)), "{error}");
+    assert!(
+        matches!(error, ArchiveError::Gap { first, last, .. } if (first, last) == (before + 1, after)),
+        "{error}"
+    );
     let error = c.replay(Target::Time(old.until.unwrap() + MS)).unwrap_err();
     assert!(matches!(error, ArchiveError::Gap { .. }), "{error}");
 }
@@ -203,11 +260,16 @@ fn entries_that_only_a_follower_still_has_close_the_gap() {
         assert!(c.s.node_mut(leader).take_snapshot());
         c.pass(50 * MS);
     }
-    c.until("the leader has compacted its WAL", |c| c.node(leader).consensus().log().oldest() > archived + 1);
+    c.until("the leader has compacted its WAL", |c| {
+        c.node(leader).consensus().log().oldest() > archived + 1
+    });
 
     c.archiving.start(&mut c.s);
     c.catch_up();
-    assert_eq!((c.archiving.status().bases, c.archiving.status().gaps), (0, 0));
+    assert_eq!(
+        (c.archiving.status().bases, c.archiving.status().gaps),
+        (0, 0)
+    );
     c.replay_to_the_end();
 }
 
@@ -228,7 +290,10 @@ fn entries_are_read_back_from_the_wal_through_a_tiny_cache() {
 
     c.archiving.start(&mut c.s);
     c.catch_up();
-    assert_eq!((c.archiving.status().bases, c.archiving.status().gaps), (0, 0));
+    assert_eq!(
+        (c.archiving.status().bases, c.archiving.status().gaps),
+        (0, 0)
+    );
     c.replay_to_the_end();
 }
 
@@ -240,7 +305,13 @@ fn requests_that_are_larger_than_a_piece_survive_a_bad_network() {
         config.network.reorder = 0.2;
     });
     c.archiving.kill(&mut c.s);
-    for len in [CHUNK_LEN - 200, CHUNK_LEN, 100, 7 * CHUNK_LEN, 2 * CHUNK_LEN + 1] {
+    for len in [
+        CHUNK_LEN - 200,
+        CHUNK_LEN,
+        100,
+        7 * CHUNK_LEN,
+        2 * CHUNK_LEN + 1,
+    ] {
         c.write_large(len);
     }
 
@@ -266,13 +337,18 @@ fn a_time_that_occurs_twice_after_accept_time_is_refused() {
 
     c.restart_with_clock_error(Duration::ZERO);
     c.pass(250 * MS);
-    c.s.all().into_iter().for_each(|id| c.s.node_mut(id).accept_time());
+    c.s.all()
+        .into_iter()
+        .for_each(|id| c.s.node_mut(id).accept_time());
     c.pass(200 * MS);
     c.write(1);
     c.catch_up();
 
     let ranges = c.list().histories()[0].ranges();
-    assert!(ranges[0].until < Some(twice), "the clock has not gone back from {twice}: {ranges:?}");
+    assert!(
+        ranges[0].until < Some(twice),
+        "the clock has not gone back from {twice}: {ranges:?}"
+    );
     let error = c.replay(Target::Time(twice)).unwrap_err();
     assert!(matches!(error, ArchiveError::AmbiguousTime(_)), "{error}");
     assert_eq!(c.replay_every_entry().len(), 1);
@@ -289,7 +365,10 @@ fn a_program_with_changed_behaviour_fails_at_the_next_hash() {
 
     c.bonus.set(1);
     let error = c.replay(Target::Entry(end)).unwrap_err();
-    assert!(matches!(error, ArchiveError::HashMismatch { index, .. } if index >= changed), "{error}");
+    assert!(
+        matches!(error, ArchiveError::HashMismatch { index, .. } if index >= changed),
+        "{error}"
+    );
 }
 
 #[test]
@@ -301,13 +380,17 @@ fn an_upgrade_is_followed_by_a_base_and_can_be_replayed_across() {
         c.write(1);
         c.catch_up();
     }
-    c.until("the archiver takes another base", |c| c.archiving.status().bases == 2);
+    c.until("the archiver takes another base", |c| {
+        c.archiving.status().bases == 2
+    });
     let end = c.write(2);
     c.catch_up();
 
     let upgrade = c.node(1).consensus().log().settings().version_since;
     let archive = c.list();
-    let [old, new] = archive.histories()[0].bases() else { panic!("the archive does not have two bases") };
+    let [old, new] = archive.histories()[0].bases() else {
+        panic!("the archive does not have two bases")
+    };
     assert!(old.info.index < upgrade && upgrade <= new.info.index);
     c.program = 1;
     assert_eq!(c.replay_every_entry().len(), 1);
@@ -316,7 +399,10 @@ fn an_upgrade_is_followed_by_a_base_and_can_be_replayed_across() {
     c.replay(Target::Entry(end)).unwrap();
     c.program = 0;
     c.replay(Target::Entry(upgrade - 1)).unwrap();
-    assert!(matches!(c.replay(Target::Entry(upgrade)), Err(ArchiveError::Incompatible(_))));
+    assert!(matches!(
+        c.replay(Target::Entry(upgrade)),
+        Err(ArchiveError::Incompatible(_))
+    ));
 }
 
 #[test]
@@ -325,16 +411,28 @@ fn the_archive_names_a_key_that_was_revoked_after_the_target() {
     let before = c.write(1);
     let mut terminal = Terminal::new(Purpose::Members);
     terminal.start(&mut c.s, "revoke", None, async |operator| {
-        operator.command(&AdminCommand::Revoke(7), 10 * SECOND).await.map(drop)
+        operator
+            .command(&AdminCommand::Revoke(7), 10 * SECOND)
+            .await
+            .map(drop)
     });
-    c.until("the key is revoked", |c| terminal.poll(&mut c.s).map(Result::unwrap).is_some());
+    c.until("the key is revoked", |c| {
+        terminal.poll(&mut c.s).map(Result::unwrap).is_some()
+    });
     let after = c.write(1);
     c.catch_up();
 
-    let mut revoked_at =
-        |index| SnapshotMeta::parse(&c.replay(Target::Entry(index)).unwrap().meta).unwrap().settings.revoked;
+    let mut revoked_at = |index| {
+        SnapshotMeta::parse(&c.replay(Target::Entry(index)).unwrap().meta)
+            .unwrap()
+            .settings
+            .revoked
+    };
     assert_eq!([revoked_at(before), revoked_at(after)], [vec![], vec![7]]);
-    assert_eq!(c.list().histories()[0].revoked_keys(&Unsigned).unwrap(), [7]);
+    assert_eq!(
+        c.list().histories()[0].revoked_keys(&Unsigned).unwrap(),
+        [7]
+    );
 }
 
 #[test]
@@ -346,10 +444,14 @@ fn a_replay_gets_neither_past_a_missing_file_nor_past_the_last_time() {
 
     let until = c.list().histories()[0].ranges()[0].until.unwrap();
     assert_eq!(c.replay(Target::Time(until)).unwrap().info.index, end);
-    assert!(matches!(c.replay(Target::Time(until + MS)), Err(ArchiveError::AfterEnd { last, .. }) if last == end));
+    assert!(
+        matches!(c.replay(Target::Time(until + MS)), Err(ArchiveError::AfterEnd { last, .. }) if last == end)
+    );
 
     c.remove_segment(missing);
-    assert!(matches!(c.replay(Target::Entry(end)), Err(ArchiveError::Gap { first, .. }) if first == missing));
+    assert!(
+        matches!(c.replay(Target::Entry(end)), Err(ArchiveError::Gap { first, .. }) if first == missing)
+    );
     c.replay(Target::Entry(missing - 1)).unwrap();
 }
 
@@ -396,8 +498,14 @@ struct Cluster {
 impl Cluster {
     fn new(change: impl FnOnce(&mut WorldConfig)) -> Self {
         let bonus = Rc::new(Cell::new(0));
-        let setup = Scenario::cluster(3).clients(2).with(Archiving::configure).with(change);
-        let s = setup.of_programs(vec![Counting::<1>::program(&bonus), Counting::<2>::program(&bonus)]);
+        let setup = Scenario::cluster(3)
+            .clients(2)
+            .with(Archiving::configure)
+            .with(change);
+        let s = setup.of_programs(vec![
+            Counting::<1>::program(&bonus),
+            Counting::<2>::program(&bonus),
+        ]);
         let config = ArchiverConfig {
             poll_interval: 10 * MS,
             segment_interval: Duration::ZERO,
@@ -405,7 +513,13 @@ impl Cluster {
             base_backoff: 10 * MS,
             ..ArchiverConfig::default()
         };
-        Self { s, archiving: Archiving::new(1, config), client: 0, program: 0, bonus }
+        Self {
+            s,
+            archiving: Archiving::new(1, config),
+            client: 0,
+            program: 0,
+            bonus,
+        }
     }
 
     /// Returns a cluster whose archive has its first base. It has had no request, and so has no
@@ -443,7 +557,11 @@ impl Cluster {
     fn until(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) {
         let end = self.s.now() + TIMEOUT;
         while !is_done(self) {
-            assert!(self.s.now() < end, "timed out waiting until {what}; {:?}", self.archiving.status());
+            assert!(
+                self.s.now() < end,
+                "timed out waiting until {what}; {:?}",
+                self.archiving.status()
+            );
             let next = self.s.now() + MS;
             self.s.step(next);
             self.archiving.act(&mut self.s);
@@ -459,7 +577,10 @@ impl Cluster {
     #[track_caller]
     fn catch_up(&mut self) {
         self.until("the archive is up to date", |c| {
-            c.leader().is_some_and(|leader| c.archiving.has_reached(leader.cluster(), leader.consensus().log().last()))
+            c.leader().is_some_and(|leader| {
+                c.archiving
+                    .has_reached(leader.cluster(), leader.consensus().log().last())
+            })
         });
     }
 
@@ -468,7 +589,9 @@ impl Cluster {
         let client = self.client;
         self.s.client_mut(client).take_completions();
         self.s.client(client).begin(operation);
-        self.until("the client has its reply", |c| World::client(&c.s, client).outstanding() == 0);
+        self.until("the client has its reply", |c| {
+            World::client(&c.s, client).outstanding() == 0
+        });
         match self.s.client(client).end(1).remove(0).outcome {
             Outcome::Ok(reply) => decode_reply(&reply).expect("the reply is a number"),
             other => panic!("an operation ended as {other:?}"),
@@ -481,7 +604,11 @@ impl Cluster {
         for _ in 0..count {
             self.call(Add(1, 1));
         }
-        self.leader().expect("a leader has ordered the writes").consensus().log().last()
+        self.leader()
+            .expect("a leader has ordered the writes")
+            .consensus()
+            .log()
+            .last()
     }
 
     fn write_large(&mut self, len: usize) {
@@ -495,7 +622,10 @@ impl Cluster {
             self.s.node_mut(id).kill();
             self.s.host_mut(id).settings_mut().time_of_day_error = ahead.as_nanos() as i64;
         }
-        self.s.all().into_iter().for_each(|id| self.s.node_mut(id).start());
+        self.s
+            .all()
+            .into_iter()
+            .for_each(|id| self.s.node_mut(id).start());
         // The request reaches the new leader before that has executed any entry after its snapshot.
         self.write(1);
     }
@@ -503,13 +633,20 @@ impl Cluster {
     /// Replays the newest history.
     fn replay(&mut self, target: Target) -> Result<Opened, ArchiveError> {
         let archive = self.list();
-        self.archiving.replay(&mut self.s, archive.histories().last().unwrap(), target, self.program)
+        self.archiving.replay(
+            &mut self.s,
+            archive.histories().last().unwrap(),
+            target,
+            self.program,
+        )
     }
 
     /// Requires one range, which ends with the leader's log.
     #[track_caller]
     fn replay_to_the_end(&mut self) {
-        let [range] = self.list().histories()[0].ranges()[..] else { panic!("the archive has a gap") };
+        let [range] = self.list().histories()[0].ranges()[..] else {
+            panic!("the archive has a gap")
+        };
         assert_eq!(range.last, self.leader().unwrap().applied());
         self.replay(Target::Entry(range.last)).unwrap();
     }
@@ -521,8 +658,14 @@ impl Cluster {
 
         let mut ranges = Vec::new();
         for history in self.list().histories() {
-            for index in history.ranges().iter().flat_map(|range| range.first..=range.last) {
-                self.archiving.replay(&mut self.s, history, Target::Entry(index), self.program).unwrap();
+            for index in history
+                .ranges()
+                .iter()
+                .flat_map(|range| range.first..=range.last)
+            {
+                self.archiving
+                    .replay(&mut self.s, history, Target::Entry(index), self.program)
+                    .unwrap();
             }
             ranges.extend(history.ranges());
         }
@@ -552,10 +695,18 @@ impl<const VERSION: u32> Counting<VERSION> {
 impl<const VERSION: u32> Hooks for Counting<VERSION> {
     const VERSION: u32 = VERSION;
 
-    fn apply(&self, registers: &mut Registers, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+    fn apply(
+        &self,
+        registers: &mut Registers,
+        request: &Bytes,
+        context: &mut Context<'_>,
+        reply: &mut Reply,
+    ) {
         let request = match Request::decode(request) {
             Some(Add(POISONED, _)) => panic!("the register is poisoned"),
-            Some(Add(key, amount)) => Add(key, amount * u64::from(context.version()) + self.bonus).encode(),
+            Some(Add(key, amount)) => {
+                Add(key, amount * u64::from(context.version()) + self.bonus).encode()
+            }
             _ => request.clone(),
         };
         registers.apply(&request, context, reply);

@@ -74,7 +74,12 @@ fn a_restart_keeps_no_more_entries_in_memory_than_running() {
         world.host_mut(id).settings_mut().service_delay = 10 * US;
         world.node_mut(id).start();
         let log = world.node(id).unwrap().consensus().log();
-        assert!(log.last() > 1000 && log.len() <= KEPT, "{} of {} entries are in memory", log.len(), log.last());
+        assert!(
+            log.last() > 1000 && log.len() <= KEPT,
+            "{} of {} entries are in memory",
+            log.len(),
+            log.last()
+        );
     }
     world.elect();
     assert_eq!(call(&mut world, 0, Request::Get(1)), 1000);
@@ -93,7 +98,10 @@ fn a_damaged_snapshot_is_found_and_replaced() {
         world.run_for(6 * SECOND);
         assert!(!world.host(leader).volume().is_damaged());
         assert_eq!(
-            (counters(&world, leader).snapshots_damaged, world.node(leader).unwrap().snapshots().count()),
+            (
+                counters(&world, leader).snapshots_damaged,
+                world.node(leader).unwrap().snapshots().count()
+            ),
             (1, 1)
         );
         world.node_mut(leader).kill();
@@ -105,7 +113,8 @@ fn a_damaged_snapshot_is_found_and_replaced() {
 #[test]
 fn a_follower_catches_up_although_the_snapshots_of_all_sources_are_damaged() {
     let (mut world, leader) = durable();
-    let (away, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let away = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
     world.node_mut(away).kill();
     add(&mut world, 100, 0);
     for id in [leader, other] {
@@ -114,7 +123,13 @@ fn a_follower_catches_up_although_the_snapshots_of_all_sources_are_damaged() {
     }
     world.node_mut(away).start();
     converge(&mut world);
-    assert_eq!((world.running().len(), counters(&world, other).snapshots_damaged), (3, 1));
+    assert_eq!(
+        (
+            world.running().len(),
+            counters(&world, other).snapshots_damaged
+        ),
+        (3, 1)
+    );
 }
 
 #[test]
@@ -124,7 +139,13 @@ fn a_damaged_journal_is_found_and_replaced() {
     assert!(world.host_mut(leader).volume_mut().damage_record(30));
     world.run_for(11 * SECOND);
     assert!(!world.host(leader).volume().is_damaged());
-    assert_eq!((counters(&world, leader).journal_damaged, counters(&world, leader).scrub_passes), (1, 2));
+    assert_eq!(
+        (
+            counters(&world, leader).journal_damaged,
+            counters(&world, leader).scrub_passes
+        ),
+        (1, 2)
+    );
     world.node_mut(leader).kill();
     world.node_mut(leader).start();
     converge(&mut world);
@@ -144,5 +165,11 @@ fn a_follower_gets_a_snapshot_if_the_leader_can_neither_read_nor_replace_its_jou
     assert!(volume.damage_record(100));
     world.node_mut(away).start();
     converge(&mut world);
-    assert_eq!((counters(&world, leader).journal_damaged, counters(&world, away).snapshots_installed), (1, 1));
+    assert_eq!(
+        (
+            counters(&world, leader).journal_damaged,
+            counters(&world, away).snapshots_installed
+        ),
+        (1, 1)
+    );
 }

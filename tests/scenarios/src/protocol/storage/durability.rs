@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, MS, SECOND, US, begin, call, converge, counters, drain, durable, term_of, value};
+use crate::common::{
+    Cluster, MS, SECOND, US, begin, call, converge, counters, drain, durable, term_of, value,
+};
 use hovercraft_core::Mode;
 use hovercraft_core::node::StopReason;
 use prerequisites::sample;
@@ -35,7 +37,11 @@ fn state_survives_a_restart_of_all_nodes_in_every_size_and_mode() {
                 world.node_mut(id).kill();
             }
             restart_all(&mut world, nodes);
-            assert_eq!(call(&mut world, 0, Add(1, 1)), 11, "{nodes} nodes, {mode:?}");
+            assert_eq!(
+                call(&mut world, 0, Add(1, 1)),
+                11,
+                "{nodes} nodes, {mode:?}"
+            );
             converge(&mut world);
         }
     }
@@ -48,7 +54,10 @@ fn no_write_is_lost_when_all_nodes_die_at_once() {
     for seed in sample(0..12, 2) {
         let mut world = durable(seed, 3, |config| {
             config.clients = 3;
-            config.disk = DiskConfig { latency: 300 * US, jitter: 600 * US };
+            config.disk = DiskConfig {
+                latency: 300 * US,
+                jitter: 600 * US,
+            };
             config.client.timeout = 1000 * SECOND;
         });
         world.elect();
@@ -65,8 +74,10 @@ fn no_write_is_lost_when_all_nodes_die_at_once() {
             world.run_for(3 * MS);
             restart_all(&mut world, 3);
         }
-        let mut replies: Vec<u64> =
-            (0..3).flat_map(|client| drain(&mut world, client, 40)).map(|c| value(&c)).collect();
+        let mut replies: Vec<u64> = (0..3)
+            .flat_map(|client| drain(&mut world, client, 40))
+            .map(|c| value(&c))
+            .collect();
         replies.sort_unstable();
         assert_eq!(replies, (1..=120).collect::<Vec<u64>>(), "seed {seed}");
         converge(&mut world);
@@ -94,12 +105,21 @@ fn writes_survive_a_crash_of_a_node_at_any_step() {
                 world.run_for(150 * US);
             }
             world.run_for(20 * MS);
-            assert!(world.node(victim).is_none(), "the node reached step {step} and died");
+            assert!(
+                world.node(victim).is_none(),
+                "the node reached step {step} and died"
+            );
             restart_all(&mut world, 3);
-            let mut replies: Vec<u64> =
-                (0..2).flat_map(|client| drain(&mut world, client, 14)).map(|c| value(&c)).collect();
+            let mut replies: Vec<u64> = (0..2)
+                .flat_map(|client| drain(&mut world, client, 14))
+                .map(|c| value(&c))
+                .collect();
             replies.sort_unstable();
-            assert_eq!(replies, (3..=30).collect::<Vec<u64>>(), "step {step}, leader {leads}");
+            assert_eq!(
+                replies,
+                (3..=30).collect::<Vec<u64>>(),
+                "step {step}, leader {leads}"
+            );
             converge(&mut world);
         }
     }
@@ -113,7 +133,9 @@ fn a_vote_survives_a_crash() {
         let mut world = durable(seed, 5, |_| {});
         // No node hears a leader for long. So there is one election after another, and voters die
         // during them.
-        world.network_mut().lose_when(|flight| matches!(flight.what, "append" | "heartbeat"));
+        world
+            .network_mut()
+            .lose_when(|flight| matches!(flight.what, "append" | "heartbeat"));
         for round in 0..20u16 {
             world.run_for(17 * MS);
             let victim = round % 5 + 1;
@@ -138,8 +160,14 @@ fn a_node_with_a_full_disk_stops_with_the_reason_and_the_group_continues() {
         world.disk_mut(victim).set_fault(Some(DiskFault::Full));
         assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
         assert_eq!(call(&mut world, 0, Add(1, 1)), 3);
-        let reason = world.host(victim).stopped().expect("a node with a full disk stops");
-        assert!(matches!(reason, StopReason::Storage(_)) && reason.to_string().contains("full"), "{reason}");
+        let reason = world
+            .host(victim)
+            .stopped()
+            .expect("a node with a full disk stops");
+        assert!(
+            matches!(reason, StopReason::Storage(_)) && reason.to_string().contains("full"),
+            "{reason}"
+        );
         world.disk_mut(victim).set_fault(None);
         world.node_mut(victim).start();
         assert_eq!(call(&mut world, 0, Add(1, 1)), 4);
@@ -158,7 +186,10 @@ fn a_majority_with_broken_disks_stops_the_group_without_losing_writes() {
     }
     begin(&mut world, 0, Add(1, 1));
     world.run_for(500 * MS);
-    assert!(world.client_mut(0).take_completions().is_empty(), "one node of three cannot commit");
+    assert!(
+        world.client_mut(0).take_completions().is_empty(),
+        "one node of three cannot commit"
+    );
     for id in 1..=2 {
         world.disk_mut(id).set_fault(None);
     }
@@ -179,7 +210,10 @@ fn a_replaced_disk_is_refused() {
     world.disk_mut(victim).replace();
     world.node_mut(victim).start();
     assert!(world.run_until(2 * SECOND, |world| world.host(victim).stopped().is_some()));
-    assert!(matches!(world.host(victim).stopped(), Some(StopReason::OtherProcess { .. })));
+    assert!(matches!(
+        world.host(victim).stopped(),
+        Some(StopReason::OtherProcess { .. })
+    ));
     assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
 }
 
@@ -208,7 +242,12 @@ fn a_restarted_node_executes_its_log_without_answering() {
     });
     world.elect();
     converge(&mut world);
-    assert!(world.running().iter().all(|id| world.node(*id).unwrap().applied() >= 60));
+    assert!(
+        world
+            .running()
+            .iter()
+            .all(|id| world.node(*id).unwrap().applied() >= 60)
+    );
     assert_eq!(replies.get(), 0);
     assert_eq!(call(&mut world, 0, Add(1, 1)), 31);
 }
@@ -219,7 +258,10 @@ fn a_restarted_node_executes_its_log_without_answering() {
 fn slow_disks_cause_no_elections() {
     let mut world = durable(1, 3, |config| config.client.timeout = 1000 * SECOND);
     let leader = world.elect();
-    world.cluster_mut().set_disks(DiskConfig { latency: 60 * MS, jitter: 40 * MS });
+    world.cluster_mut().set_disks(DiskConfig {
+        latency: 60 * MS,
+        jitter: 40 * MS,
+    });
     let term = term_of(&world, leader);
     for n in 1..=10 {
         assert_eq!(call(&mut world, 0, Add(1, 1)), n);
@@ -239,7 +281,10 @@ fn a_leader_whose_disk_hangs_transfers_leadership() {
     });
     let leader = world.elect();
     call(&mut world, 0, Add(1, 1));
-    world.host_mut(leader).volume_mut().set_speed(DiskConfig { latency: 10_000 * SECOND, jitter: Duration::ZERO });
+    world.host_mut(leader).volume_mut().set_speed(DiskConfig {
+        latency: 10_000 * SECOND,
+        jitter: Duration::ZERO,
+    });
     for n in 2..=20 {
         assert_eq!(call(&mut world, 0, Add(1, 1)), n);
     }
@@ -256,16 +301,24 @@ fn a_leader_whose_disk_hangs_transfers_leadership() {
 /// one window for each sync of its leader. If all disks are slow, no other node would do better.
 #[test]
 fn a_leader_whose_disk_alone_is_slow_transfers_leadership() {
-    let slow = DiskConfig { latency: 200 * MS, jitter: Duration::ZERO };
+    let slow = DiskConfig {
+        latency: 200 * MS,
+        jitter: Duration::ZERO,
+    };
     for is_alone in [true, false] {
         let mut world = durable(1, 3, |config| config.node.limits.window_entries_max = 1);
         let leader = world.elect();
-        (1..=3).filter(|id| *id == leader || !is_alone).for_each(|id| world.host_mut(id).volume_mut().set_speed(slow));
+        (1..=3)
+            .filter(|id| *id == leader || !is_alone)
+            .for_each(|id| world.host_mut(id).volume_mut().set_speed(slow));
         for n in 1..=10 {
             assert_eq!(call(&mut world, 0, Add(1, 1)), n);
         }
         assert_eq!(world.leader() != Some(leader), is_alone);
-        assert_eq!(world.counter_totals()["leadership_transferred_hang"], u64::from(is_alone));
+        assert_eq!(
+            world.counter_totals()["leadership_transferred_hang"],
+            u64::from(is_alone)
+        );
     }
 }
 
@@ -290,7 +343,10 @@ fn a_follower_whose_disk_hangs_keeps_to_its_memory_limits() {
         world.client_mut(0).submit(Class::Write, large(1));
         drain(&mut world, 0, 1);
     }
-    world.host_mut(hangs).volume_mut().set_speed(DiskConfig { latency: 10_000 * SECOND, jitter: Duration::ZERO });
+    world.host_mut(hangs).volume_mut().set_speed(DiskConfig {
+        latency: 10_000 * SECOND,
+        jitter: Duration::ZERO,
+    });
     let mut most = 0;
     for _ in 0..200 {
         world.client_mut(0).submit(Class::Write, large(1));

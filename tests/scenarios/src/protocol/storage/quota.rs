@@ -15,14 +15,18 @@ use simulator::WorldConfig;
 use crate::common::{MS, SECOND};
 
 fn cluster(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Scenario {
-    let mut s = Scenario::cluster(nodes).with(change).of(Typed::<Blobs>::default);
+    let mut s = Scenario::cluster(nodes)
+        .with(change)
+        .of(Typed::<Blobs>::default);
     s.elect();
     s.run_for(SECOND);
     s
 }
 
 fn set_quota(s: &mut Scenario, bytes: Option<u64>) {
-    s.cluster_mut().command(|node, now| node.set_quota(now, bytes)).unwrap();
+    s.cluster_mut()
+        .command(|node, now| node.set_quota(now, bytes))
+        .unwrap();
     s.run_for(100 * MS);
 }
 
@@ -50,7 +54,11 @@ fn call(s: &mut Scenario, body: Bytes) -> Option<u64> {
 }
 
 fn call_together(s: &mut Scenario, requests: &[Request]) -> Vec<Option<u64>> {
-    s.client(0).begin_together(requests.iter().map(|request| (Class::Write, encode(request))));
+    s.client(0).begin_together(
+        requests
+            .iter()
+            .map(|request| (Class::Write, encode(request))),
+    );
     let mut ends = s.client(0).end(requests.len());
     ends.sort_by_key(|end| end.ticket);
     ends.into_iter().map(|end| rows(end.outcome)).collect()
@@ -58,16 +66,41 @@ fn call_together(s: &mut Scenario, requests: &[Request]) -> Vec<Option<u64>> {
 
 #[test]
 fn writes_resume_when_space_is_freed() {
-    let clusters = [cluster(1, |_| {}), cluster(3, |config| config.node.mode = Mode::Raft), cluster(3, |_| {})];
+    let clusters = [
+        cluster(1, |_| {}),
+        cluster(3, |config| config.node.mode = Mode::Raft),
+        cluster(3, |_| {}),
+    ];
     for mut s in clusters {
         // Exactly the usage of one row.
         call(&mut s, encode(&put(1)));
         let used = quota(&s, s.leader().unwrap()).used;
         set_quota(&mut s, Some(used));
 
-        let replies =
-            [put(2), put(3), Count, Delete(1), put(3), put(4), Clear, put(4)].map(|it| call(&mut s, encode(&it)));
-        assert_eq!(replies, [Some(2), None, Some(2), Some(1), Some(2), None, Some(0), Some(1)]);
+        let replies = [
+            put(2),
+            put(3),
+            Count,
+            Delete(1),
+            put(3),
+            put(4),
+            Clear,
+            put(4),
+        ]
+        .map(|it| call(&mut s, encode(&it)));
+        assert_eq!(
+            replies,
+            [
+                Some(2),
+                None,
+                Some(2),
+                Some(1),
+                Some(2),
+                None,
+                Some(0),
+                Some(1)
+            ]
+        );
     }
 }
 
@@ -77,7 +110,10 @@ fn a_sessionless_write_gets_no_reply_and_has_no_effect() {
     call(&mut s, encode(&put(1)));
     set_quota(&mut s, Some(0));
 
-    assert_eq!(s.client(0).call((Class::Write, encode(&put(2)))), Outcome::Unknown);
+    assert_eq!(
+        s.client(0).call((Class::Write, encode(&put(2)))),
+        Outcome::Unknown
+    );
     assert_eq!(call(&mut s, encode(&Delete(1))), Some(0));
 }
 
@@ -91,7 +127,10 @@ fn a_bundle_loses_only_its_growing_writes() {
 
     let leader = s.leader().unwrap();
     let last = s.last(leader);
-    assert_eq!(call_together(&mut s, &[put(5), Count, Delete(1), put(6)]), [None, Some(4), Some(3), None]);
+    assert_eq!(
+        call_together(&mut s, &[put(5), Count, Delete(1), put(6)]),
+        [None, Some(4), Some(3), None]
+    );
     assert_eq!(s.last(leader), last + 1);
 }
 
@@ -105,7 +144,10 @@ fn an_idempotency_key_repeats_a_reply_but_no_refusal() {
     assert_eq!([1, 2].map(|key| call(&mut s, keyed(key))), [Some(1), None]);
 
     set_quota(&mut s, None);
-    assert_eq!([2, 1].map(|key| call(&mut s, keyed(key))), [Some(2), Some(1)]);
+    assert_eq!(
+        [2, 1].map(|key| call(&mut s, keyed(key))),
+        [Some(2), Some(1)]
+    );
 }
 
 #[test]
@@ -141,9 +183,14 @@ fn a_burst_of_large_writes_overshoots_by_little() {
     // All writes reach the leader before it has applied the first one.
     (1..=3).for_each(|id| s.set_sync_time(id, 30 * MS));
     for client in 0..CLIENTS {
-        s.client(client).begin((Class::Write, encode(&Put(client as u32, "x".repeat(50_000)))));
+        s.client(client).begin((
+            Class::Write,
+            encode(&Put(client as u32, "x".repeat(50_000))),
+        ));
     }
-    let executed = (0..CLIENTS).filter_map(|client| rows(s.client(client).end(1).remove(0).outcome)).count();
+    let executed = (0..CLIENTS)
+        .filter_map(|client| rows(s.client(client).end(1).remove(0).outcome))
+        .count();
     assert_eq!(executed, (1 << 20) / 50_000);
 }
 

@@ -9,7 +9,9 @@ use simulator::world::{DiskConfig, StoreDamage};
 use simulator::{Registers, World};
 
 use super::disks::{add, confirm, durable, take_snapshot};
-use crate::common::{Cluster, MS, SECOND, begin, call, cluster, config_of, converge, counters, drain, last};
+use crate::common::{
+    Cluster, MS, SECOND, begin, call, cluster, config_of, converge, counters, drain, last,
+};
 
 fn others(id: u16) -> (u16, u16) {
     (id % 3 + 1, (id + 1) % 3 + 1)
@@ -34,14 +36,19 @@ fn damage(world: &mut Cluster, id: u16, index: LogIndex) {
 
 fn start_damaged(world: &mut Cluster, id: u16, index: LogIndex) {
     world.node_mut(id).start();
-    assert_eq!(world.node(id).expect("the node runs").damaged_at(), Some(index));
+    assert_eq!(
+        world.node(id).expect("the node runs").damaged_at(),
+        Some(index)
+    );
 }
 
 /// Lets the leader append an entry that no other node gets, and returns its index.
 fn append_alone(world: &mut Cluster, leader: u16) -> LogIndex {
     let before = last(world, leader);
     let (one, two) = others(leader);
-    [one, two].into_iter().for_each(|id| world.node_mut(id).kill());
+    [one, two]
+        .into_iter()
+        .for_each(|id| world.node_mut(id).kill());
     begin(world, 0, Add(2, 1));
     world.run_for(30 * MS);
     world.client_mut(0).abandon();
@@ -57,15 +64,26 @@ fn all_nodes_are_damaged_at_different_entries() {
     for len in [0, 20_000] {
         let (mut world, _) = durable();
         let entries = [(); 3].map(|()| write(&mut world, len));
-        (1..=3).zip(entries).for_each(|(id, index)| damage(&mut world, id, index));
-        (1..=3).zip(entries).for_each(|(id, index)| start_damaged(&mut world, id, index));
+        (1..=3)
+            .zip(entries)
+            .for_each(|(id, index)| damage(&mut world, id, index));
+        (1..=3)
+            .zip(entries)
+            .for_each(|(id, index)| start_damaged(&mut world, id, index));
         assert_eq!(call(&mut world, 0, Get(1)), 3);
         converge(&mut world);
         for id in 1..=3 {
-            assert!(counters(&world, id).entries_repaired > 0 && counters(&world, id).snapshots_received == 0);
+            assert!(
+                counters(&world, id).entries_repaired > 0
+                    && counters(&world, id).snapshots_received == 0
+            );
             world.node_mut(id).kill();
             world.node_mut(id).start();
-            assert_eq!(world.node(id).unwrap().damaged_at(), None, "the repair lasts");
+            assert_eq!(
+                world.node(id).unwrap().damaged_at(),
+                None,
+                "the repair lasts"
+            );
         }
     }
 }
@@ -108,7 +126,13 @@ fn a_node_starts_again_if_the_snapshot_that_it_installs_is_damaged() {
     world.node_mut(id).start();
     assert!(world.run_until(SECOND, |world| counters(world, id).snapshots_received > 0));
     converge(&mut world);
-    assert_eq!((world.counter_totals()["restarts_for_damage"], world.running().len()), (1, 3));
+    assert_eq!(
+        (
+            world.counter_totals()["restarts_for_damage"],
+            world.running().len()
+        ),
+        (1, 3)
+    );
 }
 
 #[test]
@@ -119,29 +143,56 @@ fn a_node_starts_again_if_an_entry_of_its_replay_is_damaged() {
     confirm(&mut world);
     world.node_mut(id).kill();
     world.node_mut(id).start();
-    assert!(world.node(id).unwrap().applied() < 500 && world.host_mut(id).volume_mut().damage_record(500));
+    assert!(
+        world.node(id).unwrap().applied() < 500
+            && world.host_mut(id).volume_mut().damage_record(500)
+    );
     assert!(world.run_until(SECOND, |world| counters(world, id).entries_repaired > 0));
     converge(&mut world);
-    assert_eq!((world.counter_totals()["restarts_for_damage"], world.running().len()), (1, 3));
+    assert_eq!(
+        (
+            world.counter_totals()["restarts_for_damage"],
+            world.running().len()
+        ),
+        (1, 3)
+    );
 }
 
 /// The node and one other member would be a majority that lacks the last entry.
 #[test]
 fn a_node_without_its_vote_waits_for_a_leader_and_joins_as_a_new_incarnation() {
-    for damage in [StoreDamage::Journal, StoreDamage::Registers, StoreDamage::Files] {
+    for damage in [
+        StoreDamage::Journal,
+        StoreDamage::Registers,
+        StoreDamage::Files,
+    ] {
         let (mut world, leader) = durable();
         let (damaged, behind) = others(leader);
         write(&mut world, 0);
         world.node_mut(behind).kill();
         write(&mut world, 0);
-        [leader, damaged].into_iter().for_each(|id| world.node_mut(id).kill());
+        [leader, damaged]
+            .into_iter()
+            .for_each(|id| world.node_mut(id).kill());
         world.disk_mut(damaged).break_store(damage);
-        [behind, damaged].into_iter().for_each(|id| world.node_mut(id).start());
+        [behind, damaged]
+            .into_iter()
+            .for_each(|id| world.node_mut(id).start());
         world.run_for(2 * SECOND);
-        assert_eq!((world.leader(), world.running()), (None, vec![behind]), "{damage:?}");
+        assert_eq!(
+            (world.leader(), world.running()),
+            (None, vec![behind]),
+            "{damage:?}"
+        );
         world.node_mut(leader).start();
-        assert!(world.run_until(5 * SECOND, |world| world.running().len() == 3 && world.nodes().members_settled()));
-        assert_eq!(world.node(damaged).unwrap().me().incarnation(), Incarnation(2));
+        assert!(
+            world.run_until(5 * SECOND, |world| world.running().len() == 3
+                && world.nodes().members_settled())
+        );
+        assert_eq!(
+            world.node(damaged).unwrap().me().incarnation(),
+            Incarnation(2)
+        );
         assert_eq!(call(&mut world, 0, Get(1)), 2);
     }
 }
@@ -159,7 +210,10 @@ fn a_node_waits_for_the_only_intact_copy() {
     world.node_mut(behind).start();
     world.node_mut(damaged).start();
     world.run_for(2 * SECOND);
-    assert_eq!((world.leader(), world.node(damaged).unwrap().damaged_at()), (None, Some(index)));
+    assert_eq!(
+        (world.leader(), world.node(damaged).unwrap().damaged_at()),
+        (None, Some(index))
+    );
     world.node_mut(leader).start();
     assert_eq!(call(&mut world, 0, Get(1)), 2);
     converge(&mut world);
@@ -168,20 +222,34 @@ fn a_node_waits_for_the_only_intact_copy() {
 #[test]
 fn a_committed_entry_that_is_intact_nowhere_stops_the_cluster() {
     // The checkers would object to the loss that the operator accepts at the end.
-    let mut world = cluster(3, |config| (config.node.durable, config.checks) = (true, false));
+    let mut world = cluster(3, |config| {
+        (config.node.durable, config.checks) = (true, false)
+    });
     let leader = world.elect();
     let (other, behind) = others(leader);
     write(&mut world, 0);
     world.node_mut(behind).kill();
     let index = write(&mut world, 0);
-    [leader, other].into_iter().for_each(|id| damage(&mut world, id, index));
+    [leader, other]
+        .into_iter()
+        .for_each(|id| damage(&mut world, id, index));
     (1..=3).for_each(|id| world.node_mut(id).start());
     world.run_for(5 * SECOND);
     assert_eq!(world.leader(), None);
-    let not_ready = world.node(other).unwrap().status(world.now()).not_ready.unwrap();
-    assert!(not_ready.contains(&format!("cannot read its data at entry {index}")), "{not_ready}");
+    let not_ready = world
+        .node(other)
+        .unwrap()
+        .status(world.now())
+        .not_ready
+        .unwrap();
+    assert!(
+        not_ready.contains(&format!("cannot read its data at entry {index}")),
+        "{not_ready}"
+    );
     // The operator gives the entry up.
-    [leader, behind].into_iter().for_each(|id| world.node_mut(id).kill());
+    [leader, behind]
+        .into_iter()
+        .for_each(|id| world.node_mut(id).kill());
     assert_eq!(world.node_mut(other).recover(), Ok(()));
     assert!(world.run_until(SECOND, |world| world.leader() == Some(other)));
 }
@@ -193,7 +261,9 @@ fn a_crash_during_the_recovery_of_a_damaged_node_leaves_the_old_cluster_or_the_n
     for outputs in 0.. {
         assert!(outputs < 200, "a recovery has few outputs");
         // The checkers would object to the loss that the operator accepts.
-        let mut world = cluster(3, |config| (config.node.durable, config.checks) = (true, false));
+        let mut world = cluster(3, |config| {
+            (config.node.durable, config.checks) = (true, false)
+        });
         let id = world.elect();
         let [_, damaged, acknowledged] = [(); 3].map(|()| write(&mut world, 0));
         damage(&mut world, id, damaged);
@@ -213,10 +283,20 @@ fn a_crash_during_the_recovery_of_a_damaged_node_leaves_the_old_cluster_or_the_n
 
         if world.node(id).unwrap().cluster() == old_cluster {
             assert!(!has_survived, "a complete recovery is durable");
-            assert_eq!(world.node(id).unwrap().damaged_at(), Some(damaged), "after {outputs} outputs");
-            assert!(world.host(id).volume().stored().unwrap().log.last() >= acknowledged, "after {outputs} outputs");
+            assert_eq!(
+                world.node(id).unwrap().damaged_at(),
+                Some(damaged),
+                "after {outputs} outputs"
+            );
+            assert!(
+                world.host(id).volume().stored().unwrap().log.last() >= acknowledged,
+                "after {outputs} outputs"
+            );
         } else {
-            assert!(world.run_until(SECOND, |world| world.leader() == Some(id)), "after {outputs} outputs");
+            assert!(
+                world.run_until(SECOND, |world| world.leader() == Some(id)),
+                "after {outputs} outputs"
+            );
         }
         if has_survived {
             break;
@@ -231,7 +311,9 @@ fn an_entry_that_a_later_leader_lacks_is_dropped() {
     let index = append_alone(&mut world, leader);
     damage(&mut world, leader, index);
     let (one, two) = others(leader);
-    [one, two].into_iter().for_each(|id| world.node_mut(id).start());
+    [one, two]
+        .into_iter()
+        .for_each(|id| world.node_mut(id).start());
     let next = world.elect();
     converge(&mut world);
     world.node_mut(next).kill();
@@ -249,7 +331,9 @@ fn a_replaced_entry_does_not_come_back() {
     let index = append_alone(&mut world, leader);
     world.node_mut(leader).kill();
     let (one, two) = others(leader);
-    [one, two].into_iter().for_each(|id| world.node_mut(id).start());
+    [one, two]
+        .into_iter()
+        .for_each(|id| world.node_mut(id).start());
     world.elect();
     world.node_mut(leader).start();
     converge(&mut world);
@@ -266,12 +350,24 @@ fn an_entry_that_no_other_member_has_is_dropped() {
     damage(&mut world, leader, index);
     let (one, two) = others(leader);
     // Without each other, these two elect no leader.
-    world.network_mut().block(simulator::Party::Node(one), simulator::Party::Node(two));
-    world.network_mut().block(simulator::Party::Node(two), simulator::Party::Node(one));
-    [one, two].into_iter().for_each(|id| world.node_mut(id).start());
+    world
+        .network_mut()
+        .block(simulator::Party::Node(one), simulator::Party::Node(two));
+    world
+        .network_mut()
+        .block(simulator::Party::Node(two), simulator::Party::Node(one));
+    [one, two]
+        .into_iter()
+        .for_each(|id| world.node_mut(id).start());
     start_damaged(&mut world, leader, index);
     assert!(world.run_until(SECOND, |world| world.leader().is_some()));
-    assert_eq!((world.node(leader).unwrap().damaged_at(), counters(&world, leader).entries_repaired), (None, 0));
+    assert_eq!(
+        (
+            world.node(leader).unwrap().damaged_at(),
+            counters(&world, leader).entries_repaired
+        ),
+        (None, 0)
+    );
 }
 
 #[test]
@@ -283,13 +379,20 @@ fn two_nodes_have_lost_their_snapshots() {
         take_snapshot(&mut world, id);
     }
     world.run_for(30 * MS);
-    assert!([one, two].into_iter().all(|id| world.host_mut(id).volume_mut().damage_snapshot(0)));
+    assert!(
+        [one, two]
+            .into_iter()
+            .all(|id| world.host_mut(id).volume_mut().damage_snapshot(0))
+    );
     (1..=3).for_each(|id| world.node_mut(id).kill());
     (1..=3).for_each(|id| world.node_mut(id).start());
     assert!(world.node(one).unwrap().damaged_at().is_some());
     assert_eq!(call(&mut world, 0, Get(1)), 100);
     converge(&mut world);
-    assert_eq!([one, two].map(|id| counters(&world, id).snapshots_received), [1, 1]);
+    assert_eq!(
+        [one, two].map(|id| counters(&world, id).snapshots_received),
+        [1, 1]
+    );
 }
 
 /// Returns a cluster whose nodes have the same snapshot of four chunks.
@@ -323,7 +426,11 @@ fn a_damaged_snapshot_does_not_hide_an_intact_one() {
     write(&mut world, 0);
     assert!(world.node_mut(3).take_snapshot());
     world.run_for(SECOND / 10);
-    assert!([1, 2].into_iter().all(|id| world.host_mut(id).volume_mut().damage_snapshot(0)));
+    assert!(
+        [1, 2]
+            .into_iter()
+            .all(|id| world.host_mut(id).volume_mut().damage_snapshot(0))
+    );
     (1..=3).for_each(|id| world.node_mut(id).kill());
     (1..=3).for_each(|id| world.node_mut(id).start());
     assert_eq!(call(&mut world, 0, Get(1599)), 7);
@@ -338,7 +445,9 @@ fn damaged_behind_snapshots() -> (Cluster, u16, u16, LogIndex) {
     let index = write(&mut world, 0);
     damage(&mut world, damaged, index);
     add(&mut world, 100, 0);
-    [leader, other].into_iter().for_each(|id| take_snapshot(&mut world, id));
+    [leader, other]
+        .into_iter()
+        .for_each(|id| take_snapshot(&mut world, id));
     world.run_for(30 * MS);
     (world, leader, damaged, index)
 }
@@ -357,9 +466,13 @@ fn a_compacted_entry_is_replaced_by_a_snapshot() {
 fn a_repaired_node_reports_its_snapshot_only_when_its_journal_has_it() {
     let (mut world, leader, damaged, index) = damaged_behind_snapshots();
     // Several heartbeats arrive during each sync, and the leader then says that the node is behind.
-    let slow = DiskConfig { latency: 40 * MS, jitter: Duration::ZERO };
+    let slow = DiskConfig {
+        latency: 40 * MS,
+        jitter: Duration::ZERO,
+    };
     world.host_mut(damaged).volume_mut().set_speed(slow);
     start_damaged(&mut world, damaged, index);
-    assert!(world.run_until(SECOND * 5, |world| last(world, damaged) == last(world, leader)));
+    assert!(world.run_until(SECOND * 5, |world| last(world, damaged)
+        == last(world, leader)));
     converge(&mut world);
 }

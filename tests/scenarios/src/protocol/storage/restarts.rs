@@ -8,10 +8,13 @@ use std::time::Duration;
 use crate::common::{MS, SECOND, begin, call, converge, drain, durable, term_of};
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, EntryKind};
-use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message, PeerHelloAck, Vote};
+use hovercraft_core::message::{
+    Append, AppendEntries, AppendEntry, Envelope, Message, PeerHelloAck, Vote,
+};
 use hovercraft_core::storage::{HardState, MemoryJournal, Stored, StoredRecord};
 use hovercraft_core::{
-    GroupId, Incarnation, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output, StateMachine, Term,
+    GroupId, Incarnation, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output,
+    StateMachine, Term,
 };
 use prerequisites::sample;
 use r2p2::message::write_packets;
@@ -70,11 +73,19 @@ fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
     drain(&mut world, 0, 20);
     converge(&mut world);
     let node = world.node(old).unwrap();
-    assert!(node.counters().entries_replaced >= 20, "its uncommitted entries were replaced");
-    let (log, term) = (node.consensus().log(), node.consensus().term());
-    let owed = (before + 1..=log.last()).filter_map(|index| log.get(index)).filter(|record| {
-        record.term == term && record.entry.kind != EntryKind::TermStart && record.entry.replier == NodeId(old)
-    });
+    assert!(
+        node.counters().entries_replaced >= 20,
+        "its uncommitted entries were replaced"
+    );
+    let log = node.consensus().log();
+    let term = node.consensus().term();
+    let owed = (before + 1..=log.last())
+        .filter_map(|index| log.get(index))
+        .filter(|record| {
+            record.term == term
+                && record.entry.kind != EntryKind::TermStart
+                && record.entry.replier == NodeId(old)
+        });
     let owed = owed.count();
     assert!(owed >= 5, "it is the replier of several new entries");
     assert_eq!(replies.get(), owed);
@@ -90,7 +101,10 @@ fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
 fn a_group_of_one_orders_nothing_before_its_term_is_on_disk() {
     for seed in 0..20 {
         let mut world = durable(seed, 1, |config| {
-            config.disk = DiskConfig { latency: 5 * MS, jitter: MS };
+            config.disk = DiskConfig {
+                latency: 5 * MS,
+                jitter: MS,
+            };
         });
         let ticket = begin(&mut world, 0, Add(1, 1));
         assert!(world.run_until(SECOND, |world| world.leader().is_some()));
@@ -112,7 +126,10 @@ fn slow_disks_do_not_prevent_elections() {
             let mut world = durable(seed, nodes, |_| {});
             let leader = world.elect();
             call(&mut world, 0, Add(1, 1));
-            world.cluster_mut().set_disks(DiskConfig { latency: Duration::from_millis(millis), jitter: MS });
+            world.cluster_mut().set_disks(DiskConfig {
+                latency: Duration::from_millis(millis),
+                jitter: MS,
+            });
             world.node_mut(leader).kill();
             let elected = world.run_until(20 * SECOND, |world| world.leader().is_some());
             assert!(elected, "{nodes} nodes, {millis} ms: {world:?}");
@@ -153,15 +170,30 @@ fn a_restarted_follower_of_an_idle_leader_executes_its_log() {
 /// send only what follows, forever.
 #[test]
 fn an_acknowledgement_waits_until_the_term_is_on_disk() {
-    let mut core = Core::new(HardState { term: 1, vote: None }, &[1, 1]);
+    let mut core = Core::new(
+        HardState {
+            term: 1,
+            vote: None,
+        },
+        &[1, 1],
+    );
     core.append(3, 3, (2, 1), &[], 2);
     let said = core.outputs();
     let batch = said.iter().find_map(|output| match output {
         Output::Persist(batch) => Some(batch),
         _ => None,
     });
-    assert_eq!(batch.and_then(|batch| batch.hard_state), Some(HardState { term: 3, vote: None }));
-    assert!(matched(&said).iter().all(|matched| *matched == 0), "the term is not on disk yet");
+    assert_eq!(
+        batch.and_then(|batch| batch.hard_state),
+        Some(HardState {
+            term: 3,
+            vote: None
+        })
+    );
+    assert!(
+        matched(&said).iter().all(|matched| *matched == 0),
+        "the term is not on disk yet"
+    );
     core.persisted(1);
     assert_eq!(matched(&core.outputs()), [2]);
 }
@@ -184,11 +216,19 @@ fn entries_that_come_back_are_persisted_only_by_their_second_write() {
             batches += persists(&core.outputs());
         }
         core.persisted(1);
-        assert_eq!(core.node.consensus().persisted(), 0, "{batches} batches written");
+        assert_eq!(
+            core.node.consensus().persisted(),
+            0,
+            "{batches} batches written"
+        );
         batches += persists(&core.outputs());
         for number in 2..batches {
             core.persisted(number);
-            assert_eq!(core.node.consensus().persisted(), 0, "{number} of {batches}");
+            assert_eq!(
+                core.node.consensus().persisted(),
+                0,
+                "{number} of {batches}"
+            );
         }
         core.persisted(batches);
         assert_eq!(core.node.consensus().persisted(), 4);
@@ -228,9 +268,22 @@ fn a_follower_commits_early_only_what_it_has_persisted_itself() {
 /// docs/internals/protocol/restart.md: a restarted node continues with the vote that it had stored.
 #[test]
 fn a_restarted_node_does_not_vote_twice_in_a_term() {
-    let vote = Vote { pre: false, transfer: false, last: 9, last_term: 4, commit: 0, commit_term: 0 };
+    let vote = Vote {
+        pre: false,
+        transfer: false,
+        last: 9,
+        last_term: 4,
+        commit: 0,
+        commit_term: 0,
+    };
     for (from, granted) in [(3, false), (2, true)] {
-        let mut core = Core::new(HardState { term: 5, vote: Some(voter(2)) }, &[1]);
+        let mut core = Core::new(
+            HardState {
+                term: 5,
+                vote: Some(voter(2)),
+            },
+            &[1],
+        );
         core.receive(from, 5, &Message::Vote(vote));
         let replies: Vec<bool> = messages(&core.outputs())
             .into_iter()
@@ -254,28 +307,58 @@ struct Core {
 impl Core {
     /// Restarts the node with one log entry for each of these terms.
     fn new(hard_state: HardState, terms: &[Term]) -> Self {
-        let mut config = NodeConfig::new(voter(1), Membership::of_voters((1..=3).map(|id| (voter(id), addresses(id)))));
+        let mut config = NodeConfig::new(
+            voter(1),
+            Membership::of_voters((1..=3).map(|id| (voter(id), addresses(id)))),
+        );
         config.durable = true;
         let records: Vec<_> = terms
             .iter()
-            .map(|term| StoredRecord { term: *term, entry: Entry::term_start().to_bytes(), body: Bytes::new() })
+            .map(|term| StoredRecord {
+                term: *term,
+                entry: Entry::term_start().to_bytes(),
+                body: Bytes::new(),
+            })
             .collect();
         let mut journal = MemoryJournal::default();
-        (1..).zip(records).for_each(|(index, record)| journal.put_record(index, record));
-        let stored = Stored { hard_state, log: journal.terms().clone(), ..Stored::default() };
-        let peer_hello_ack = PeerHelloAck { boot_id: config.boot_id, process: config.process() };
+        (1..)
+            .zip(records)
+            .for_each(|(index, record)| journal.put_record(index, record));
+        let stored = Stored {
+            hard_state,
+            log: journal.terms().clone(),
+            ..Stored::default()
+        };
+        let peer_hello_ack = PeerHelloAck {
+            boot_id: config.boot_id,
+            process: config.process(),
+        };
         Self {
-            node: Node::restart(Instant::ZERO, config, Registers::classify_in, stored, &mut journal).unwrap(),
+            node: Node::restart(
+                Instant::ZERO,
+                config,
+                Registers::classify_in,
+                stored,
+                &mut journal,
+            )
+            .unwrap(),
             peer_hello_ack,
         }
     }
 
     fn receive(&mut self, from: u16, term: Term, message: &Message) {
         let envelope = Envelope::new(GroupId(1), voter(from), u64::from(from), term);
-        let (kind, extensions) = (MessageType::RaftMessage, Extensions::default());
-        let head = MessageHead { kind, policy: Policy::Fixed, rid: 1, extensions };
+        let kind = MessageType::RaftMessage;
+        let extensions = Extensions::default();
+        let head = MessageHead {
+            kind,
+            policy: Policy::Fixed,
+            rid: 1,
+            extensions,
+        };
         write_packets(&head, &message.emit(&envelope), 1472, &mut |packet| {
-            self.node.handle_peer_packet(Instant::ZERO, peer_address(from), &packet);
+            self.node
+                .handle_peer_packet(Instant::ZERO, peer_address(from), &packet);
         })
         .unwrap();
     }
@@ -290,10 +373,21 @@ impl Core {
         terms: &[Term],
         persisted: LogIndex,
     ) {
-        let item = || AppendEntry { entry: Entry::term_start(), body: None };
+        let item = || AppendEntry {
+            entry: Entry::term_start(),
+            body: None,
+        };
         let entries = AppendEntries(terms.iter().map(|_| item()).collect());
         let entries_term = terms.first().copied().unwrap_or(prev_term);
-        let append = Append { prev, prev_term, commit: 0, persisted, arm: 0, entries_term, entries };
+        let append = Append {
+            prev,
+            prev_term,
+            commit: 0,
+            persisted,
+            arm: 0,
+            entries_term,
+            entries,
+        };
         self.receive(from, term, &Message::Append(append));
     }
 
@@ -302,7 +396,10 @@ impl Core {
     }
 
     fn outputs(&mut self) -> Vec<Output> {
-        let next = || Some(self.node.poll_output(Instant::ZERO)).filter(|next| !matches!(next, Output::Timeout(..)));
+        let next = || {
+            Some(self.node.poll_output(Instant::ZERO))
+                .filter(|next| !matches!(next, Output::Timeout(..)))
+        };
         std::iter::from_fn(next).collect()
     }
 }
@@ -312,23 +409,44 @@ fn voter(id: u16) -> MemberId {
 }
 
 fn persists(outputs: &[Output]) -> u64 {
-    outputs.iter().filter(|output| matches!(output, Output::Persist(_))).count() as u64
+    outputs
+        .iter()
+        .filter(|output| matches!(output, Output::Persist(_)))
+        .count() as u64
 }
 
 fn messages(outputs: &[Output]) -> Vec<Message> {
-    let (at, from, to, via) = (Instant::ZERO, Party::Node(1), Party::Raw, Via::Unicast);
+    let at = Instant::ZERO;
+    let from = Party::Node(1);
+    let to = Party::Raw;
+    let via = Via::Unicast;
     let packets = outputs.iter().filter_map(|output| match output {
         Output::Peers { packet, .. } => Some(packet),
         _ => None,
     });
-    packets.filter_map(|packet| Flight { at, from, to, via, what: "", packet, wire: packet }.message()).collect()
+    packets
+        .filter_map(|packet| {
+            Flight {
+                at,
+                from,
+                to,
+                via,
+                what: "",
+                packet,
+                wire: packet,
+            }
+            .message()
+        })
+        .collect()
 }
 
 /// The acknowledged indices in these outputs.
 fn matched(outputs: &[Output]) -> Vec<LogIndex> {
-    let acks = messages(outputs).into_iter().filter_map(|message| match message {
-        Message::AppendAck(ack) => Some(ack.matched),
-        _ => None,
-    });
+    let acks = messages(outputs)
+        .into_iter()
+        .filter_map(|message| match message {
+            Message::AppendAck(ack) => Some(ack.matched),
+            _ => None,
+        });
     acks.collect()
 }

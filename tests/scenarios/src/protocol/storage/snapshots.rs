@@ -5,7 +5,9 @@ use std::cell::Cell;
 use std::net::Ipv4Addr;
 use std::rc::Rc;
 
-use crate::common::{Cluster, MS, SECOND, begin, call, cluster_of, converge, counters, drain, jitter, value};
+use crate::common::{
+    Cluster, MS, SECOND, begin, call, cluster_of, converge, counters, drain, jitter, value,
+};
 use prerequisites::sample;
 use r2p2::wire::{Extensions, MessageType, Policy};
 use r2p2::{Address, MessageHead};
@@ -55,7 +57,11 @@ fn a_durable_node_takes_snapshots_and_restarts_from_the_newest() {
     converge(&mut world);
     for id in 1..=3 {
         let node = world.node(id).unwrap();
-        assert!(node.counters().snapshots_taken >= 4, "{:?}", node.counters());
+        assert!(
+            node.counters().snapshots_taken >= 4,
+            "{:?}",
+            node.counters()
+        );
         assert_eq!(node.snapshots().count(), 1, "older ones are removed");
     }
     let follower = leader % 3 + 1;
@@ -104,7 +110,10 @@ fn leave_behind(world: &mut Cluster, id: u16) {
 }
 
 fn chunks_given_by(world: &Cluster, ids: impl IntoIterator<Item = u16>) -> u64 {
-    ids.into_iter().filter_map(|id| world.node(id)).map(|node| node.counters().snapshot_chunks_sent).sum()
+    ids.into_iter()
+        .filter_map(|id| world.node(id))
+        .map(|node| node.counters().snapshot_chunks_sent)
+        .sum()
 }
 
 #[test]
@@ -118,17 +127,33 @@ fn a_node_far_behind_catches_up_with_a_snapshot_from_a_follower() {
             world.network_mut().heal();
             converge(&mut world);
             let leader = world.leader().unwrap();
-            assert_eq!(counters(&world, behind).snapshots_installed, 1, "{:?}", counters(&world, behind));
+            assert_eq!(
+                counters(&world, behind).snapshots_installed,
+                1,
+                "{:?}",
+                counters(&world, behind)
+            );
             let follower = 6 - leader - behind;
-            assert!(chunks_given_by(&world, [follower]) > 0, "a follower sends the snapshot");
-            assert_eq!(chunks_given_by(&world, [leader]), 0, "the leader sends none of it");
+            assert!(
+                chunks_given_by(&world, [follower]) > 0,
+                "a follower sends the snapshot"
+            );
+            assert_eq!(
+                chunks_given_by(&world, [leader]),
+                0,
+                "the leader sends none of it"
+            );
             assert_eq!(call(&mut world, 0, Add(1000, 1)), 2);
             converge(&mut world);
             // After the transfer no node reads the snapshot. Only durable nodes still need one, for
             // a restart.
             world.run_for(SECOND);
             for id in 1..=3 {
-                assert_eq!(world.node(id).unwrap().snapshots().count(), usize::from(is_durable), "n{id}");
+                assert_eq!(
+                    world.node(id).unwrap().snapshots().count(),
+                    usize::from(is_durable),
+                    "n{id}"
+                );
             }
         }
     }
@@ -158,11 +183,21 @@ fn a_node_catches_up_under_load_on_a_lossy_network() {
                 begin(world, 1, Add(1, 1));
                 outstanding += 1;
             }
-            let last = world.leader().and_then(|id| world.node(id)).map_or(0, |node| node.consensus().log().last());
-            counters(world, behind).snapshots_installed > 0 && world.node(behind).unwrap().applied() + 200 > last
+            let last = world
+                .leader()
+                .and_then(|id| world.node(id))
+                .map_or(0, |node| node.consensus().log().last());
+            counters(world, behind).snapshots_installed > 0
+                && world.node(behind).unwrap().applied() + 200 > last
         });
-        assert!(caught_up, "seed {seed}: {world:?} {:?}", counters(&world, behind));
-        world.network_mut().set_config(simulator::NetworkConfig::default());
+        assert!(
+            caught_up,
+            "seed {seed}: {world:?} {:?}",
+            counters(&world, behind)
+        );
+        world
+            .network_mut()
+            .set_config(simulator::NetworkConfig::default());
         converge(&mut world);
     }
 }
@@ -179,20 +214,36 @@ fn a_snapshot_transfer_continues_from_another_node_if_its_source_dies() {
     let source = Rc::new(Cell::new(0));
     let seen = Rc::clone(&source);
     world.network_mut().lose_when(move |flight| {
-        if let (Party::Node(from), "snapshot_chunk", Party::Node(to)) = (flight.from, flight.what, flight.to)
+        if let (Party::Node(from), "snapshot_chunk", Party::Node(to)) =
+            (flight.from, flight.what, flight.to)
             && to == behind
         {
             seen.set(from);
         }
         false
     });
-    assert!(world.run_until(5 * SECOND, |world| counters(world, behind).snapshot_chunks_received > 2));
+    assert!(world.run_until(
+        5 * SECOND,
+        |world| counters(world, behind).snapshot_chunks_received > 2
+    ));
     let source = source.get();
-    assert_eq!(counters(&world, behind).snapshots_received, 0, "the transfer is still incomplete");
+    assert_eq!(
+        counters(&world, behind).snapshots_received,
+        0,
+        "the transfer is still incomplete"
+    );
     world.node_mut(source).kill();
     let done = |world: &mut Cluster| counters(world, behind).snapshots_installed == 1;
-    assert!(world.run_until(10 * SECOND, done), "{:?}", counters(&world, behind));
-    assert!(counters(&world, behind).snapshot_sources_changed > 0, "{:?}", counters(&world, behind));
+    assert!(
+        world.run_until(10 * SECOND, done),
+        "{:?}",
+        counters(&world, behind)
+    );
+    assert!(
+        counters(&world, behind).snapshot_sources_changed > 0,
+        "{:?}",
+        counters(&world, behind)
+    );
     world.node_mut(source).start();
     converge(&mut world);
 }
@@ -205,7 +256,10 @@ fn a_receiver_that_crashes_at_any_point_of_a_transfer_catches_up_after_a_restart
         let behind = leader % 3 + 1;
         leave_behind(&mut world, behind);
         world.network_mut().heal();
-        assert!(world.run_until(5 * SECOND, |world| counters(world, behind).snapshot_chunks_received > 0));
+        assert!(world.run_until(
+            5 * SECOND,
+            |world| counters(world, behind).snapshot_chunks_received > 0
+        ));
         world.host_mut(behind).crash_after(outputs);
         world.run_for(20 * MS);
         if world.node(behind).is_some() {
@@ -222,13 +276,18 @@ fn a_receiver_that_crashes_at_any_point_of_a_transfer_catches_up_after_a_restart
 #[test]
 fn a_snapshot_transfer_survives_changes_of_the_leader() {
     for seed in sample(0..10, 1) {
-        let mut world = durable(seed, 5, |config| config.node.limits.snapshots.chunks_in_flight_max = 1);
+        let mut world = durable(seed, 5, |config| {
+            config.node.limits.snapshots.chunks_in_flight_max = 1
+        });
         let leader = world.elect();
         let behind = leader % 5 + 1;
         leave_behind(&mut world, behind);
         fill(&mut world, 0, 1000);
         world.network_mut().heal();
-        assert!(world.run_until(5 * SECOND, |world| counters(world, behind).snapshot_chunks_received > 0));
+        assert!(world.run_until(
+            5 * SECOND,
+            |world| counters(world, behind).snapshot_chunks_received > 0
+        ));
         for _ in 0..3 {
             let Some(leader) = world.leader() else { break };
             world.node_mut(leader).kill();
@@ -259,7 +318,9 @@ fn sessions_survive_snapshots() {
     world.elect();
     assert_eq!(call(&mut world, 1, Add(7, 1)), 1);
     // The reply is lost. Afterwards only the snapshots contain the session.
-    world.network_mut().lose_when(|flight| flight.what == "response" && flight.to == Party::Client(1));
+    world
+        .network_mut()
+        .lose_when(|flight| flight.what == "response" && flight.to == Party::Client(1));
     let ticket = begin(&mut world, 1, Add(7, 1));
     world.run_for(20 * MS);
     fill(&mut world, 0, 200);
@@ -297,7 +358,9 @@ fn sessionless_requests_are_remembered_across_snapshots() {
     let packets = head.packets(&Add(5, 1).encode(), 1472).unwrap();
     let send = |world: &mut Cluster| {
         for id in 1..=3 {
-            world.network_mut().send_raw(from, request_address(id), packets[0].clone());
+            world
+                .network_mut()
+                .send_raw(from, request_address(id), packets[0].clone());
         }
         world.run_for(5 * MS);
     };
@@ -310,13 +373,20 @@ fn sessionless_requests_are_remembered_across_snapshots() {
     }
     for id in 1..=3 {
         world.node_mut(id).start();
-        assert!(world.node(id).unwrap().consensus().log().first() > 100, "the request's entry has left the log");
+        assert!(
+            world.node(id).unwrap().consensus().log().first() > 100,
+            "the request's entry has left the log"
+        );
     }
     world.elect();
     send(&mut world);
     world.run_for(SECOND);
     converge(&mut world);
-    assert_eq!(world.service::<Registers>(1).value(5), 1, "the late copy must not be executed");
+    assert_eq!(
+        world.service::<Registers>(1).value(5),
+        1,
+        "the late copy must not be executed"
+    );
 }
 
 /// If there is no room for a snapshot, the node continues without one and can take it later.
@@ -325,25 +395,45 @@ fn a_snapshot_that_failed_for_lack_of_room_can_be_taken_later() {
     let mut world = short_log(1, 3, |_| {});
     let leader = world.elect();
     fill(&mut world, 0, 30);
-    world.host_mut(leader).volume_mut().set_snapshot_store_full(true);
+    world
+        .host_mut(leader)
+        .volume_mut()
+        .set_snapshot_store_full(true);
     assert!(world.node_mut(leader).take_snapshot());
     world.run_for(20 * MS);
     let node = world.node(leader).unwrap();
-    assert_eq!((node.counters().snapshots_out_of_space, node.snapshots().count()), (1, 0));
+    assert_eq!(
+        (
+            node.counters().snapshots_out_of_space,
+            node.snapshots().count()
+        ),
+        (1, 0)
+    );
     assert_eq!(call(&mut world, 0, Add(1000, 1)), 2, "the node still works");
-    world.host_mut(leader).volume_mut().set_snapshot_store_full(false);
+    world
+        .host_mut(leader)
+        .volume_mut()
+        .set_snapshot_store_full(false);
     assert!(world.node_mut(leader).take_snapshot());
     world.run_for(20 * MS);
     assert_eq!(world.node(leader).unwrap().snapshots().count(), 1);
-    assert!(!world.node_mut(leader).take_snapshot(), "nothing has changed since the last snapshot");
+    assert!(
+        !world.node_mut(leader).take_snapshot(),
+        "nothing has changed since the last snapshot"
+    );
 }
 
 /// Waits until all nodes except `excluded` have executed the whole log.
 fn converge_except(world: &mut Cluster, excluded: u16) {
     let same = world.run_until(5 * SECOND, |world| {
-        let ids: Vec<u16> = world.running().into_iter().filter(|id| *id != excluded).collect();
+        let ids: Vec<u16> = world
+            .running()
+            .into_iter()
+            .filter(|id| *id != excluded)
+            .collect();
         let applied = |id: &u16| world.node(*id).unwrap().applied();
-        ids.iter().all(|id| applied(id) == world.node(ids[0]).unwrap().consensus().log().last())
+        ids.iter()
+            .all(|id| applied(id) == world.node(ids[0]).unwrap().consensus().log().last())
     });
     assert!(same, "{world:?}");
 }

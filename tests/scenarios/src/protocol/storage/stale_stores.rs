@@ -36,12 +36,21 @@ fn a_node_with_a_stale_store_joins_as_a_new_member() {
     s.node_mut(other).kill();
     s.disk_mut(other).put_back(copy);
     s.node_mut(other).start();
-    s.until("the node stops", |world| matches!(world.host(other).stopped(), Some(StopReason::StaleStore { .. })));
+    s.until("the node stops", |world| {
+        matches!(
+            world.host(other).stopped(),
+            Some(StopReason::StaleStore { .. })
+        )
+    });
     s.node_mut(other).start();
     s.until("the node is admitted", |world| world.node(other).is_some());
     assert_eq!(s.node(other).unwrap().me().incarnation().0, 2);
     s.until("it votes again", |world| {
-        world.nodes().members_settled() && world.nodes().members().is_some_and(|all| all.voters().count() == 3)
+        world.nodes().members_settled()
+            && world
+                .nodes()
+                .members()
+                .is_some_and(|all| all.voters().count() == 3)
     });
     s.converge();
     assert_eq!(s.get(1), 2);
@@ -55,7 +64,11 @@ struct Copying {
     while_running: bool,
 }
 
-const OF_STOPPED_FOLLOWER: Copying = Copying { nodes: 3, of_leader: false, while_running: false };
+const OF_STOPPED_FOLLOWER: Copying = Copying {
+    nodes: 3,
+    of_leader: false,
+    while_running: false,
+};
 
 /// Copies the data of a node in an idle cluster, and restarts that node. A minority crashes as soon
 /// as it has accepted the new process, and the other nodes commit a write. Then all nodes stop, and
@@ -66,15 +79,28 @@ fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
     assert_eq!(s.add(1, 1), 1);
     s.run_for(300 * MS);
     let mut followers = (1..=copying.nodes).filter(|id| *id != leader);
-    let forgets = if copying.of_leader { leader } else { followers.next().unwrap() };
+    let forgets = if copying.of_leader {
+        leader
+    } else {
+        followers.next().unwrap()
+    };
     let absent: Vec<u16> = followers.take(usize::from(copying.nodes / 2)).collect();
     let running = s.host(forgets).volume().copy();
     s.node_mut(forgets).kill();
-    let copy = if copying.while_running { running } else { s.host(forgets).volume().copy() };
-    let peer_hello_acks: Vec<Rule> = absent.iter().map(|id| s.watch("peer_hello_ack").from(*id).to(forgets)).collect();
+    let copy = if copying.while_running {
+        running
+    } else {
+        s.host(forgets).volume().copy()
+    };
+    let peer_hello_acks: Vec<Rule> = absent
+        .iter()
+        .map(|id| s.watch("peer_hello_ack").from(*id).to(forgets))
+        .collect();
     s.node_mut(forgets).start();
     s.until("the minority accepts the process", |_| {
-        peer_hello_acks.iter().all(|peer_hello_ack| peer_hello_ack.hits() > 0)
+        peer_hello_acks
+            .iter()
+            .all(|peer_hello_ack| peer_hello_ack.hits() > 0)
     });
     absent.iter().for_each(|id| s.node_mut(*id).kill());
     assert_eq!(s.add(1, 1), 2);
@@ -87,15 +113,27 @@ fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
 /// must wait for the others.
 #[track_caller]
 fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
-    absent.iter().chain([&forgets]).for_each(|id| s.node_mut(*id).start());
+    absent
+        .iter()
+        .chain([&forgets])
+        .for_each(|id| s.node_mut(*id).start());
     s.run_for(500 * MS);
     assert_eq!(s.leader(), None, "nodes without the write must not lead");
     s.network_mut().heal();
-    s.until("the stale store is noticed", |world| world.node(forgets).is_some_and(|node| node.stale_store().is_some()));
-    (1..=s.hosts()).filter(|id| *id != forgets && !absent.contains(id)).for_each(|id| s.node_mut(id).start());
+    s.until("the stale store is noticed", |world| {
+        world
+            .node(forgets)
+            .is_some_and(|node| node.stale_store().is_some())
+    });
+    (1..=s.hosts())
+        .filter(|id| *id != forgets && !absent.contains(id))
+        .for_each(|id| s.node_mut(id).start());
     assert_eq!(s.get(1), 2);
     s.until("the stale store is given up", |world| {
-        matches!(world.host(forgets).stopped(), Some(StopReason::StaleStore { .. }))
+        matches!(
+            world.host(forgets).stopped(),
+            Some(StopReason::StaleStore { .. })
+        )
     });
 }
 
@@ -103,8 +141,14 @@ fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
 #[test]
 fn a_stale_store_that_lacks_only_a_start_is_noticed() {
     for nodes in sample([3, 5], 1) {
-        for (of_leader, while_running) in [(false, false), (false, true), (true, false), (true, true)] {
-            let (mut s, forgets, absent) = lose_a_write_after_a_start(Copying { nodes, of_leader, while_running });
+        for (of_leader, while_running) in
+            [(false, false), (false, true), (true, false), (true, true)]
+        {
+            let (mut s, forgets, absent) = lose_a_write_after_a_start(Copying {
+                nodes,
+                of_leader,
+                while_running,
+            });
             the_write_survives(&mut s, forgets, &absent);
         }
     }
@@ -154,12 +198,20 @@ fn a_stale_store_is_refused_before_it_votes_although_datagrams_are_lost() {
 /// yet ignores it for ever]
 #[test]
 fn a_restarted_follower_is_heard_by_a_leader_that_its_log_does_not_name() {
-    let mut s = Scenario::cluster(3).with(|config| (config.node.durable, config.spares) = (true, 1)).registers();
+    let mut s = Scenario::cluster(3)
+        .with(|config| (config.node.durable, config.spares) = (true, 1))
+        .registers();
     let [_, lags, _] = s.cast();
     let appends = s.lose("append|bodies").to(lags);
-    s.repeat("the node is admitted", |world| world.cluster_mut().admit(4, true));
+    s.repeat("the node is admitted", |world| {
+        world.cluster_mut().admit(4, true)
+    });
     s.until("it votes", |world| {
-        world.nodes().members_settled() && world.nodes().members().is_some_and(|all| all.voters().count() == 4)
+        world.nodes().members_settled()
+            && world
+                .nodes()
+                .members()
+                .is_some_and(|all| all.voters().count() == 4)
     });
     s.cluster_mut().request_transfer(Some(4)).unwrap();
     s.until("it leads", |world| world.leader() == Some(4));
@@ -187,22 +239,32 @@ fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
     let appends = s.lose("append").from(leader);
     s.client(0).begin(Add(1, 1));
     s.until("the write is ordered", |_| appends.hits() > 0);
-    [first, second].into_iter().for_each(|id| s.node_mut(id).kill());
+    [first, second]
+        .into_iter()
+        .for_each(|id| s.node_mut(id).kill());
     s.until("the leader steps down", |world| world.leader().is_none());
     s.node_mut(leader).recover().unwrap();
     let outcome = s.client(0).end_within(20 * SECOND, 1).remove(0).outcome;
-    assert!(!matches!(outcome, r2p2::client::Outcome::Ok(_)), "{outcome:?}");
+    assert!(
+        !matches!(outcome, r2p2::client::Outcome::Ok(_)),
+        "{outcome:?}"
+    );
 }
 
 /// docs/internals/protocol/clusters.md#timelines [a read sees an entry that the lost majority has
 /// replaced]
 #[test]
 fn a_node_that_continues_alone_answers_no_read_of_the_old_cluster() {
-    let mut s = Scenario::cluster(3).durable().with(|config| config.client.direct_reads = true).registers();
+    let mut s = Scenario::cluster(3)
+        .durable()
+        .with(|config| config.client.direct_reads = true)
+        .registers();
     let [leader, first, second] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     s.converge();
-    [first, second].into_iter().for_each(|id| s.node_mut(id).kill());
+    [first, second]
+        .into_iter()
+        .for_each(|id| s.node_mut(id).kill());
     s.client(0).begin(Add(1, 1));
     s.run_for(MS);
     // The reads take turns among the nodes.
@@ -211,7 +273,11 @@ fn a_node_that_continues_alone_answers_no_read_of_the_old_cluster() {
     assert!(s.counters(leader).direct_reads_received > 0);
     s.node_mut(leader).recover().unwrap();
     for ended in s.client(0).end_within(20 * SECOND, 7) {
-        assert!(!matches!(ended.outcome, r2p2::client::Outcome::Ok(_)), "{:?}", ended.outcome);
+        assert!(
+            !matches!(ended.outcome, r2p2::client::Outcome::Ok(_)),
+            "{:?}",
+            ended.outcome
+        );
     }
 }
 
@@ -222,10 +288,14 @@ fn a_node_that_continues_alone_orders_no_request_of_the_old_cluster() {
     let mut s = cluster();
     let [leader, first, second] = s.cast();
     assert_eq!(s.add(1, 1), 1);
-    [first, second].into_iter().for_each(|id| s.node_mut(id).kill());
+    [first, second]
+        .into_iter()
+        .for_each(|id| s.node_mut(id).kill());
     s.until("the leader steps down", |world| world.leader().is_none());
     s.client(0).begin(Add(1, 1));
-    s.until("the write waits", |world| !world.node(leader).unwrap().unordered().is_empty());
+    s.until("the write waits", |world| {
+        !world.node(leader).unwrap().unordered().is_empty()
+    });
     s.node_mut(leader).recover().unwrap();
     assert!(s.node(leader).unwrap().unordered().is_empty());
 }
@@ -242,17 +312,28 @@ fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
     (0..3).for_each(|_| _ = s.client(0).begin(Add(1, 1)));
     s.run_for(5 * MS);
     assert!(appends.hits() > 0);
-    [first, second].into_iter().for_each(|id| s.node_mut(id).kill());
+    [first, second]
+        .into_iter()
+        .for_each(|id| s.node_mut(id).kill());
     s.until("the leader steps down", |world| world.leader().is_none());
     s.node_mut(leader).recover().unwrap();
     s.network_mut().heal();
     for id in [first, second] {
         s.disk_mut(id).replace();
-        s.node_mut(id).start_with(simulator::world::Launch { join: true, ..Default::default() });
-        s.until("the node has joined", |world| world.node(id).is_some() && world.nodes().members_settled());
+        s.node_mut(id).start_with(simulator::world::Launch {
+            join: true,
+            ..Default::default()
+        });
+        s.until("the node has joined", |world| {
+            world.node(id).is_some() && world.nodes().members_settled()
+        });
     }
     for ended in s.client(0).end_within(20 * SECOND, 3) {
-        assert!(!matches!(ended.outcome, r2p2::client::Outcome::Ok(_)), "{:?}", ended.outcome);
+        assert!(
+            !matches!(ended.outcome, r2p2::client::Outcome::Ok(_)),
+            "{:?}",
+            ended.outcome
+        );
     }
 }
 
@@ -274,7 +355,10 @@ fn a_stale_store_hears_members_that_have_restarted_since() {
     s.disk_mut(forgets).put_back(copy);
     s.node_mut(forgets).start();
     s.until("the stale store is given up", |world| {
-        matches!(world.host(forgets).stopped(), Some(StopReason::StaleStore { .. }))
+        matches!(
+            world.host(forgets).stopped(),
+            Some(StopReason::StaleStore { .. })
+        )
     });
 }
 
@@ -336,10 +420,16 @@ fn a_node_with_a_stale_store_inherits_no_votes() {
     s.disk_mut(1).put_back(copy);
     s.node_mut(1).start();
     let asked = s.lose("vote").from(1);
-    s.until("the second process asks for pre-votes", |_| asked.hits() > 0);
+    s.until("the second process asks for pre-votes", |_| {
+        asked.hits() > 0
+    });
     s.release(&votes);
     s.run_for(MS);
-    assert_eq!(s.term(1), 0, "the second process must not become a candidate");
+    assert_eq!(
+        s.term(1),
+        0,
+        "the second process must not become a candidate"
+    );
 }
 
 /// The members keep what they know about each other on disk, and followers know it about followers.
@@ -365,7 +455,9 @@ fn a_stale_store_is_found_after_a_restart_of_all_nodes() {
     assert!(is_outdated(&s, forgets) && s.leader().is_none());
     s.node_mut(leader).start();
     assert_eq!(s.get(1), 2);
-    s.until("the stale store is given up", |world| world.host(forgets).stopped().is_some());
+    s.until("the stale store is given up", |world| {
+        world.host(forgets).stopped().is_some()
+    });
 }
 
 /// With durability `os`, a power failure takes the end of every log. If no majority is beyond
@@ -389,7 +481,10 @@ fn after_a_power_failure_an_operator_decides() {
     }
     s.run_for(5 * SECOND);
     let [oldest, older, newest] = all;
-    assert_eq!([oldest, older, newest].map(|id| is_outdated(&s, id)), [true, true, false]);
+    assert_eq!(
+        [oldest, older, newest].map(|id| is_outdated(&s, id)),
+        [true, true, false]
+    );
     assert_eq!(s.leader(), None);
     s.node_mut(newest).recover().unwrap();
     // The sessions end with the earlier timeline.
@@ -417,7 +512,10 @@ fn late_messages_of_an_earlier_process_stop_no_node() {
     s.release(&held);
     s.run_for(300 * MS);
     assert!(s.counters(leader).peer_messages_ignored_no_peer_hello > 0);
-    assert_eq!((s.host(other).stopped(), is_outdated(&s, other)), (None, false));
+    assert_eq!(
+        (s.host(other).stopped(), is_outdated(&s, other)),
+        (None, false)
+    );
     s.converge();
 }
 
@@ -434,7 +532,9 @@ fn a_restarted_node_votes_when_all_members_have_confirmed_its_data() {
     s.run_for(10 * MS);
     let early = s.counters(other);
     s.stop(&replies);
-    s.until("the others elect a leader", |world| world.leader().is_some());
+    s.until("the others elect a leader", |world| {
+        world.leader().is_some()
+    });
     assert!(early.votes_unconfirmed > 0, "n{third} has asked for a vote");
     assert_eq!(s.get(1), 1);
 }

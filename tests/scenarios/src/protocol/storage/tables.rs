@@ -47,8 +47,11 @@ fn cluster() -> World {
     let mut config = config_of(1, 3);
     (config.node.durable, config.storage.is_small, config.spares) = (true, true, 2);
     config.node.limits.retention.entries_max = CHECKPOINT_AFTER;
-    config.node.limits.snapshots =
-        config.node.limits.snapshots.with_checkpoints_after(1 << 20, CHECKPOINT_AFTER as u64);
+    config.node.limits.snapshots = config
+        .node
+        .limits
+        .snapshots
+        .with_checkpoints_after(1 << 20, CHECKPOINT_AFTER as u64);
     let mut world = World::new(config, Tally::default);
     world.elect();
     write(&mut world, 12 * CHECKPOINT_AFTER);
@@ -57,7 +60,9 @@ fn cluster() -> World {
 
 fn write(world: &mut World, count: usize) {
     for key in 0..count {
-        world.client_mut(0).submit(Class::Write, vec![key as u8; 20]);
+        world
+            .client_mut(0)
+            .submit(Class::Write, vec![key as u8; 20]);
         drain(world, 0, 1);
         world.run_for(2 * MS);
     }
@@ -66,8 +71,13 @@ fn write(world: &mut World, count: usize) {
 /// Lets the scrub of each of these nodes find its tables damaged, so that it starts again without
 /// them.
 fn lose_tables(world: &mut World, ids: &[u16]) {
-    ids.iter().for_each(|id| assert!(world.host_mut(*id).volume_mut().damage_snapshot(0)));
-    let is_lost = |world: &World, id: &u16| world.node(*id).is_some_and(|node| node.damaged_at().is_some());
+    ids.iter()
+        .for_each(|id| assert!(world.host_mut(*id).volume_mut().damage_snapshot(0)));
+    let is_lost = |world: &World, id: &u16| {
+        world
+            .node(*id)
+            .is_some_and(|node| node.damaged_at().is_some())
+    };
     assert!(world.run_until(20 * SECOND, |world| ids.iter().all(|id| is_lost(world, id))));
 }
 
@@ -79,12 +89,22 @@ fn two_nodes_without_tables_continue_from_the_older_tables_of_the_third() {
     world.network_mut().isolate(1, &[]);
     lose_tables(&mut world, &[1, 2]);
     world.network_mut().heal();
-    assert!(!world.run_until(5 * SECOND, |world| world.leader().is_some()), "they are passive");
-    assert!([1, 2].iter().all(|id| world.applier(*id).unwrap().applied() == 0));
+    assert!(
+        !world.run_until(5 * SECOND, |world| world.leader().is_some()),
+        "they are passive"
+    );
+    assert!(
+        [1, 2]
+            .iter()
+            .all(|id| world.applier(*id).unwrap().applied() == 0)
+    );
     world.node_mut(3).start();
     write(&mut world, 1);
     converge(&mut world);
-    assert_eq!([1, 2, 3].map(|id| counters(&world, id).snapshots_received), [1, 1, 0]);
+    assert_eq!(
+        [1, 2, 3].map(|id| counters(&world, id).snapshots_received),
+        [1, 1, 0]
+    );
     assert_eq!(world.service::<Tally>(1).0.get(&[0; 20]).unwrap()[..], [3]);
 }
 
@@ -92,7 +112,10 @@ fn two_nodes_without_tables_continue_from_the_older_tables_of_the_third() {
 fn nodes_without_tables_elect_no_leader_by_an_outdated_membership() {
     let mut world = cluster();
     for id in [4, 5] {
-        assert!(world.run_until(5 * SECOND, |world| matches!(world.cluster_mut().admit(id, true), Ok(Some(_)))));
+        assert!(world.run_until(5 * SECOND, |world| matches!(
+            world.cluster_mut().admit(id, true),
+            Ok(Some(_))
+        )));
         assert!(world.run_until(5 * SECOND, |world| world.nodes().members_settled()));
     }
     write(&mut world, 12 * CHECKPOINT_AFTER);
@@ -100,7 +123,10 @@ fn nodes_without_tables_elect_no_leader_by_an_outdated_membership() {
     lose_tables(&mut world, &[1, 2]);
     (3..=5).for_each(|id| world.node_mut(id).kill());
     world.network_mut().heal();
-    assert!(!world.run_until(3 * SECOND, |world| world.leader().is_some()), "two of five are no majority");
+    assert!(
+        !world.run_until(3 * SECOND, |world| world.leader().is_some()),
+        "two of five are no majority"
+    );
     world.node_mut(5).start();
     write(&mut world, 1);
     converge(&mut world);
@@ -122,7 +148,10 @@ fn without_recent_tables_there_are_no_elections_until_the_operator_recovers_the_
     assert!(!world.run_until(10 * SECOND, |world| world.leader().is_some()));
     assert_eq!(terms(&world), before);
 
-    assert!(world.node_mut(1).recover().is_err(), "a node without tables has no state to continue from");
+    assert!(
+        world.node_mut(1).recover().is_err(),
+        "a node without tables has no state to continue from"
+    );
     world.node_mut(1).kill();
     world.node_mut(2).kill();
     world.cluster_mut().begin_recovery(3);
@@ -135,19 +164,39 @@ fn without_recent_tables_there_are_no_elections_until_the_operator_recovers_the_
 #[test]
 fn a_node_without_space_for_a_transfer_keeps_its_tables_and_holds_no_log() {
     let mut world = cluster();
-    let checkpoint = world.node(3).unwrap().snapshots().map(|info| info.index).max();
+    let checkpoint = world
+        .node(3)
+        .unwrap()
+        .snapshots()
+        .map(|info| info.index)
+        .max();
     world.node_mut(3).kill();
     write(&mut world, 12 * CHECKPOINT_AFTER);
-    world.host_mut(3).volume_mut().squeeze(Squeeze::Tight, Instant::FAR_FUTURE);
+    world
+        .host_mut(3)
+        .volume_mut()
+        .squeeze(Squeeze::Tight, Instant::FAR_FUTURE);
     world.node_mut(3).start();
     world.run_for(2 * SECOND);
     let status = world.node(3).unwrap().status(world.now());
     assert_eq!(status.missing_room.unwrap().bytes, 1);
-    assert!(world.node(3).unwrap().snapshots().map(|info| info.index).max() >= checkpoint);
+    assert!(
+        world
+            .node(3)
+            .unwrap()
+            .snapshots()
+            .map(|info| info.index)
+            .max()
+            >= checkpoint
+    );
 
     let last = world.node(1).unwrap().applied();
     write(&mut world, 12 * CHECKPOINT_AFTER);
-    assert!([1, 2].iter().all(|id| world.node(*id).unwrap().consensus().log().oldest() > last));
+    assert!(
+        [1, 2]
+            .iter()
+            .all(|id| world.node(*id).unwrap().consensus().log().oldest() > last)
+    );
 
     world.host_mut(3).volume_mut().free_space();
     converge(&mut world);
@@ -158,9 +207,15 @@ fn a_node_without_space_for_a_transfer_keeps_its_tables_and_holds_no_log() {
 fn a_leader_below_its_floor_exits_and_catches_up_when_there_is_space() {
     let mut world = cluster();
     let full = world.leader().unwrap();
-    world.host_mut(full).volume_mut().squeeze(Squeeze::Leaves(15), Instant::FAR_FUTURE);
+    world
+        .host_mut(full)
+        .volume_mut()
+        .squeeze(Squeeze::Leaves(15), Instant::FAR_FUTURE);
     world.run_for(SECOND / 10);
-    assert!(matches!(world.host(full).stopped(), Some(StopReason::Storage(StorageError::Full(_)))));
+    assert!(matches!(
+        world.host(full).stopped(),
+        Some(StopReason::Storage(StorageError::Full(_)))
+    ));
     write(&mut world, 10);
 
     world.host_mut(full).volume_mut().free_space();

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, MS, SECOND, US, begin, call, cluster, cluster_of, converge, drain, term_of, value};
+use crate::common::{
+    Cluster, MS, SECOND, US, begin, call, cluster, cluster_of, converge, drain, term_of, value,
+};
 use prerequisites::sample;
 use r2p2::client::Outcome;
 use simulator::registers::Request::{Add, Get};
@@ -13,7 +15,11 @@ use simulator::{Party, WorldConfig};
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn others(world: &Cluster, id: u16) -> Vec<u16> {
-    world.running().into_iter().filter(|other| *other != id).collect()
+    world
+        .running()
+        .into_iter()
+        .filter(|other| *other != id)
+        .collect()
 }
 
 /// Kills the leader and returns its successor.
@@ -36,7 +42,11 @@ fn lengthen_timeouts(config: &mut WorldConfig) {
 /// Log time of the last entry in a node's log.
 fn log_time(world: &Cluster, id: u16) -> Duration {
     let log = world.node(id).unwrap().consensus().log();
-    log.get(log.last()).unwrap().entry.time.since(r2p2::Instant::ZERO)
+    log.get(log.last())
+        .unwrap()
+        .entry
+        .time
+        .since(r2p2::Instant::ZERO)
 }
 
 /// docs/internals/protocol/sessions.md [a new leader whose clock is one hour ahead expires all
@@ -58,7 +68,10 @@ fn a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session() {
     let new = depose(&mut world, leader);
     assert!(world.local_now(Party::Node(new)).since(world.now()) >= HOUR);
     begin(&mut world, 0, Add(1, 1));
-    assert_eq!(drain(&mut world, 0, 1)[0].outcome, Outcome::Ok(3u64.to_be_bytes().to_vec().into()));
+    assert_eq!(
+        drain(&mut world, 0, 1)[0].outcome,
+        Outcome::Ok(3u64.to_be_bytes().to_vec().into())
+    );
     let passed = log_time(&world, new) - before;
     assert!(passed < 10 * SECOND, "log time has advanced by {passed:?}");
     assert_eq!(world.observer().faults().clock_jumps, 2);
@@ -86,13 +99,19 @@ fn sessions_expire_under_a_leader_whose_clock_is_behind() {
     assert_eq!(call(&mut world, 1, Add(1, 1)), 1);
     let new = depose(&mut world, leader);
     assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
-    let rule = world.network_mut().lose_when(|flight| flight.what == "response" && flight.to == Party::Client(0));
+    let rule = world
+        .network_mut()
+        .lose_when(|flight| flight.what == "response" && flight.to == Party::Client(0));
     begin(&mut world, 0, Add(1, 1));
     world.run_for(650 * SECOND);
     assert_eq!(call(&mut world, 1, Get(1)), 3);
     world.network_mut().remove_rule(rule);
     assert_eq!(drain(&mut world, 0, 1)[0].outcome, Outcome::Expired);
-    assert_eq!(call(&mut world, 1, Get(1)), 3, "the retransmitted write was not executed again");
+    assert_eq!(
+        call(&mut world, 1, Get(1)),
+        3,
+        "the retransmitted write was not executed again"
+    );
     assert!(world.node(new).is_some());
     converge(&mut world);
 }
@@ -112,7 +131,12 @@ fn log_time_never_goes_back_when_clocks_restart_at_zero() {
         let before = log_time(&world, leader);
         world.node_mut(leader).kill();
         world.node_mut(leader).start();
-        assert!(world.local_now(Party::Node(leader)).since(r2p2::Instant::ZERO) < MS);
+        assert!(
+            world
+                .local_now(Party::Node(leader))
+                .since(r2p2::Instant::ZERO)
+                < MS
+        );
         let new = world.elect();
         expected += 1;
         assert_eq!(call(&mut world, 0, Add(1, 1)), expected);
@@ -128,7 +152,11 @@ fn a_leader_keeps_its_role_although_clocks_drift() {
     for seed in sample(0..10, 2) {
         let mut world = cluster_of(seed, 5, |config| {
             config.clients = 3;
-            config.clocks = ClockConfig { drift_ppm_max: 100_000, start_min: Duration::ZERO, start_max: 24 * HOUR };
+            config.clocks = ClockConfig {
+                drift_ppm_max: 100_000,
+                start_min: Duration::ZERO,
+                start_max: 24 * HOUR,
+            };
         });
         let leader = world.elect();
         let term = term_of(&world, leader);
@@ -154,7 +182,12 @@ fn every_operation_ends_once_although_clocks_jump() {
     for by in [7 * MS, 300 * MS, 20 * SECOND] {
         let mut world = cluster(3, |config| config.client.timeout = HOUR);
         world.elect();
-        let jumping = [Party::Node(1), Party::Node(2), Party::Node(3), Party::Client(0)];
+        let jumping = [
+            Party::Node(1),
+            Party::Node(2),
+            Party::Node(3),
+            Party::Client(0),
+        ];
         for party in jumping {
             for _ in 0..20 {
                 begin(&mut world, 0, Add(1, 1));
@@ -175,10 +208,15 @@ fn every_operation_ends_once_although_clocks_jump() {
 fn a_leader_whose_clock_stands_still_is_replaced() {
     let mut world = cluster(3, |_| {});
     let leader = world.elect();
-    world.clocks_mut().set_back(Party::Node(leader), 60 * SECOND);
+    world
+        .clocks_mut()
+        .set_back(Party::Node(leader), 60 * SECOND);
     let shown = world.local_now(Party::Node(leader));
     let replaced = world.run_until(5 * SECOND, |world| world.leader() != Some(leader));
-    assert!(replaced, "a leader that sends no heartbeats must be replaced");
+    assert!(
+        replaced,
+        "a leader that sends no heartbeats must be replaced"
+    );
     for _ in 0..10 {
         begin(&mut world, 0, Add(1, 1));
     }
@@ -200,13 +238,19 @@ fn a_client_with_a_slow_clock_retransmits_less_often() {
         world.elect();
         call(&mut world, 0, Add(1, 1));
         world.clocks_mut().set_drift(Party::Client(0), ppm);
-        world.network_mut().lose_when(|flight| flight.what == "response");
+        world
+            .network_mut()
+            .lose_when(|flight| flight.what == "response");
         begin(&mut world, 0, Add(1, 1));
         let sent = world.observer().faults().cut;
         world.run_for(2 * SECOND);
-        (world.observer().faults().cut - sent, world.client(0).outstanding())
+        (
+            world.observer().faults().cut - sent,
+            world.client(0).outstanding(),
+        )
     };
-    let ((even, _), (slow, outstanding)) = (copies(0), copies(-500_000));
+    let (even, _) = copies(0);
+    let (slow, outstanding) = copies(-500_000);
     assert!(slow < even, "{slow} answers lost instead of {even}");
     assert_eq!(outstanding, 1);
 }

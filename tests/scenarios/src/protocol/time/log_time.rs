@@ -15,7 +15,9 @@ use crate::common::{MS, SECOND};
 const YEAR_S: i64 = 365 * 24 * 3600;
 
 fn durable(seed: u64) -> Office {
-    office(seed, |config| (config.node.durable, config.clients) = (true, 2))
+    office(seed, |config| {
+        (config.node.durable, config.clients) = (true, 2)
+    })
 }
 
 /// A running cluster that has agreed on a time, with clocks that are so many seconds ahead.
@@ -29,7 +31,9 @@ fn started(seed: u64, error_s: i64) -> Office {
 }
 
 fn set_clocks(world: &mut Office, error_s: i64) {
-    (1..=3).for_each(|id| world.host_mut(id).settings_mut().time_of_day_error = error_s * 1_000_000_000);
+    (1..=3).for_each(|id| {
+        world.host_mut(id).settings_mut().time_of_day_error = error_s * 1_000_000_000
+    });
 }
 
 fn restart_all(world: &mut Office, down: Duration) {
@@ -47,28 +51,47 @@ fn restart(world: &mut Office, id: u16) {
 }
 
 fn accept(world: &mut Office) {
-    world.running().into_iter().for_each(|id| world.node_mut(id).accept_time());
+    world
+        .running()
+        .into_iter()
+        .for_each(|id| world.node_mut(id).accept_time());
     world.run_for(200 * MS);
 }
 
 /// Asserts that the agreed time is so many seconds ahead of the true one.
 #[track_caller]
 fn assert_agreed(world: &mut Office, error_s: i64) {
-    let DeskReply::Time(agreed) = call(world, 0, &Request::Time) else { panic!("the reply is no time") };
-    let nanos = world.true_time_of_day().as_nanos().saturating_add_signed(error_s * 1_000_000_000);
+    let DeskReply::Time(agreed) = call(world, 0, &Request::Time) else {
+        panic!("the reply is no time")
+    };
+    let nanos = world
+        .true_time_of_day()
+        .as_nanos()
+        .saturating_add_signed(error_s * 1_000_000_000);
     let expected = UnixTime::from_nanos(nanos);
-    assert!(agreed.since(expected).max(expected.since(agreed)) < SECOND, "{agreed:?} instead of {expected:?}");
+    assert!(
+        agreed.since(expected).max(expected.since(agreed)) < SECOND,
+        "{agreed:?} instead of {expected:?}"
+    );
 }
 
 /// Number of nodes that report a refusal.
 fn refusing(world: &Office) -> usize {
-    let refuses = |id: &u16| world.node(*id).unwrap().status(world.local_now(Party::Node(*id))).refuses_clock();
+    let refuses = |id: &u16| {
+        world
+            .node(*id)
+            .unwrap()
+            .status(world.local_now(Party::Node(*id)))
+            .refuses_clock()
+    };
     world.running().iter().copied().filter(refuses).count()
 }
 
 /// A token, and the time until earlier leases of 5 s are over.
 fn token(world: &mut Office, client: usize) -> (u64, Duration) {
-    let DeskReply::Token(token, wait) = call(world, client, &Request::Token(5 * SECOND)) else { panic!("no token") };
+    let DeskReply::Token(token, wait) = call(world, client, &Request::Token(5 * SECOND)) else {
+        panic!("no token")
+    };
     (token, wait)
 }
 
@@ -90,7 +113,11 @@ fn idle_time_before_a_restart_counts_for_timers() {
     world.run_for(4900 * MS);
     restart_all(&mut world, 60 * SECOND);
     world.run_for(900 * MS);
-    assert_eq!(desk(&world).fired, [], "the time during which the cluster was down does not count");
+    assert_eq!(
+        desk(&world).fired,
+        [],
+        "the time during which the cluster was down does not count"
+    );
     world.run_for(1300 * MS);
     assert_eq!(desk(&world).fired.len(), 1, "at most one second is lost");
 }
@@ -109,7 +136,11 @@ fn idle_time_before_a_restart_counts_for_sessions_and_then_the_writes_end() {
     assert_eq!(desk(&world).ended.len(), 1);
     let last = last_index(&world);
     world.run_for(11 * SECOND);
-    assert_eq!(last_index(&world), last, "without timers and sessions an idle cluster writes nothing");
+    assert_eq!(
+        last_index(&world),
+        last,
+        "without timers and sessions an idle cluster writes nothing"
+    );
 }
 
 #[test]
@@ -169,7 +200,10 @@ fn a_confirmed_jump_is_followed_in_both_directions_and_fires_no_timer() {
         accept(&mut world);
         assert_agreed(&mut world, error_s);
         let next = token(&mut world, 0).0;
-        assert_eq!((refusing(&world), desk(&world).fired.len(), next > last), (0, 0, true));
+        assert_eq!(
+            (refusing(&world), desk(&world).fired.len(), next > last),
+            (0, 0, true)
+        );
         last = next;
     }
 }
@@ -212,7 +246,10 @@ fn a_new_timeline_has_greater_tokens_than_a_lost_end_can_have() {
     let recovered = token(&mut world, 1).0;
     assert!(recovered > before + 1_000_000, "{recovered} after {before}");
     let empty = token(&mut started(10, 3), 0).0;
-    assert!(empty > recovered && empty < 1 << 53, "{empty} after {recovered}");
+    assert!(
+        empty > recovered && empty < 1 << 53,
+        "{empty} after {recovered}"
+    );
 }
 
 /// docs/internals/protocol/clusters.md#timelines Without the rule: the time is set back, and the
@@ -233,17 +270,27 @@ fn tokens_of_a_wrong_time_still_rise_after_it_was_taken_back() {
 
 #[test]
 fn tokens_rise_behind_bundles_although_the_clocks_of_a_new_timeline_are_behind() {
-    let mut world =
-        office(13, |config| (config.node.durable, config.clients, config.client.bundle_max) = (true, 2, 32));
+    let mut world = office(13, |config| {
+        (
+            config.node.durable,
+            config.clients,
+            config.client.bundle_max,
+        ) = (true, 2, 32)
+    });
     token(&mut world, 0);
-    world.client_mut(0).submit_together(vec![(Class::Write, encode(&Request::Time)); 60]);
+    world
+        .client_mut(0)
+        .submit_together(vec![(Class::Write, encode(&Request::Time)); 60]);
     world.run_for(100 * MS);
     world.client_mut(0).take_completions();
     let before = token(&mut world, 0).0;
     set_clocks(&mut world, -10);
     recover(&mut world);
     let after = token(&mut world, 1).0;
-    assert!((before + 1..before + 1_000).contains(&after), "{after} after {before}");
+    assert!(
+        (before + 1..before + 1_000).contains(&after),
+        "{after} after {before}"
+    );
 }
 
 #[test]
@@ -253,7 +300,10 @@ fn one_wrong_clock_does_not_decide_the_first_token() {
         let mut world = durable(12);
         world.host_mut(id).settings_mut().time_of_day_error = error_s * 1_000_000_000;
         restart_all(&mut world, Duration::ZERO);
-        assert!(token(&mut world, 0).0.abs_diff(right) < 1_000_000, "n{id} is {error_s} s ahead");
+        assert!(
+            token(&mut world, 0).0.abs_diff(right) < 1_000_000,
+            "n{id} is {error_s} s ahead"
+        );
     }
 }
 
@@ -267,7 +317,10 @@ fn a_new_timeline_waits_for_earlier_leases_and_a_restart_does_not() {
     assert_eq!(token(&mut world, 0).1, Duration::ZERO);
     recover(&mut world);
     assert!((4 * SECOND..5 * SECOND).contains(&token(&mut world, 1).1));
-    world.cluster_mut().command(|node, now| node.change_setting(now, "timing.lease_wait_s", 60)).unwrap();
+    world
+        .cluster_mut()
+        .command(|node, now| node.change_setting(now, "timing.lease_wait_s", 60))
+        .unwrap();
     assert!((59 * SECOND..60 * SECOND).contains(&token(&mut world, 1).1));
 }
 

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use hovercraft_core::client::Event;
 use hovercraft_core::service::{BoxError, Typed, decode, encode};
 use hovercraft_core::{
-    Class, ClientId, Context, QueryContext, Reply, Service, SessionEnd, StateMachine, Timing, UnixTime,
+    Class, ClientId, Context, QueryContext, Reply, Service, SessionEnd, StateMachine, Timing,
+    UnixTime,
 };
 use r2p2::Instant;
 use r2p2::client::Outcome;
@@ -87,13 +88,16 @@ impl Service for Desk {
         let client = context.client().expect("all clients have sessions");
         match request {
             Request::Remind(after) => {
-                let (id, at) = (context.index(), context.now() + after);
+                let id = context.index();
+                let at = context.now() + after;
                 context.set_timer(id, at).expect("there are few timers");
                 self.reminders.insert(id, (at, client));
             }
             Request::Crowd(count, after) => {
                 for id in CROWD..CROWD + count {
-                    context.set_timer(id, context.now() + after).expect("there is room for the timers");
+                    context
+                        .set_timer(id, context.now() + after)
+                        .expect("there is room for the timers");
                 }
             }
             Request::Tell(number) => {
@@ -107,7 +111,9 @@ impl Service for Desk {
                 let is_free = self.holder.is_none();
                 if is_free {
                     self.holder = Some(client);
-                    context.set_timer(LEASE, context.now() + lease).expect("there are few timers");
+                    context
+                        .set_timer(LEASE, context.now() + lease)
+                        .expect("there are few timers");
                 }
                 return DeskReply::Acquired(is_free);
             }
@@ -115,7 +121,10 @@ impl Service for Desk {
             Request::Token(lease) => {
                 return DeskReply::Token(
                     context.token(),
-                    context.timeline().earlier_leases_end(lease).since(context.now()),
+                    context
+                        .timeline()
+                        .earlier_leases_end(lease)
+                        .since(context.now()),
                 );
             }
         }
@@ -141,8 +150,14 @@ impl Service for Desk {
         self.sent.insert(client, Vec::new());
     }
 
-    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_, Note>) {
-        self.ended.insert(client, (context.now(), reason == SessionEnd::Expired));
+    fn session_closed(
+        &mut self,
+        client: ClientId,
+        reason: SessionEnd,
+        context: &mut Context<'_, Note>,
+    ) {
+        self.ended
+            .insert(client, (context.now(), reason == SessionEnd::Expired));
     }
 }
 
@@ -182,9 +197,26 @@ impl StateMachine for Hashed {
         fn end<T>(list: &[T]) -> (usize, &[T]) {
             (list.len(), &list[list.len().saturating_sub(4)..])
         }
-        let Desk { reminders, fired, sent, ended, holder, crowd } = &self.0.0;
-        let sent: Vec<_> = sent.iter().map(|(client, notes)| (client, end(notes))).collect();
-        hasher.write(&encode(&(reminders, end(fired), sent, ended, holder, crowd)));
+        let Desk {
+            reminders,
+            fired,
+            sent,
+            ended,
+            holder,
+            crowd,
+        } = &self.0.0;
+        let sent: Vec<_> = sent
+            .iter()
+            .map(|(client, notes)| (client, end(notes)))
+            .collect();
+        hasher.write(&encode(&(
+            reminders,
+            end(fired),
+            sent,
+            ended,
+            holder,
+            crowd,
+        )));
         Some(hasher.finish())
     }
 
@@ -201,13 +233,18 @@ pub(super) type Office = World;
 
 pub(super) fn office(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> Office {
     let mut config = WorldConfig::new(seed, 3);
-    config.node.timing = Timing { tick: MS, ..Timing::default() };
+    config.node.timing = Timing {
+        tick: MS,
+        ..Timing::default()
+    };
     change(&mut config);
     World::new(config, Hashed::default)
 }
 
 pub(super) fn submit(world: &mut Office, client: usize, request: &Request) {
-    world.client_mut(client).submit(Class::Write, encode(request));
+    world
+        .client_mut(client)
+        .submit(Class::Write, encode(request));
 }
 
 pub(super) fn call(world: &mut Office, client: usize, request: &Request) -> DeskReply {
@@ -237,5 +274,10 @@ pub(super) fn notes(events: Vec<(Instant, Event)>) -> Vec<(Instant, Note)> {
 }
 
 pub(super) fn last_index(world: &Office) -> u64 {
-    world.node(world.leader().expect("there is a leader")).expect("it runs").consensus().log().last()
+    world
+        .node(world.leader().expect("there is a leader"))
+        .expect("it runs")
+        .consensus()
+        .log()
+        .last()
 }

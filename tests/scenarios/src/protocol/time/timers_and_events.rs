@@ -11,21 +11,30 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::{NetworkConfig, Party};
 
-use super::service::{DeskReply, Note, Office, Request, call, desk, last_index, notes, office, submit};
+use super::service::{
+    DeskReply, Note, Office, Request, call, desk, last_index, notes, office, submit,
+};
 use crate::common::{MS, SECOND};
 
 #[test]
 fn a_timer_fires_at_its_time_although_the_cluster_is_idle() {
     let mut world = office(1, |_| ());
     world.elect();
-    assert_eq!(call(&mut world, 0, &Request::Remind(300 * MS)), DeskReply::Done);
+    assert_eq!(
+        call(&mut world, 0, &Request::Remind(300 * MS)),
+        DeskReply::Done
+    );
     let asked = world.now();
     world.run_for(290 * MS);
     assert_eq!(world.client_mut(0).take_events(), []);
     world.run_for(15 * MS);
     let rang = notes(world.client_mut(0).take_events());
     assert_eq!(rang.len(), 1);
-    assert!((298 * MS..303 * MS).contains(&rang[0].0.since(asked)), "{:?} after {asked:?}", rang[0]);
+    assert!(
+        (298 * MS..303 * MS).contains(&rang[0].0.since(asked)),
+        "{:?} after {asked:?}",
+        rang[0]
+    );
     // The acknowledgement is the last entry.
     world.run_for(100 * MS);
     let last = last_index(&world);
@@ -51,7 +60,13 @@ fn no_timer_fires_before_its_time_although_the_cluster_is_busy() {
     world.run_for(200 * MS);
     let desk = desk(&world);
     assert_eq!((desk.fired.len(), desk.reminders.len()), (49, 0));
-    assert!(desk.fired.iter().all(|(_, planned, fired)| planned <= fired), "{:?}", desk.fired);
+    assert!(
+        desk.fired
+            .iter()
+            .all(|(_, planned, fired)| planned <= fired),
+        "{:?}",
+        desk.fired
+    );
 }
 
 #[test]
@@ -63,7 +78,10 @@ fn ten_thousand_timers_that_are_due_together_need_one_entry() {
     world.run_for(499 * MS);
     assert_eq!((last_index(&world), desk(&world).crowd), (before, 0));
     world.run_for(300 * MS);
-    assert_eq!((last_index(&world), desk(&world).crowd), (before + 1, 10_000));
+    assert_eq!(
+        (last_index(&world), desk(&world).crowd),
+        (before + 1, 10_000)
+    );
 }
 
 /// docs/internals/protocol/sessions.md [a lease of 1 s that was idle for 800 ms lasts 1 s more
@@ -80,7 +98,11 @@ fn a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time() {
     assert_eq!(world.client_mut(0).take_events(), []);
     world.run_for(100 * MS);
     let rang = notes(world.client_mut(0).take_events());
-    assert!((998 * MS..1050 * MS).contains(&rang[0].0.since(asked)), "{:?} after {asked:?}", rang[0]);
+    assert!(
+        (998 * MS..1050 * MS).contains(&rang[0].0.since(asked)),
+        "{:?} after {asked:?}",
+        rang[0]
+    );
 }
 
 #[test]
@@ -88,26 +110,39 @@ fn a_lost_message_is_retransmitted_until_the_client_has_it() {
     let mut world = office(5, |config| config.clients = 2);
     world.elect();
     call(&mut world, 0, &Request::Time);
-    let rule = world.network_mut().lose_when(|flight| flight.what == "event");
+    let rule = world
+        .network_mut()
+        .lose_when(|flight| flight.what == "event");
     for number in 0..40 {
         call(&mut world, 1, &Request::Tell(number));
     }
     assert_eq!(world.client_mut(0).take_events(), []);
     world.network_mut().remove_rule(rule);
     world.run_for(500 * MS);
-    let told: Vec<Note> = notes(world.client_mut(0).take_events()).into_iter().map(|(_, note)| note).collect();
+    let told: Vec<Note> = notes(world.client_mut(0).take_events())
+        .into_iter()
+        .map(|(_, note)| note)
+        .collect();
     assert_eq!(told, (0..40).map(Note::Told).collect::<Vec<_>>());
     world.run_for(500 * MS);
     let applier = world.applier(1).expect("the node runs");
-    assert_eq!(applier.messages(), (0, 0), "both clients have acknowledged everything");
+    assert_eq!(
+        applier.messages(),
+        (0, 0),
+        "both clients have acknowledged everything"
+    );
 }
 
 #[test]
 fn timers_and_messages_survive_a_restart_from_a_snapshot() {
-    let mut world = office(7, |config| (config.clients, config.node.durable) = (2, true));
+    let mut world = office(7, |config| {
+        (config.clients, config.node.durable) = (2, true)
+    });
     world.elect();
     call(&mut world, 0, &Request::Remind(1000 * MS));
-    let rule = world.network_mut().lose_when(|flight| flight.what == "event");
+    let rule = world
+        .network_mut()
+        .lose_when(|flight| flight.what == "event");
     call(&mut world, 1, &Request::Tell(7));
     for id in 1..=3 {
         assert!(world.node_mut(id).take_snapshot());
@@ -121,7 +156,10 @@ fn timers_and_messages_survive_a_restart_from_a_snapshot() {
     }
     world.network_mut().remove_rule(rule);
     world.run_for(2000 * MS);
-    let got: Vec<Note> = notes(world.client_mut(0).take_events()).into_iter().map(|(_, note)| note).collect();
+    let got: Vec<Note> = notes(world.client_mut(0).take_events())
+        .into_iter()
+        .map(|(_, note)| note)
+        .collect();
     assert!(matches!(got[..], [Note::Told(7), Note::Rang(_)]), "{got:?}");
 }
 
@@ -135,30 +173,61 @@ fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen() {
     call(&mut world, 0, &Request::Time);
     call(&mut world, 1, &Request::Time);
     world.run_for(3000 * MS);
-    assert!(desk(&world).ended.is_empty(), "keep-alives keep idle sessions alive");
-    let until = world.client(0).session_until().expect("the session is open");
-    let (now, local) = (world.now(), world.local_now(Party::Client(0)));
+    assert!(
+        desk(&world).ended.is_empty(),
+        "keep-alives keep idle sessions alive"
+    );
+    let until = world
+        .client(0)
+        .session_until()
+        .expect("the session is open");
+    let now = world.now();
+    let local = world.local_now(Party::Client(0));
     for id in 1..=3 {
         world.network_mut().block(Party::Client(0), Party::Node(id));
     }
     world.run_for(until.since(local));
-    assert!(desk(&world).ended.is_empty(), "the session exists as long as the client may believe");
+    assert!(
+        desk(&world).ended.is_empty(),
+        "the session exists as long as the client may believe"
+    );
     world.run_for(150 * MS);
     assert_eq!(desk(&world).ended.len(), 1);
-    assert!(desk(&world).ended.values().all(|(_, has_expired)| *has_expired));
+    assert!(
+        desk(&world)
+            .ended
+            .values()
+            .all(|(_, has_expired)| *has_expired)
+    );
     assert!(world.now().since(now) < 700 * MS);
     assert!(
-        matches!(world.client_mut(0).take_events()[..], [(_, Event::ContactLost { .. })]),
+        matches!(
+            world.client_mut(0).take_events()[..],
+            [(_, Event::ContactLost { .. })]
+        ),
         "the client knows it without a reply"
     );
     world.network_mut().heal();
     world.run_for(1000 * MS);
-    assert!(matches!(world.client_mut(0).take_events()[..], [(_, Event::SessionEnded)]));
+    assert!(matches!(
+        world.client_mut(0).take_events()[..],
+        [(_, Event::SessionEnded)]
+    ));
     // A client that ends its session is gone at once.
     world.client_mut(1).close();
     world.run_for(30 * MS);
-    assert_eq!(desk(&world).ended.values().filter(|(_, has_expired)| !has_expired).count(), 1);
-    assert!(matches!(world.client_mut(1).take_events()[..], [(_, Event::SessionEnded)]));
+    assert_eq!(
+        desk(&world)
+            .ended
+            .values()
+            .filter(|(_, has_expired)| !has_expired)
+            .count(),
+        1
+    );
+    assert!(matches!(
+        world.client_mut(1).take_events()[..],
+        [(_, Event::SessionEnded)]
+    ));
 }
 
 #[test]
@@ -177,11 +246,16 @@ fn keep_alives_of_many_clients_share_entries() {
     let entries = last_index(&world) - before;
     assert!(desk(&world).ended.is_empty());
     // 100 clients send one update every 100 ms.
-    assert!((15..=200).contains(&entries), "{entries} entries for 2000 keep-alives");
+    assert!(
+        (15..=200).contains(&entries),
+        "{entries} entries for 2000 keep-alives"
+    );
 }
 
 fn time_of_day(world: &mut Office) -> (UnixTime, UnixTime) {
-    let DeskReply::Time(agreed) = call(world, 0, &Request::Time) else { panic!("the reply is no time") };
+    let DeskReply::Time(agreed) = call(world, 0, &Request::Time) else {
+        panic!("the reply is no time")
+    };
     (agreed, world.true_time_of_day())
 }
 
@@ -194,12 +268,18 @@ fn the_time_of_day_is_that_of_most_clocks() {
     world.host_mut(leader).settings_mut().time_of_day_error = error;
     world.run_for(50 * MS);
     let (agreed, right) = time_of_day(&mut world);
-    assert!(agreed.since(right).max(right.since(agreed)) < 200 * MS, "{agreed:?} instead of {right:?}");
+    assert!(
+        agreed.since(right).max(right.since(agreed)) < 200 * MS,
+        "{agreed:?} instead of {right:?}"
+    );
     // Another leader whose clock is right goes on.
     world.node_mut(leader).kill();
     world.elect();
     let (agreed, right) = time_of_day(&mut world);
-    assert!(agreed.since(right).max(right.since(agreed)) < 200 * MS, "{agreed:?} instead of {right:?}");
+    assert!(
+        agreed.since(right).max(right.since(agreed)) < 200 * MS,
+        "{agreed:?} instead of {right:?}"
+    );
 }
 
 #[test]
@@ -213,7 +293,10 @@ fn the_time_of_day_never_goes_back() {
     assert!(second >= first, "{second:?} after {first:?}");
     world.run_for(3000 * MS);
     let (third, right) = time_of_day(&mut world);
-    assert!(third > second && right.since(third) > 1800 * MS, "{third:?} at {right:?}");
+    assert!(
+        third > second && right.since(third) > 1800 * MS,
+        "{third:?} at {right:?}"
+    );
 }
 
 /// docs/internals/protocol/clusters.md#time-of-day Without the rule: log time stands still for
@@ -223,17 +306,24 @@ fn the_time_of_day_is_right_after_a_long_time_without_a_leader() {
     let mut world = office(12, |_| ());
     let leader = world.elect();
     time_of_day(&mut world);
-    let votes = world.network_mut().lose_when(|flight| flight.what.contains("vote"));
+    let votes = world
+        .network_mut()
+        .lose_when(|flight| flight.what.contains("vote"));
     world.node_mut(leader).kill();
     world.run_for(4000 * MS);
     world.network_mut().remove_rule(votes);
     let (agreed, right) = time_of_day(&mut world);
-    assert!(agreed.since(right).max(right.since(agreed)) < 200 * MS, "{agreed:?} instead of {right:?}");
+    assert!(
+        agreed.since(right).max(right.since(agreed)) < 200 * MS,
+        "{agreed:?} instead of {right:?}"
+    );
 }
 
 #[test]
 fn the_time_of_a_replaced_entry_ends_no_lease() {
-    let mut world = office(13, |config| (config.node.durable, config.clients) = (true, 2));
+    let mut world = office(13, |config| {
+        (config.node.durable, config.clients) = (true, 2)
+    });
     let old = world.elect();
     call(&mut world, 0, &Request::Time);
     world.run_for(5000 * MS);
@@ -244,14 +334,22 @@ fn the_time_of_a_replaced_entry_ends_no_lease() {
     world.run_for(10 * MS);
     world.node_mut(old).kill();
     others.for_each(|id| world.node_mut(id).start());
-    assert_eq!(call(&mut world, 1, &Request::Acquire(3000 * MS)), DeskReply::Acquired(true));
+    assert_eq!(
+        call(&mut world, 1, &Request::Acquire(3000 * MS)),
+        DeskReply::Acquired(true)
+    );
     world.node_mut(old).start();
     world.run_for(200 * MS);
     let leader = world.elect();
-    world.network_mut().lose_when(move |flight| flight.what == "vote" && flight.from != Party::Node(old));
+    world
+        .network_mut()
+        .lose_when(move |flight| flight.what == "vote" && flight.from != Party::Node(old));
     world.node_mut(leader).kill();
     assert_eq!(world.elect(), old);
-    assert_eq!(call(&mut world, 1, &Request::Acquire(3000 * MS)), DeskReply::Acquired(false));
+    assert_eq!(
+        call(&mut world, 1, &Request::Acquire(3000 * MS)),
+        DeskReply::Acquired(false)
+    );
 }
 
 /// Faults of one random schedule.
@@ -291,7 +389,10 @@ fn random(seed: u64, mut each: impl FnMut(&mut Office, &mut SmallRng)) -> Office
     }
     world.network_mut().heal();
     world.network_mut().set_config(NetworkConfig::default());
-    for id in (1..=3).filter(|id| world.node(*id).is_none()).collect::<Vec<_>>() {
+    for id in (1..=3)
+        .filter(|id| world.node(*id).is_none())
+        .collect::<Vec<_>>()
+    {
         world.node_mut(id).start();
     }
     world.run_for(8 * SECOND);
@@ -311,7 +412,9 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
                 1..4 => Request::Tell(number),
                 _ => return,
             };
-            _ = world.client_mut(client).try_submit(Class::Write, encode(&request));
+            _ = world
+                .client_mut(client)
+                .try_submit(Class::Write, encode(&request));
         });
         for client in 0..3 {
             // Opens a session if the last one has ended.
@@ -320,8 +423,18 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
         }
         world.run_for(500 * MS);
         let desk = desk(&world).clone();
-        assert!(desk.reminders.is_empty(), "seed {seed}: {} timers are lost", desk.reminders.len());
-        assert!(desk.fired.len() > 20 && desk.fired.iter().all(|(_, planned, fired)| planned <= fired));
+        assert!(
+            desk.reminders.is_empty(),
+            "seed {seed}: {} timers are lost",
+            desk.reminders.len()
+        );
+        assert!(
+            desk.fired.len() > 20
+                && desk
+                    .fired
+                    .iter()
+                    .all(|(_, planned, fired)| planned <= fired)
+        );
         for client in 0..3 {
             // The messages that the client has taken, by session.
             let mut taken = vec![Vec::new()];
@@ -332,17 +445,32 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
                         session.push(decode(&body).expect("the note is valid"));
                         assert_eq!(number, session.len() as u64, "seed {seed}, client {client}");
                     }
-                    Event::Missed { count } => panic!("seed {seed}: client {client} has missed {count} messages"),
+                    Event::Missed { count } => {
+                        panic!("seed {seed}: client {client} has missed {count} messages")
+                    }
                     Event::SessionEnded => taken.push(Vec::new()),
                     Event::ContactLost { .. } => {}
                     other => unreachable!("the client takes bytes, but got {other:?}"),
                 }
             }
-            let last = ClientId(world.client(client).core().session().expect("the session is open"));
-            assert_eq!(taken.last(), desk.sent.get(&last), "seed {seed}: client {client} has all messages");
+            let last = ClientId(
+                world
+                    .client(client)
+                    .core()
+                    .session()
+                    .expect("the session is open"),
+            );
+            assert_eq!(
+                taken.last(),
+                desk.sent.get(&last),
+                "seed {seed}: client {client} has all messages"
+            );
             for session in taken.iter().filter(|session| !session.is_empty()) {
                 let is_prefix = desk.sent.values().any(|sent| sent.starts_with(session));
-                assert!(is_prefix, "seed {seed}: client {client} has taken messages that were not sent");
+                assert!(
+                    is_prefix,
+                    "seed {seed}: client {client} has taken messages that were not sent"
+                );
             }
         }
     }
@@ -354,12 +482,15 @@ fn a_lease_never_has_two_holders_as_the_clients_see_it() {
     const LEASE_TIME: Duration = Duration::from_millis(300);
     for seed in 100..108 {
         // The time on its own clock until which each client holds the lock, and when it has asked.
-        let (mut until, mut asked, mut acquired) = ([Instant::ZERO; 3], [None; 3], 0);
+        let mut until = [Instant::ZERO; 3];
+        let mut asked = [None; 3];
+        let mut acquired = 0;
         random(seed, |world, rng| {
             for client in 0..3 {
                 let local = world.local_now(Party::Client(client));
                 for (_, completion) in world.client_mut(client).take_completions() {
-                    let is_asked = asked[client].take_if(|(ticket, _)| *ticket == completion.ticket);
+                    let is_asked =
+                        asked[client].take_if(|(ticket, _)| *ticket == completion.ticket);
                     if let (Some((_, at)), Outcome::Ok(reply)) = (is_asked, &completion.outcome)
                         && decode(reply) == Ok(DeskReply::Acquired(true))
                     {
@@ -369,13 +500,21 @@ fn a_lease_never_has_two_holders_as_the_clients_see_it() {
                 }
                 if asked[client].is_none() && until[client] <= local && rng.random_bool(0.3) {
                     let request = encode(&Request::Acquire(LEASE_TIME));
-                    asked[client] =
-                        world.client_mut(client).try_submit(Class::Write, request).ok().map(|ticket| (ticket, local));
+                    asked[client] = world
+                        .client_mut(client)
+                        .try_submit(Class::Write, request)
+                        .ok()
+                        .map(|ticket| (ticket, local));
                 }
             }
-            let holders = (0..3).filter(|client| until[*client] > world.local_now(Party::Client(*client))).count();
+            let holders = (0..3)
+                .filter(|client| until[*client] > world.local_now(Party::Client(*client)))
+                .count();
             assert!(holders <= 1, "seed {seed}: {holders} clients hold the lock");
         });
-        assert!(acquired > 3, "seed {seed}: the lock was acquired {acquired} times");
+        assert!(
+            acquired > 3,
+            "seed {seed}: the lock was acquired {acquired} times"
+        );
     }
 }

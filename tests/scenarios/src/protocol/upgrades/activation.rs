@@ -6,8 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::node::{CommandError, StatusReport, StopReason};
-use hovercraft_core::service::{BoxError, DESCRIPTOR_LEN_MAX, Message, Migration, Versions, decode, encode};
-use hovercraft_core::{Class, Context, IntoStateMachine, Mode, NodeId, QueryContext, Reply, Service, StateMachine};
+use hovercraft_core::service::{
+    BoxError, DESCRIPTOR_LEN_MAX, Message, Migration, Versions, decode, encode,
+};
+use hovercraft_core::{
+    Class, Context, IntoStateMachine, Mode, NodeId, QueryContext, Reply, Service, StateMachine,
+};
 use prerequisites::sample;
 use r2p2::client::Outcome;
 use serde::{Deserialize, Serialize};
@@ -48,7 +52,9 @@ struct Amounts<const VERSION: u32, const MIGRATION_FAILS: bool = false, Event = 
     event: PhantomData<fn() -> Event>,
 }
 
-impl<const VERSION: u32, const FAILS: bool, Event: Message> Service for Amounts<VERSION, FAILS, Event> {
+impl<const VERSION: u32, const FAILS: bool, Event: Message> Service
+    for Amounts<VERSION, FAILS, Event>
+{
     type Request = u64;
     type Reply = u64;
     type Event = Event;
@@ -71,7 +77,10 @@ impl<const VERSION: u32, const FAILS: bool, Event: Message> Service for Amounts<
     fn migration() -> Option<Migration<Self>> {
         let migrate = |Sum(sum)| {
             assert!(!FAILS, "this migration fails");
-            Self { amounts: vec![sum], event: PhantomData }
+            Self {
+                amounts: vec![sum],
+                event: PhantomData,
+            }
         };
         (VERSION == 2).then(|| Migration::new(Sum::default, migrate))
     }
@@ -113,7 +122,11 @@ impl Cluster {
             program::<Sum>().with_next_format(),
             program::<Amounts<2>>().with_next_format(),
         ];
-        let mut cluster = Self { world: World::with_programs(config, programs), durable, sum: 0 };
+        let mut cluster = Self {
+            world: World::with_programs(config, programs),
+            durable,
+            sum: 0,
+        };
         cluster.world.elect();
         cluster.add();
         cluster
@@ -122,8 +135,12 @@ impl Cluster {
     /// Executes a write, and checks its reply.
     fn add(&mut self) {
         self.sum += 7;
-        self.world.client_mut(0).submit(Class::Write, encode(&7_u64));
-        let Outcome::Ok(reply) = drain(&mut self.world, 0, 1).remove(0).outcome else { panic!("{:?}", self.world) };
+        self.world
+            .client_mut(0)
+            .submit(Class::Write, encode(&7_u64));
+        let Outcome::Ok(reply) = drain(&mut self.world, 0, 1).remove(0).outcome else {
+            panic!("{:?}", self.world)
+        };
         assert_eq!(decode(&reply), Ok(self.sum));
     }
 
@@ -133,7 +150,10 @@ impl Cluster {
     }
 
     /// Repeats a command until a leader accepts it, and lets it take effect.
-    fn command(&mut self, command: impl Fn(&mut hovercraft_core::Node, r2p2::Instant) -> Result<(), CommandError>) {
+    fn command(
+        &mut self,
+        command: impl Fn(&mut hovercraft_core::Node, r2p2::Instant) -> Result<(), CommandError>,
+    ) {
         self.wait_until(|world| world.cluster_mut().command(&command).is_ok());
         self.world.run_for(A_WHILE);
     }
@@ -160,7 +180,10 @@ impl Cluster {
     }
 
     fn status(&self, id: u16) -> StatusReport {
-        self.world.node(id).expect("the node runs").status(self.world.local_now(Party::Node(id)))
+        self.world
+            .node(id)
+            .expect("the node runs")
+            .status(self.world.local_now(Party::Node(id)))
     }
 
     /// Waits for a leader, which may have halted, and returns its status.
@@ -175,14 +198,22 @@ impl Cluster {
         self.world.run_for(A_WHILE);
         let status = self.leader();
         assert_eq!(status.version_in_force, 1);
-        assert!(status.upgrade_waits.as_ref().is_some_and(|text| text.contains(reason)), "{:?}", status.upgrade_waits);
+        assert!(
+            status
+                .upgrade_waits
+                .as_ref()
+                .is_some_and(|text| text.contains(reason)),
+            "{:?}",
+            status.upgrade_waits
+        );
         self.add();
     }
 
     /// Requires that all running nodes reach this version with the right state.
     #[track_caller]
     fn assert_reaches(&mut self, version: u32) {
-        let has_reached = |world: &World, id| world.applier(id).unwrap().settings().service_version() == version;
+        let has_reached =
+            |world: &World, id| world.applier(id).unwrap().settings().service_version() == version;
         self.wait_until(|world| world.running().into_iter().all(|id| has_reached(world, id)));
         self.add();
         converge(&mut self.world);
@@ -190,7 +221,10 @@ impl Cluster {
     }
 
     fn has_incompatibility(&self, id: u16) -> bool {
-        matches!(self.world.host(id).stopped(), Some(StopReason::Incompatible(_)))
+        matches!(
+            self.world.host(id).stopped(),
+            Some(StopReason::Incompatible(_))
+        )
     }
 }
 
@@ -236,7 +270,14 @@ pub(super) fn awaited_node(seed: u64) {
     cluster.world.node_mut(3).kill();
     cluster.wait_until(|world| world.cluster_mut().admit(3, true).is_ok());
     cluster.assert_waits("n3 does not answer");
-    assert_eq!(cluster.world.nodes().members().map(|members| members.members.len()), Some(2));
+    assert_eq!(
+        cluster
+            .world
+            .nodes()
+            .members()
+            .map(|members| members.members.len()),
+        Some(2)
+    );
     cluster.rejoin(3, V2);
     cluster.assert_reaches(2);
 }
@@ -273,22 +314,44 @@ fn a_hold_keeps_the_version_until_it_is_released() {
 pub(super) fn release_without(seed: u64) {
     let mut cluster = Cluster::new(seed, true);
     let release = |cluster: &mut Cluster| {
-        cluster.world.cluster_mut().command(|node, now| node.release_upgrade(now, &[NodeId(3)]))
+        cluster
+            .world
+            .cluster_mut()
+            .command(|node, now| node.release_upgrade(now, &[NodeId(3)]))
     };
     cluster.install(&[1, 2], V2);
-    assert!(matches!(release(&mut cluster), Err(CommandError::CannotRelease(_))), "n3 runs");
+    assert!(
+        matches!(release(&mut cluster), Err(CommandError::CannotRelease(_))),
+        "n3 runs"
+    );
     cluster.world.node_mut(3).kill();
     cluster.assert_waits("n3 does not answer");
     assert_eq!(release(&mut cluster), Ok(()));
     cluster.assert_reaches(2);
-    assert_eq!(release(&mut cluster), Ok(()), "a repeated command is accepted");
+    assert_eq!(
+        release(&mut cluster),
+        Ok(()),
+        "a repeated command is accepted"
+    );
     cluster.install(&[3], V1);
     assert!(cluster.has_incompatibility(3));
     cluster.world.node_mut(3).start();
-    assert!(cluster.has_incompatibility(3), "the node stops before it has heard or sent anything");
+    assert!(
+        cluster.has_incompatibility(3),
+        "the node stops before it has heard or sent anything"
+    );
     cluster.install(&[3], V2);
     cluster.assert_reaches(2);
-    assert_eq!(cluster.world.node(3).unwrap().counters().snapshots_installed, 0, "n3 lacked only a few entries");
+    assert_eq!(
+        cluster
+            .world
+            .node(3)
+            .unwrap()
+            .counters()
+            .snapshots_installed,
+        0,
+        "n3 lacked only a few entries"
+    );
 }
 
 #[test]
@@ -302,8 +365,14 @@ fn a_release_does_not_leave_out_a_member_that_runs_the_new_program() {
     cluster.command(|node, now| node.hold_upgrade(now));
     cluster.install(&[1, 2, 3], V2);
     cluster.assert_waits("an operator holds it");
-    let refused = cluster.world.cluster_mut().command(|node, now| node.release_upgrade(now, &[NodeId(3)]));
-    assert!(matches!(&refused, Err(CommandError::CannotRelease(why)) if why.contains("n3 answers")), "{refused:?}");
+    let refused = cluster
+        .world
+        .cluster_mut()
+        .command(|node, now| node.release_upgrade(now, &[NodeId(3)]));
+    assert!(
+        matches!(&refused, Err(CommandError::CannotRelease(why)) if why.contains("n3 answers")),
+        "{refused:?}"
+    );
     cluster.command(|node, now| node.release_upgrade(now, &[]));
     cluster.assert_reaches(2);
 }
@@ -351,8 +420,16 @@ pub(super) fn failed_migration(seed: u64) {
     cluster.install(&[1, 2, 3], V2_THAT_FAILS);
     assert!((1..=3).all(|id| cluster.status(id).has_upgrade_failed()));
     let index = cluster.leader().version_since;
-    let refused = cluster.world.cluster_mut().command(|node, now| node.skip_entry(now, index, 0));
-    assert!(refused.as_ref().is_err_and(|error| error.to_string().contains("a corrected program")), "{refused:?}");
+    let refused = cluster
+        .world
+        .cluster_mut()
+        .command(|node, now| node.skip_entry(now, index, 0));
+    assert!(
+        refused
+            .as_ref()
+            .is_err_and(|error| error.to_string().contains("a corrected program")),
+        "{refused:?}"
+    );
     cluster.install(&[1, 2, 3], V2);
     cluster.assert_reaches(2);
 }
@@ -398,17 +475,35 @@ fn the_longest_descriptor_is_replicated_whatever_the_limit_on_requests_is() {
         let mut config = config_of(1, 3);
         read_pairs_at_once(&mut config);
         (config.node.mode, config.node.durable) = (mode, true);
-        (config.node.limits.request_max, config.node.limits.window_bytes_max) = (100, 100);
+        (
+            config.node.limits.request_max,
+            config.node.limits.window_bytes_max,
+        ) = (100, 100);
         let mut world = World::new(config, Verbose::default);
         let leader = world.elect();
-        assert_eq!(call_pair(&mut world, 0, simulator::registers::Request::Add(1, 1)), 1);
-        assert_eq!(world.cluster_mut().command(|node, now| node.hold_upgrade(now)), Ok(()));
+        assert_eq!(
+            call_pair(&mut world, 0, simulator::registers::Request::Add(1, 1)),
+            1
+        );
+        assert_eq!(
+            world
+                .cluster_mut()
+                .command(|node, now| node.hold_upgrade(now)),
+            Ok(())
+        );
         converge(&mut world);
         let follower = leader % 3 + 1;
         assert!(world.node_mut(follower).take_snapshot());
         world.run_for(A_WHILE);
         world.node_mut(follower).restart_with(0);
-        assert!(world.node(follower).unwrap().consensus().settings().is_upgrade_held);
+        assert!(
+            world
+                .node(follower)
+                .unwrap()
+                .consensus()
+                .settings()
+                .is_upgrade_held
+        );
     }
 }
 
@@ -434,7 +529,15 @@ pub(super) fn next_format(seed: u64) {
     cluster.install(&[3, 2, 1], V1_OF_NEXT_RELEASE);
     cluster.command(|node, now| node.release_upgrade(now, &[]));
     assert_eq!(formats(&mut cluster), [2; 3]);
-    cluster.wait_until(|world| (1..=3).all(|id| !world.node(id).unwrap().status(world.now()).needs_previous_version));
+    cluster.wait_until(|world| {
+        (1..=3).all(|id| {
+            !world
+                .node(id)
+                .unwrap()
+                .status(world.now())
+                .needs_previous_version
+        })
+    });
     cluster.install(&[1, 2, 3], V2_OF_NEXT_RELEASE);
     cluster.assert_reaches(2);
     assert_eq!(formats(&mut cluster), [2; 3]);
@@ -453,11 +556,17 @@ pub(super) fn earlier_release(seed: u64) {
     let mut cluster = Cluster::new(seed, true);
     cluster.install(&[1, 2, 3], V1_OF_NEXT_RELEASE);
     assert_eq!(formats(&mut cluster), [2; 3]);
-    let incompatibility = Incompatibility::UnknownFormat { has: Format::NEWEST, needed: Format::NEWEST.next() };
+    let incompatibility = Incompatibility::UnknownFormat {
+        has: Format::NEWEST,
+        needed: Format::NEWEST.next(),
+    };
     for program in [V1, V2] {
         cluster.world.node_mut(3).restart_with(program);
         cluster.wait_until(|world| world.host(3).stopped().is_some());
-        assert_eq!(cluster.world.host(3).stopped(), Some(&StopReason::Incompatible(incompatibility.clone())));
+        assert_eq!(
+            cluster.world.host(3).stopped(),
+            Some(&StopReason::Incompatible(incompatibility.clone()))
+        );
     }
     cluster.install(&[3], V1_OF_NEXT_RELEASE);
     assert_eq!(formats(&mut cluster), [2; 3]);
@@ -490,11 +599,21 @@ pub(super) fn mixed_founders(seed: u64) -> u16 {
     let mut world = World::with_programs(config, vec![program(), program().with_next_format()]);
     (1..=2).for_each(|id| world.node_mut(id).restart_with(1));
     let leader = world.elect();
-    assert_eq!(formats(&mut Cluster { world, durable: true, sum: 0 }), [1; 3]);
+    assert_eq!(
+        formats(&mut Cluster {
+            world,
+            durable: true,
+            sum: 0
+        }),
+        [1; 3]
+    );
     leader
 }
 
 #[test]
 fn a_leader_of_the_next_release_founds_a_cluster_that_earlier_programs_can_use() {
-    assert!((0..4).map(mixed_founders).min() < Some(3), "no leader had the next release");
+    assert!(
+        (0..4).map(mixed_founders).min() < Some(3),
+        "no leader had the next release"
+    );
 }

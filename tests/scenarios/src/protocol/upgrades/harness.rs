@@ -26,11 +26,19 @@ pub(super) struct Versioned<const VERSION: u32> {
 impl<const VERSION: u32> Versioned<VERSION> {
     fn program(journal: &Journal) -> Program {
         let journal = Arc::clone(journal);
-        Program::new(move || Hooked::new(Self { journal: Arc::clone(&journal) }))
+        Program::new(move || {
+            Hooked::new(Self {
+                journal: Arc::clone(&journal),
+            })
+        })
     }
 
     fn note(&self, context: &QueryContext) {
-        let before = self.journal.lock().unwrap().insert(context.index(), context.version());
+        let before = self
+            .journal
+            .lock()
+            .unwrap()
+            .insert(context.index(), context.version());
         assert!(
             before.is_none_or(|before| before == context.version()),
             "entry {} was executed by two versions",
@@ -42,16 +50,30 @@ impl<const VERSION: u32> Versioned<VERSION> {
 impl<const VERSION: u32> Hooks for Versioned<VERSION> {
     const VERSION: u32 = VERSION;
 
-    fn apply(&self, registers: &mut Registers, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+    fn apply(
+        &self,
+        registers: &mut Registers,
+        request: &Bytes,
+        context: &mut Context<'_>,
+        reply: &mut Reply,
+    ) {
         self.note(context);
         let request = match Request::decode(request) {
-            Some(Request::Add(key, amount)) => Request::Add(key, amount * u64::from(context.version())).encode(),
+            Some(Request::Add(key, amount)) => {
+                Request::Add(key, amount * u64::from(context.version())).encode()
+            }
             _ => request.clone(),
         };
         registers.apply(&request, context, reply);
     }
 
-    fn query(&self, registers: &Registers, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+    fn query(
+        &self,
+        registers: &Registers,
+        request: &Bytes,
+        context: &QueryContext,
+        reply: &mut Reply,
+    ) {
         self.note(context);
         registers.query(request, context, reply);
     }
@@ -93,7 +115,8 @@ impl Model for Upgraded {
                 0
             }
         };
-        ret.is_none_or(|ret| *ret == reply).then_some((values, is_new))
+        ret.is_none_or(|ret| *ret == reply)
+            .then_some((values, is_new))
     }
 
     fn observes_only(op: &Op, _ret: Option<&u64>) -> bool {
@@ -124,7 +147,12 @@ impl Upgrade {
     }
 
     /// Starts a cluster of durable nodes, all with the program of this version.
-    pub(super) fn beginning_with(version: u32, seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Self {
+    pub(super) fn beginning_with(
+        version: u32,
+        seed: u64,
+        nodes: u16,
+        change: impl FnOnce(&mut WorldConfig),
+    ) -> Self {
         println!("seed {seed}, {nodes} nodes");
         let mut config = config_of(seed, nodes);
         config.node.durable = true;
@@ -133,8 +161,12 @@ impl Upgrade {
         config.clients = 3;
         config.client.timeout = 1000 * SECOND;
         change(&mut config);
-        let (clients, journal) = (config.clients, Journal::default());
-        let mut programs = vec![Versioned::<1>::program(&journal), Versioned::<2>::program(&journal)];
+        let clients = config.clients;
+        let journal = Journal::default();
+        let mut programs = vec![
+            Versioned::<1>::program(&journal),
+            Versioned::<2>::program(&journal),
+        ];
         programs.retain(|program| program.versions().version() >= version);
         let mut history = History::new();
         let switch = history.call(1000, Instant::ZERO, Op::Switch);
@@ -155,7 +187,9 @@ impl Upgrade {
     /// Installs another program on a host and restarts the node.
     pub(super) fn install(&mut self, id: u16, version: u32) {
         self.programs.insert(id, version);
-        self.world.node_mut(id).restart_with((version - self.first) as usize);
+        self.world
+            .node_mut(id)
+            .restart_with((version - self.first) as usize);
     }
 
     /// Runs for the given time. Every client always has an operation in flight.
@@ -168,7 +202,11 @@ impl Upgrade {
     pub(super) fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&mut Self) -> bool) {
         let end = self.world.now() + limit;
         while !done(self) {
-            assert!(self.world.now() < end, "the condition did not hold within {limit:?}: {:?}", self.world);
+            assert!(
+                self.world.now() < end,
+                "the condition did not hold within {limit:?}: {:?}",
+                self.world
+            );
             for client in 0..self.clients {
                 if !self.waiting.keys().any(|(other, _)| *other == client) {
                     self.submit(client);
@@ -186,10 +224,16 @@ impl Upgrade {
         let (op, request) = if self.number.is_multiple_of(4) {
             (Op::Get(key), Request::Get(key as u64))
         } else {
-            (Op::Add(key, self.number), Request::Add(key as u64, self.number))
+            (
+                Op::Add(key, self.number),
+                Request::Add(key as u64, self.number),
+            )
         };
         let called = self.history.call(client as u64, self.world.now(), op);
-        let ticket = self.world.client_mut(client).submit(class_of(request), request.encode());
+        let ticket = self
+            .world
+            .client_mut(client)
+            .submit(class_of(request), request.encode());
         self.waiting.insert((client, ticket), called);
     }
 
@@ -198,21 +242,41 @@ impl Upgrade {
     fn collect_replies(&mut self) {
         for client in 0..self.clients {
             for (at, completion) in self.world.client_mut(client).take_completions() {
-                let called = self.waiting.remove(&(client, completion.ticket)).expect("each operation ends once");
-                let Outcome::Ok(reply) = completion.outcome else { panic!("{completion:?}") };
-                self.history.ret(called, at, decode_reply(&reply).expect("the reply is a number"));
+                let called = self
+                    .waiting
+                    .remove(&(client, completion.ticket))
+                    .expect("each operation ends once");
+                let Outcome::Ok(reply) = completion.outcome else {
+                    panic!("{completion:?}")
+                };
+                self.history.ret(
+                    called,
+                    at,
+                    decode_reply(&reply).expect("the reply is a number"),
+                );
             }
         }
         if self.has_switched {
             return;
         }
         let running = self.world.running();
-        for node in running.iter().filter_map(|id| self.world.node(*id)).filter(|node| node.service_version() == 2) {
+        for node in running
+            .iter()
+            .filter_map(|id| self.world.node(*id))
+            .filter(|node| node.service_version() == 2)
+        {
             // A node that has switched knows a membership in which every member supports the new
             // version.
-            let members = node.membership().members.keys().map(|member| member.node().0);
+            let members = node
+                .membership()
+                .members
+                .keys()
+                .map(|member| member.node().0);
             let old: Vec<u16> = members.filter(|id| self.programs[id] < 2).collect();
-            assert!(old.is_empty(), "version 2 is in force, but nodes {old:?} have the old program");
+            assert!(
+                old.is_empty(),
+                "version 2 is in force, but nodes {old:?} have the old program"
+            );
         }
         if running.iter().any(|id| self.executes_by(*id) == 2) {
             self.has_switched = true;
@@ -223,7 +287,12 @@ impl Upgrade {
     /// Version by which a node executed its last entry.
     fn executes_by(&self, id: u16) -> u32 {
         let applied = self.world.applier(id).expect("the node runs").applied();
-        self.journal.lock().unwrap().range(..=applied).next_back().map_or(0, |(_, version)| *version)
+        self.journal
+            .lock()
+            .unwrap()
+            .range(..=applied)
+            .next_back()
+            .map_or(0, |(_, version)| *version)
     }
 
     /// Runs until every node executes by the new version.
@@ -246,7 +315,11 @@ impl Upgrade {
         }
         let together = self.world.run_until(20 * SECOND, |world| {
             let ids = world.running();
-            let view = |id: &u16| world.applier(*id).map(|applier| (applier.applied(), applier.state_hash()));
+            let view = |id: &u16| {
+                world
+                    .applier(*id)
+                    .map(|applier| (applier.applied(), applier.state_hash()))
+            };
             ids.iter().all(|id| view(id) == view(&ids[0]))
         });
         assert!(together, "{:?}", self.world);

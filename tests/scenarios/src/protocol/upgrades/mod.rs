@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use hovercraft_core::message::{CommitNotice, Envelope, Message};
 use hovercraft_core::node::StopReason;
-use hovercraft_core::{GroupId, Incarnation, MemberId, Membership, Node, NodeConfig, NodeId, StateMachine};
+use hovercraft_core::{
+    GroupId, Incarnation, MemberId, Membership, Node, NodeConfig, NodeId, StateMachine,
+};
 use prerequisites::sample;
 use r2p2::message::write_packets;
 use r2p2::wire::{Extensions, MessageType, Policy};
@@ -56,7 +58,10 @@ fn roll(seed: u64) {
         upgrade.run_for(A_WHILE);
         // A node crashes between two of its outputs, and restarts with the program it had.
         let victim = (id + seed as u16) % nodes + 1;
-        upgrade.world.host_mut(victim).crash_after(20 + seed as u32 % 17);
+        upgrade
+            .world
+            .host_mut(victim)
+            .crash_after(20 + seed as u32 % 17);
         upgrade.run_for(A_WHILE);
         upgrade.world.host_mut(victim).spare();
         if upgrade.world.node(victim).is_none() {
@@ -82,7 +87,14 @@ fn a_new_group_uses_the_version_of_its_first_leader() {
         let mut upgrade = Upgrade::beginning_with(version, 1, 3, |_| {});
         upgrade.world.elect();
         upgrade.run_for(A_WHILE);
-        assert!(upgrade.journal.lock().unwrap().values().all(|by| *by == version));
+        assert!(
+            upgrade
+                .journal
+                .lock()
+                .unwrap()
+                .values()
+                .all(|by| *by == version)
+        );
         assert!(upgrade.journal.lock().unwrap().len() > 10);
         upgrade.finish();
     }
@@ -107,10 +119,14 @@ fn an_old_program_stops(seed: u64, change: impl FnOnce(&mut WorldConfig)) {
     upgrade.run_for(5 * A_WHILE);
     let old = upgrade.world.leader().expect("there is a leader") % 3 + 1;
     upgrade.install(old, 1);
-    upgrade.run_until(5 * SECOND, |upgrade| upgrade.world.host(old).stopped().is_some());
+    upgrade.run_until(5 * SECOND, |upgrade| {
+        upgrade.world.host(old).stopped().is_some()
+    });
     assert_eq!(
         upgrade.world.host(old).stopped(),
-        Some(&StopReason::Incompatible(hovercraft_core::service::Incompatibility::TooOld { has: 1, needed: 2 }))
+        Some(&StopReason::Incompatible(
+            hovercraft_core::service::Incompatibility::TooOld { has: 1, needed: 2 }
+        ))
     );
     // The new program can continue with the same data.
     upgrade.install(old, 2);
@@ -133,19 +149,39 @@ fn an_old_program_stops_at_a_snapshot_of_a_newer_version() {
 fn restart_from_snapshots(seed: u64) {
     let mut upgrade = upgraded(seed, short_log);
     upgrade.run_for(5 * A_WHILE);
-    let change =
-        *upgrade.journal.lock().unwrap().iter().find(|(_, version)| **version == 2).expect("the version has changed").0;
+    let change = *upgrade
+        .journal
+        .lock()
+        .unwrap()
+        .iter()
+        .find(|(_, version)| **version == 2)
+        .expect("the version has changed")
+        .0;
     for id in 1..=3 {
-        let first = upgrade.world.node(id).expect("the node runs").consensus().log().first();
+        let first = upgrade
+            .world
+            .node(id)
+            .expect("the node runs")
+            .consensus()
+            .log()
+            .first();
         assert!(
             first > change,
-            "the log of n{id} begins at {first} and still has the entry {change} that switched the version"
+            "the log of n{id} begins at {first} and still has the entry {change} that switched \
+             the version"
         );
         upgrade.world.node_mut(id).kill();
     }
     for id in 1..=3 {
         upgrade.world.node_mut(id).start();
-        assert_eq!(upgrade.world.node(id).expect("the node runs").service_version(), 2);
+        assert_eq!(
+            upgrade
+                .world
+                .node(id)
+                .expect("the node runs")
+                .service_version(),
+            2
+        );
     }
     upgrade.run_for(A_WHILE);
     // A node far behind gets the version with the snapshot that it receives.
@@ -154,11 +190,30 @@ fn restart_from_snapshots(seed: u64) {
     upgrade.run_for(5 * A_WHILE);
     upgrade.world.network_mut().heal();
     upgrade.run_until(5 * SECOND, |upgrade| {
-        upgrade.world.node(behind).is_some_and(|node| node.counters().snapshots_installed > 0)
+        upgrade
+            .world
+            .node(behind)
+            .is_some_and(|node| node.counters().snapshots_installed > 0)
     });
-    assert_eq!(upgrade.world.node(behind).expect("the node runs").service_version(), 2);
-    let proposed = |id| upgrade.world.node(id).map_or(0, |node| node.counters().versions_proposed);
-    assert_eq!((1..=3).map(proposed).sum::<u64>(), 0, "no leader has to propose the version again");
+    assert_eq!(
+        upgrade
+            .world
+            .node(behind)
+            .expect("the node runs")
+            .service_version(),
+        2
+    );
+    let proposed = |id| {
+        upgrade
+            .world
+            .node(id)
+            .map_or(0, |node| node.counters().versions_proposed)
+    };
+    assert_eq!(
+        (1..=3).map(proposed).sum::<u64>(),
+        0,
+        "no leader has to propose the version again"
+    );
     upgrade.finish();
 }
 
@@ -179,11 +234,18 @@ fn a_member_that_is_down_delays_the_switch_until_it_is_removed() {
             upgrade.run_for(A_WHILE);
         }
         upgrade.run_for(2 * SECOND);
-        assert!(!upgrade.has_switched, "n3 may come back with the old program");
+        assert!(
+            !upgrade.has_switched,
+            "n3 may come back with the old program"
+        );
         upgrade.run_until(5 * SECOND, |upgrade| {
             _ = upgrade.world.cluster_mut().remove(3);
             upgrade.world.nodes().members_settled()
-                && upgrade.world.nodes().members().is_some_and(|members| members.members.len() == 2)
+                && upgrade
+                    .world
+                    .nodes()
+                    .members()
+                    .is_some_and(|members| members.members.len() == 2)
         });
         upgrade.wait_until_switched();
         upgrade.run_for(A_WHILE);
@@ -216,7 +278,10 @@ fn an_uncommitted_switch_has_no_effect() {
                 false
             }
         });
-        let leader = upgrade.world.leader().expect("the loop above waits for a leader");
+        let leader = upgrade
+            .world
+            .leader()
+            .expect("the loop above waits for a leader");
         // The other nodes still hear this leader, but receive none of the entries that it orders.
         let rule = move |flight: &simulator::Flight<'_>| {
             flight.from == Party::Node(leader) && matches!(flight.what, "append" | "bodies")
@@ -224,18 +289,31 @@ fn an_uncommitted_switch_has_no_effect() {
         upgrade.world.network_mut().lose_when(rule);
         upgrade.install(last, 2);
         upgrade.run_until(5 * SECOND, |upgrade| {
-            upgrade.world.node(leader).is_some_and(|node| node.service_version() == 2)
+            upgrade
+                .world
+                .node(leader)
+                .is_some_and(|node| node.service_version() == 2)
         });
         assert!(!upgrade.has_switched);
         upgrade.world.network_mut().isolate(leader, &[]);
-        upgrade.run_until(5 * SECOND, |upgrade| upgrade.world.leader().is_some_and(|id| id != leader));
+        upgrade.run_until(5 * SECOND, |upgrade| {
+            upgrade.world.leader().is_some_and(|id| id != leader)
+        });
         upgrade.run_for(500 * MS);
-        assert!(!upgrade.has_switched, "the other nodes do not know the version of the old leader's program");
+        assert!(
+            !upgrade.has_switched,
+            "the other nodes do not know the version of the old leader's program"
+        );
         let by = |id: u16| upgrade.world.node(id).map(Node::service_version);
         assert_eq!((by(leader), by(last)), (Some(2), Some(1)));
         upgrade.world.network_mut().heal();
         upgrade.wait_until_switched();
-        let replaced = upgrade.world.node(leader).expect("the node runs").counters().entries_replaced;
+        let replaced = upgrade
+            .world
+            .node(leader)
+            .expect("the node runs")
+            .counters()
+            .entries_replaced;
         assert!(replaced > 0, "the entry of the old leader was replaced");
         upgrade.run_for(A_WHILE);
         upgrade.finish();
@@ -262,7 +340,8 @@ impl tracing::Subscriber for Warnings {
         struct Text<'a>(&'a AtomicU64);
         impl tracing::field::Visit for Text<'_> {
             fn record_debug(&mut self, field: &tracing::field::Field, value: &dyn std::fmt::Debug) {
-                let is_it = field.name() == "message" && format!("{value:?}").contains("a peer is not understood");
+                let is_it = field.name() == "message"
+                    && format!("{value:?}").contains("a peer is not understood");
                 self.0.fetch_add(u64::from(is_it), Ordering::Relaxed);
             }
         }
@@ -289,8 +368,14 @@ fn a_peer_with_another_message_version_is_reported_once() {
         let envelope = Envelope::new(GroupId(0), member(from), 1, 1);
         let mut body = Message::CommitNotice(CommitNotice { commit: 0 }).emit(&envelope);
         body[0] = version;
-        let (kind, extensions) = (MessageType::RaftMessage, Extensions::default());
-        let head = MessageHead { kind, policy: Policy::Fixed, rid: 1, extensions };
+        let kind = MessageType::RaftMessage;
+        let extensions = Extensions::default();
+        let head = MessageHead {
+            kind,
+            policy: Policy::Fixed,
+            rid: 1,
+            extensions,
+        };
         write_packets(&head, &body, 1472, &mut |packet| {
             node.handle_peer_packet(Instant::ZERO, peer_address(from), &packet);
         })
@@ -298,7 +383,17 @@ fn a_peer_with_another_message_version_is_reported_once() {
         said.push(warnings.load(Ordering::Relaxed));
     }
     drop(protector);
-    assert_eq!(said, [1, 1, 2, 2, 3, 3], "n9 is not a member, so it causes no warning");
+    assert_eq!(
+        said,
+        [1, 1, 2, 2, 3, 3],
+        "n9 is not a member, so it causes no warning"
+    );
     let counters = node.counters();
-    assert_eq!((counters.peer_messages_ignored_other_version, counters.peer_messages_ignored_malformed), (6, 0));
+    assert_eq!(
+        (
+            counters.peer_messages_ignored_other_version,
+            counters.peer_messages_ignored_malformed
+        ),
+        (6, 0)
+    );
 }

@@ -33,7 +33,9 @@ impl Service for Accounts {
     }
 
     fn query(&self, request: Request, _: &QueryContext) -> i64 {
-        let Request::Balance(account) = request else { unreachable!("there is no other read") };
+        let Request::Balance(account) = request else {
+            unreachable!("there is no other read")
+        };
         self.0.get(&account).copied().unwrap_or(0)
     }
 }
@@ -53,7 +55,9 @@ impl ParallelService for Accounts {
     }
 
     fn apply_across(parts: &mut Parts<Self>, request: Request, _: &mut Context<'_>) -> i64 {
-        let Request::Transfer { from, to, amount } = request else { unreachable!("there is no other write") };
+        let Request::Transfer { from, to, amount } = request else {
+            unreachable!("there is no other write")
+        };
         *parts[from].0.entry(from).or_default() -= i64::from(amount);
 
         let balance = parts[to].0.entry(to).or_default();

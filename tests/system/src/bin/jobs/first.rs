@@ -12,7 +12,11 @@ pub(super) struct Id(u128);
 
 impl Serialize for Id {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        if to.is_human_readable() { to.collect_str(&self.0) } else { to.serialize_bytes(&self.0.to_be_bytes()) }
+        if to.is_human_readable() {
+            to.collect_str(&self.0)
+        } else {
+            to.serialize_bytes(&self.0.to_be_bytes())
+        }
     }
 }
 
@@ -32,11 +36,19 @@ impl<'de> Deserialize<'de> for Id {
             }
 
             fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Id, E> {
-                bytes.try_into().map(u128::from_be_bytes).map(Id).map_err(E::custom)
+                bytes
+                    .try_into()
+                    .map(u128::from_be_bytes)
+                    .map(Id)
+                    .map_err(E::custom)
             }
         }
 
-        if from.is_human_readable() { from.deserialize_str(Visitor) } else { from.deserialize_bytes(Visitor) }
+        if from.is_human_readable() {
+            from.deserialize_str(Visitor)
+        } else {
+            from.deserialize_bytes(Visitor)
+        }
     }
 }
 
@@ -81,7 +93,9 @@ impl<const LIMIT: usize> Service for Jobs<LIMIT> {
 
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
         match request {
-            Request::Add(id, text) if self.queue.jobs.len() < LIMIT => _ = self.queue.jobs.insert(id, Job { text }),
+            Request::Add(id, text) if self.queue.jobs.len() < LIMIT => {
+                _ = self.queue.jobs.insert(id, Job { text })
+            }
             Request::Drop(id) => _ = self.queue.jobs.remove(&id),
             Request::Add(..) | Request::List => {}
         }
@@ -89,6 +103,10 @@ impl<const LIMIT: usize> Service for Jobs<LIMIT> {
     }
 
     fn query(&self, _: Request, _: &QueryContext) -> Reply {
-        self.queue.jobs.values().map(|job| job.text.clone()).collect()
+        self.queue
+            .jobs
+            .values()
+            .map(|job| job.text.clone())
+            .collect()
     }
 }

@@ -10,5 +10,7 @@ use std::process::ExitCode;
 use hovercraft::{App, Program};
 
 fn main() -> ExitCode {
-    Program::new("jobs").app(App::new("jobs", first::Jobs::<3>::default)).run()
+    Program::new("jobs")
+        .app(App::new("jobs", first::Jobs::<3>::default))
+        .run()
 }

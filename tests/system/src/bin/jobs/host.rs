@@ -39,7 +39,9 @@ enum Command {
 
 #[tokio::main(flavor = "current_thread")]
 pub(super) async fn main() -> ExitCode {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt()
+        .with_writer(std::io::stderr)
+        .init();
 
     let cli = Cli::parse();
     match cli.command {
@@ -47,8 +49,8 @@ pub(super) async fn main() -> ExitCode {
             println!("config {:?}, verbose {}", cli.config, cli.verbose);
             ExitCode::SUCCESS
         }
-        Command::Admin(command) | Command::Hovercraft(command) => {
-            Program::new("jobs").app(App::new(cli.service, <Jobs>::default)).run_command(command)
-        }
+        Command::Admin(command) | Command::Hovercraft(command) => Program::new("jobs")
+            .app(App::new(cli.service, <Jobs>::default))
+            .run_command(command),
     }
 }

@@ -71,7 +71,11 @@ mod appended {
         }
 
         fn query(&self, _: Request, _: &QueryContext) -> Reply {
-            self.queue.jobs.values().map(|job| job.text.clone()).collect()
+            self.queue
+                .jobs
+                .values()
+                .map(|job| job.text.clone())
+                .collect()
         }
     }
 }
@@ -127,7 +131,15 @@ mod fields {
 
         fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
             match request {
-                Request::Add(id, text) => _ = self.queue.jobs.insert(id, Job { text, origin: "client".to_owned() }),
+                Request::Add(id, text) => {
+                    _ = self.queue.jobs.insert(
+                        id,
+                        Job {
+                            text,
+                            origin: "client".to_owned(),
+                        },
+                    )
+                }
                 Request::Drop(id) => _ = self.queue.jobs.remove(&id),
                 Request::Audit => {
                     let origins = self.queue.jobs.values().map(|job| job.origin.clone());
@@ -140,7 +152,11 @@ mod fields {
         }
 
         fn query(&self, _: Request, _: &QueryContext) -> Reply {
-            self.queue.jobs.values().map(|job| job.text.clone()).collect()
+            self.queue
+                .jobs
+                .values()
+                .map(|job| job.text.clone())
+                .collect()
         }
     }
 }
@@ -185,7 +201,12 @@ mod inserted {
 
         fn query(&self, request: Request, _: &QueryContext) -> Reply {
             let is_wanted = |id: &Id| !matches!(request, Request::Peek(wanted) if wanted != *id);
-            self.queue.jobs.iter().filter(|(id, _)| is_wanted(id)).map(|(_, job)| job.text.clone()).collect()
+            self.queue
+                .jobs
+                .iter()
+                .filter(|(id, _)| is_wanted(id))
+                .map(|(_, job)| job.text.clone())
+                .collect()
         }
     }
 }
@@ -217,8 +238,15 @@ mod migrated {
         const VERSION: u32 = VERSION;
 
         fn migration() -> Option<Migration<Self>> {
-            let convert =
-                |old: first::Jobs| Self(old.queue.jobs.into_iter().map(|(id, job)| ((NORMAL, id), job.text)).collect());
+            let convert = |old: first::Jobs| {
+                Self(
+                    old.queue
+                        .jobs
+                        .into_iter()
+                        .map(|(id, job)| ((NORMAL, id), job.text))
+                        .collect(),
+                )
+            };
             (VERSION == 2).then(|| Migration::new(first::Jobs::default, convert))
         }
 
@@ -234,7 +262,10 @@ mod migrated {
         }
 
         fn query(&self, _: Request, _: &QueryContext) -> Reply {
-            self.0.iter().map(|((priority, _), text)| format!("{priority} {text}")).collect()
+            self.0
+                .iter()
+                .map(|((priority, _), text)| format!("{priority} {text}"))
+                .collect()
         }
     }
 }
@@ -315,7 +346,10 @@ fn main() -> ExitCode {
         "rows-2" => run::<rows::Rows<rows::Second>>(),
         "rows-3" => run::<rows::Rows<rows::Third>>(),
         unknown => {
-            eprintln!("JOBS_PROGRAM is {unknown:?}; {} lists the programs", file!());
+            eprintln!(
+                "JOBS_PROGRAM is {unknown:?}; {} lists the programs",
+                file!()
+            );
             ExitCode::from(2)
         }
     }

@@ -77,11 +77,17 @@ impl<R: Row> Service for Rows<R> {
     const VERSION: u32 = R::VERSION;
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Sums) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Sums) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, _: &mut Context<'_>) -> [u64; 5] {
-        let Request::Raise(first, count) = request else { return [0; 5] };
+        let Request::Raise(first, count) = request else {
+            return [0; 5];
+        };
         for key in first..first + count {
             let mut row = self.0.get(&key).unwrap_or_default();
             *row.fields()[0] += 1;
@@ -94,7 +100,10 @@ impl<R: Row> Service for Rows<R> {
         let mut sums = [self.0.len(), 0, 0, 0, self.0.size()];
         for (_, mut row) in self.0.iter() {
             let known = row.fields().into_iter().take(context.version() as usize);
-            sums[1..].iter_mut().zip(known).for_each(|(sum, field)| *sum += *field);
+            sums[1..]
+                .iter_mut()
+                .zip(known)
+                .for_each(|(sum, field)| *sum += *field);
         }
         sums
     }

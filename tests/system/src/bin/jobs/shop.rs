@@ -33,7 +33,11 @@ impl Service for Shop {
     type Event = ();
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Events(_)) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Events(_)) {
+            Class::Read
+        } else {
+            Class::Write
+        }
     }
 
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
@@ -46,7 +50,9 @@ impl Service for Shop {
     }
 
     fn query(&self, request: Request, _: &QueryContext) -> Reply {
-        let Request::Events(after) = request else { return Reply::Done };
+        let Request::Events(after) = request else {
+            return Reply::Done;
+        };
         Reply::Page(self.changes.read(after))
     }
 }

@@ -42,10 +42,18 @@ pub(crate) struct Head {
 ///
 /// # Panics
 /// If `buffer` is too short for `count` buffers.
-pub(crate) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads: &mut Vec<Head>) -> io::Result<()> {
+pub(crate) fn receive(
+    fd: BorrowedFd<'_>,
+    buffer: &mut [u8],
+    count: usize,
+    heads: &mut Vec<Head>,
+) -> io::Result<()> {
     heads.clear();
     let count = count.min(RECEIVE_MAX);
-    assert!(count * BUFFER_LEN <= buffer.len(), "the buffer has room for every message");
+    assert!(
+        count * BUFFER_LEN <= buffer.len(),
+        "the buffer has room for every message"
+    );
 
     let mut names = [const { MaybeUninit::<sockaddr_in6>::uninit() }; RECEIVE_MAX];
     let mut parts = [const { MaybeUninit::<iovec>::uninit() }; RECEIVE_MAX];
@@ -53,7 +61,10 @@ pub(crate) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
     let mut messages = [const { MaybeUninit::<mmsghdr>::uninit() }; RECEIVE_MAX];
     for (i, buffer) in buffer.chunks_exact_mut(BUFFER_LEN).take(count).enumerate() {
         let name = names[i].write(address_to_kernel(Address::NONE));
-        let part = parts[i].write(iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: BUFFER_LEN });
+        let part = parts[i].write(iovec {
+            iov_base: buffer.as_mut_ptr().cast(),
+            iov_len: BUFFER_LEN,
+        });
         let header = &mut messages[i].write(message(name, part, 1, None)).msg_hdr;
         header.msg_control = std::ptr::from_mut(controls[i].write(Notes::default())).cast();
         header.msg_controllen = size_of::<Notes>() as _;
@@ -64,8 +75,15 @@ pub(crate) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
         // part and control message, which outlive the call. Each part is a separate chunk of
         // `buffer`, which is mutably borrowed. There is no timeout.
         let result = check(unsafe {
-            let (messages, flags) = (messages.as_mut_ptr().cast(), libc::MSG_DONTWAIT as _);
-            libc::recvmmsg(fd.as_raw_fd(), messages, count as _, flags, std::ptr::null_mut())
+            let messages = messages.as_mut_ptr().cast();
+            let flags = libc::MSG_DONTWAIT as _;
+            libc::recvmmsg(
+                fd.as_raw_fd(),
+                messages,
+                count as _,
+                flags,
+                std::ptr::null_mut(),
+            )
         });
         match result {
             Ok(received) => break received,
@@ -76,10 +94,20 @@ pub(crate) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
     for ((message, name), control) in messages[..received].iter().zip(&names).zip(&controls) {
         // SAFETY: `received <= count`, and the first `count` elements of all arrays were
         // initialised above. The kernel only wrote plain integers into them.
-        let (message, name, control) =
-            unsafe { (message.assume_init_ref(), name.assume_init_ref(), control.assume_init_ref()) };
+        let (message, name, control) = unsafe {
+            (
+                message.assume_init_ref(),
+                name.assume_init_ref(),
+                control.assume_init_ref(),
+            )
+        };
         let (segment, arrived) = control.read(message.msg_hdr.msg_controllen as _);
-        heads.push(Head { from: address_from_kernel(name), len: message.msg_len as usize, segment, arrived });
+        heads.push(Head {
+            from: address_from_kernel(name),
+            len: message.msg_len as usize,
+            segment,
+            arrived,
+        });
     }
     Ok(())
 }
@@ -87,7 +115,11 @@ pub(crate) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
 /// Sends runs (groups of datagrams to one receiver) in order without blocking, and returns how many
 /// the kernel accepted. Fails if it did not accept the first. `source` overrides the source address
 /// for receivers of its IP family.
-pub(crate) fn send(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io::Result<usize> {
+pub(crate) fn send(
+    fd: BorrowedFd<'_>,
+    runs: &Runs<'_>,
+    source: Option<IpAddr>,
+) -> io::Result<usize> {
     let mut all = runs.iter();
     match (all.next(), all.next(), source) {
         (Some(run), None, None) if run.is_single() => {
@@ -113,7 +145,11 @@ fn send_one(fd: BorrowedFd<'_>, Outgoing { to, packet, .. }: &Outgoing) -> io::R
             size_of::<sockaddr_in6>() as socklen_t,
         )
     };
-    if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if sent < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(())
+    }
 }
 
 /// Sends `runs` (groups of datagrams that each form one kernel message) with one `sendmmsg` call,
@@ -133,17 +169,25 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
         unused = others;
         for (part, datagram) in own.iter_mut().zip(run.datagrams()) {
             let bytes = &datagram.packet[..];
-            part.write(iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() });
+            part.write(iovec {
+                iov_base: bytes.as_ptr().cast_mut().cast(),
+                iov_len: bytes.len(),
+            });
         }
         let first = run.first();
         let name = names[i].write(address_to_kernel(first.to));
-        let control = (run.len() > 1).then(|| &mut *controls[i].write(Control::cut_every(first.packet.len())));
+        let control = (run.len() > 1)
+            .then(|| &mut *controls[i].write(Control::cut_every(first.packet.len())));
         let message = messages[i].write(message(name, own.as_mut_ptr().cast(), run.len(), control));
         if let Some(source) = source.filter(|source| source.is_ipv4() == first.to.ip().is_ipv4()) {
             // A length of 0 asks for no cuts.
             let cut = Control::cut_every(if run.len() > 1 { first.packet.len() } else { 0 });
-            let both = sourced[i].write(Sourced { cut, source: SourceControl::new(source) });
-            message.msg_hdr.msg_controllen = (size_of::<Control>() + both.source.as_bytes().len()) as _;
+            let both = sourced[i].write(Sourced {
+                cut,
+                source: SourceControl::new(source),
+            });
+            message.msg_hdr.msg_controllen =
+                (size_of::<Control>() + both.source.as_bytes().len()) as _;
             message.msg_hdr.msg_control = std::ptr::from_mut(both).cast();
         }
         count = i + 1;
@@ -154,7 +198,14 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
     // SAFETY: the first `count` messages were initialised above. Each points to its own name, parts
     // and optional control message, which were initialised and outlive the call. Each part points
     // to bytes that are borrowed for longer than the call, and the kernel only reads them.
-    check(unsafe { libc::sendmmsg(fd.as_raw_fd(), messages.as_mut_ptr().cast(), count as _, libc::MSG_DONTWAIT as _) })
+    check(unsafe {
+        libc::sendmmsg(
+            fd.as_raw_fd(),
+            messages.as_mut_ptr().cast(),
+            count as _,
+            libc::MSG_DONTWAIT as _,
+        )
+    })
 }
 
 /// Returns the name of the system call `recvmmsg` or `sendmmsg` if a sandbox forbids it or the
@@ -164,7 +215,13 @@ pub(crate) fn forbidden_call() -> Option<&'static str> {
     let is_forbidden = |result| check(result).is_err_and(|error| is_refusal(&error));
     // SAFETY: neither call gets a message or a timeout.
     unsafe {
-        if is_forbidden(libc::recvmmsg(-1, std::ptr::null_mut(), 0, 0, std::ptr::null_mut())) {
+        if is_forbidden(libc::recvmmsg(
+            -1,
+            std::ptr::null_mut(),
+            0,
+            0,
+            std::ptr::null_mut(),
+        )) {
             return Some("recvmmsg");
         }
         is_forbidden(libc::sendmmsg(-1, std::ptr::null_mut(), 0, 0)).then_some("sendmmsg")
@@ -185,7 +242,10 @@ impl Control {
     fn new() -> Self {
         // SAFETY: zeros are valid values for the integers in the header. It has private padding on
         // some targets, so it cannot be written as a literal.
-        Self { header: unsafe { MaybeUninit::zeroed().assume_init() }, value: Default::default() }
+        Self {
+            header: unsafe { MaybeUninit::zeroed().assume_init() },
+            value: Default::default(),
+        }
     }
 
     /// Returns a request to split a buffer into datagrams of `segment` bytes.
@@ -220,7 +280,9 @@ impl Notes {
         const WORD: usize = size_of::<usize>();
         let int = |bytes: &[u8]| bytes.first_chunk().copied().map(c_int::from_ne_bytes);
         let word = |bytes: &[u8]| bytes.first_chunk().copied().map(usize::from_ne_bytes);
-        let (mut rest, mut segment, mut arrived) = (&self.0[..len.min(self.0.len())], None, None);
+        let mut rest = &self.0[..len.min(self.0.len())];
+        let mut segment = None;
+        let mut arrived = None;
         while let Some(end) = word(rest)
             && let Some(value) = rest.get(size_of::<cmsghdr>()..end)
         {
@@ -230,7 +292,9 @@ impl Notes {
                 }
                 (Some(libc::SOL_SOCKET), Some(libc::SCM_TIMESTAMP)) if value.len() == 2 * WORD => {
                     let time = word(value).zip(word(&value[WORD..]));
-                    arrived = time.map(|(seconds, micros)| (seconds as u64).wrapping_mul(1_000_000) + micros as u64);
+                    arrived = time.map(|(seconds, micros)| {
+                        (seconds as u64).wrapping_mul(1_000_000) + micros as u64
+                    });
                 }
                 _ => {}
             }
@@ -252,7 +316,12 @@ const _: () = assert!(offset_of!(Sourced, source) == size_of::<Control>());
 
 /// Builds an `mmsghdr` from the socket address `name`, the `count` buffers at `parts`, and an
 /// optional control message.
-fn message(name: &mut sockaddr_in6, parts: *mut iovec, count: usize, control: Option<&mut Control>) -> mmsghdr {
+fn message(
+    name: &mut sockaddr_in6,
+    parts: *mut iovec,
+    count: usize,
+    control: Option<&mut Control>,
+) -> mmsghdr {
     // SAFETY: zeros are a valid message header with null pointers and zero lengths. It has private
     // padding on some targets, so it cannot be written as a literal.
     let mut message: mmsghdr = unsafe { MaybeUninit::zeroed().assume_init() };
@@ -291,7 +360,10 @@ fn address_to_kernel(address: Address) -> sockaddr_in6 {
 fn address_from_kernel(name: &sockaddr_in6) -> Option<Address> {
     let port = u16::from_be(name.sin6_port);
     match c_int::from(name.sin6_family) {
-        libc::AF_INET => Some(Address::v4(Ipv4Addr::from_bits(u32::from_be(name.sin6_flowinfo)), port)),
+        libc::AF_INET => Some(Address::v4(
+            Ipv4Addr::from_bits(u32::from_be(name.sin6_flowinfo)),
+            port,
+        )),
         libc::AF_INET6 => Some(Address::v6(name.sin6_addr.s6_addr.into(), port)),
         _ => None,
     }
@@ -309,8 +381,14 @@ mod tests {
         assert_eq!(name.sin6_flowinfo.to_ne_bytes(), [239, 1, 2, 3]);
         assert_eq!(address_from_kernel(&name), Some(address));
         let address = "[fd00::7]:9".parse().unwrap();
-        assert_eq!(address_from_kernel(&address_to_kernel(address)), Some(address));
-        let other = sockaddr_in6 { sin6_family: libc::AF_UNIX as libc::sa_family_t, ..name };
+        assert_eq!(
+            address_from_kernel(&address_to_kernel(address)),
+            Some(address)
+        );
+        let other = sockaddr_in6 {
+            sin6_family: libc::AF_UNIX as libc::sa_family_t,
+            ..name
+        };
         assert_eq!(address_from_kernel(&other), None);
     }
 }

@@ -9,7 +9,8 @@ use super::result::check;
 
 /// Returns whether the kernel can split one sent buffer into several datagrams (`UDP_SEGMENT`).
 pub(crate) fn can_cut_runs(fd: BorrowedFd<'_>) -> bool {
-    let (mut segment, mut len) = (0_i32, size_of::<c_int>() as socklen_t);
+    let mut segment = 0_i32;
+    let mut len = size_of::<c_int>() as socklen_t;
     // SAFETY: the kernel writes at most `len` bytes to `segment`, which has this size.
     check(unsafe {
         libc::getsockopt(
@@ -58,7 +59,12 @@ pub(crate) fn kernel_drops(fd: BorrowedFd<'_>) -> io::Result<u32> {
 /// Sets a buffer size beyond the system's limit (`SO_RCVBUFFORCE`, `SO_SNDBUFFORCE`), which needs a
 /// privilege.
 pub(crate) fn force_buffer_size(fd: BorrowedFd<'_>, option: c_int, bytes: usize) -> io::Result<()> {
-    set_int(fd, libc::SOL_SOCKET, option, c_int::try_from(bytes).unwrap_or(c_int::MAX))
+    set_int(
+        fd,
+        libc::SOL_SOCKET,
+        option,
+        c_int::try_from(bytes).unwrap_or(c_int::MAX),
+    )
 }
 
 fn set_int(fd: BorrowedFd<'_>, level: c_int, option: c_int, value: c_int) -> io::Result<()> {

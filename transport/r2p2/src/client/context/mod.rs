@@ -62,14 +62,23 @@ impl Context {
 
     /// Creates an operation, and gives it the next ticket: the serial number by which the caller
     /// recognises its completion.
-    pub(crate) const fn new_operation(&mut self, body: Bytes, submitted: Instant, deadline: Instant) -> Operation {
+    pub(crate) const fn new_operation(
+        &mut self,
+        body: Bytes,
+        submitted: Instant,
+        deadline: Instant,
+    ) -> Operation {
         self.tickets += 1;
         Operation::new(Ticket(self.tickets), body, submitted, deadline)
     }
 
     /// Returns the id of the cluster, if it is known.
     pub(crate) const fn known_cluster(&self) -> Option<u64> {
-        if self.cluster == 0 { None } else { Some(self.cluster) }
+        if self.cluster == 0 {
+            None
+        } else {
+            Some(self.cluster)
+        }
     }
 
     /// Returns whether a message about a session comes from this client's cluster. The session id
@@ -77,7 +86,11 @@ impl Context {
     /// same id.
     #[inline]
     pub(crate) fn is_of_cluster(&self, message: &Extensions) -> bool {
-        let is_other = message.cluster.map_or(self.config.nonce_seed.is_some(), |cluster| cluster != self.cluster);
+        let is_other = message
+            .cluster
+            .map_or(self.config.nonce_seed.is_some(), |cluster| {
+                cluster != self.cluster
+            });
         self.cluster == 0 || !guard!("client-packet-of-other-cluster", is_other)
     }
 }

@@ -15,7 +15,10 @@ impl Nonces {
     /// Creates a source whose nonces count up after `seed`, and whose session update numbers count
     /// up after `last_update`.
     pub(crate) const fn new(seed: u64, last_update: u32) -> Self {
-        Self { last: seed, last_update: last_update & Session::UPDATE_NUMBER_MAX }
+        Self {
+            last: seed,
+            last_update: last_update & Session::UPDATE_NUMBER_MAX,
+        }
     }
 
     /// Returns the next nonce. It is never 0, which nodes interpret as no nonce.
@@ -37,8 +40,14 @@ mod tests {
 
     #[test]
     fn numbers_wrap_within_their_ranges() {
-        let mut nonces = Nonces { last: u64::MAX - 1, last_update: Session::UPDATE_NUMBER_MAX - 1 };
+        let mut nonces = Nonces {
+            last: u64::MAX - 1,
+            last_update: Session::UPDATE_NUMBER_MAX - 1,
+        };
         assert_eq!([(); 3].map(|()| nonces.take()), [u64::MAX, 1, 2]);
-        assert_eq!([(); 2].map(|()| nonces.take_update()), [Session::UPDATE_NUMBER_MAX, 0]);
+        assert_eq!(
+            [(); 2].map(|()| nonces.take_update()),
+            [Session::UPDATE_NUMBER_MAX, 0]
+        );
     }
 }

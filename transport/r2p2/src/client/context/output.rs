@@ -64,12 +64,22 @@ impl Output {
     /// Paces the queued packets after the first `skipped` evenly over the time from `now` to
     /// `now + over`. They are one transmission of the request `id`, with each packet queued once
     /// for every destination in `to`.
-    pub(crate) fn pace(&mut self, now: Instant, id: RequestId, to: &Destinations<'_>, skipped: usize, over: Duration) {
-        let (packets, each) =
-            (self.transmits.drain(skipped..), 1 + to.copies.len() + usize::from(to.in_turn.is_some()));
+    pub(crate) fn pace(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        to: &Destinations<'_>,
+        skipped: usize,
+        over: Duration,
+    ) {
+        let packets = self.transmits.drain(skipped..);
+        let each = 1 + to.copies.len() + usize::from(to.in_turn.is_some());
         let gaps = (packets.len() / each).saturating_sub(1).max(1) as u32;
-        self.paced
-            .extend(packets.enumerate().map(|(at, packet)| ((now + over * (at / each) as u32 / gaps, id, at), packet)));
+        self.paced.extend(
+            packets
+                .enumerate()
+                .map(|(at, packet)| ((now + over * (at / each) as u32 / gaps, id, at), packet)),
+        );
     }
 
     /// Moves the queued packets at `positions` to the end of the queue.
@@ -93,7 +103,11 @@ impl Output {
     /// Queues the paced packets that are due, unless their request has ended.
     #[inline(never)]
     pub(crate) fn release(&mut self, now: Instant, is_outstanding: impl Fn(RequestId) -> bool) {
-        while let Some(first) = self.paced.first_entry().filter(|first| first.key().0 <= now) {
+        while let Some(first) = self
+            .paced
+            .first_entry()
+            .filter(|first| first.key().0 <= now)
+        {
             let ((_, id, _), packet) = first.remove_entry();
             self.transmits.extend(is_outstanding(id).then_some(packet));
         }
@@ -129,7 +143,11 @@ impl Output {
     /// waits for the caller to send it.
     #[inline]
     pub(crate) fn take_completion(&mut self) -> Option<Completion> {
-        if self.transmits.is_empty() { self.completions.pop_front() } else { None }
+        if self.transmits.is_empty() {
+            self.completions.pop_front()
+        } else {
+            None
+        }
     }
 }
 
@@ -144,13 +162,24 @@ mod tests {
     #[test]
     fn each_copy_of_a_packet_has_its_own_memory() {
         let [a, b] = [1, 2].map(|port| Address::v4(Ipv4Addr::LOCALHOST, port));
-        let to =
-            Destinations { target: Target::Group, path: Path::Full, copies: &[a], to_each: false, in_turn: Some(b) };
+        let to = Destinations {
+            target: Target::Group,
+            path: Path::Full,
+            copies: &[a],
+            to_each: false,
+            in_turn: Some(b),
+        };
         let mut output = Output::default();
         output.send_to_all(&to, "packet".into());
         let (targets, packets): (Vec<_>, Vec<_>) = output.transmits.into_iter().unzip();
-        assert_eq!(targets, [Target::Group, Target::Address(a), Target::Address(b)]);
+        assert_eq!(
+            targets,
+            [Target::Group, Target::Address(a), Target::Address(b)]
+        );
         assert!(packets.iter().all(|packet| packet == "packet"));
-        assert!(packets[0].as_ptr() != packets[1].as_ptr() && packets[1].as_ptr() != packets[2].as_ptr());
+        assert!(
+            packets[0].as_ptr() != packets[1].as_ptr()
+                && packets[1].as_ptr() != packets[2].as_ptr()
+        );
     }
 }

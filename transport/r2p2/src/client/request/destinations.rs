@@ -40,11 +40,23 @@ impl<'a> Destinations<'a> {
     /// Returns the destinations for a packet to the group, with unicast copies for the `unreached`
     /// nodes, which multicast does not reach.
     pub(crate) const fn group(unreached: &'a [Address]) -> Self {
-        Self { target: Target::Group, path: Path::Full, copies: unreached, to_each: false, in_turn: None }
+        Self {
+            target: Target::Group,
+            path: Path::Full,
+            copies: unreached,
+            to_each: false,
+            in_turn: None,
+        }
     }
 
     /// Returns the destinations for a read that bypasses the log and is sent only to `node`.
     pub(crate) const fn reader(node: Address) -> Self {
-        Self { target: Target::Address(node), path: Path::Reader(node), copies: &[], to_each: false, in_turn: None }
+        Self {
+            target: Target::Address(node),
+            path: Path::Reader(node),
+            copies: &[],
+            to_each: false,
+            in_turn: None,
+        }
     }
 }

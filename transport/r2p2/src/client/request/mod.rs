@@ -15,7 +15,8 @@ use super::outcome::{Class, Ticket};
 use crate::message::{MessageHead, write_chosen_packets, write_first_packet, write_later_packets};
 use crate::rtt::RttEstimator;
 use crate::wire::{
-    self, BundleWriter, Digest, DigestKey, Extensions, MessageType, Policy, Timing, digest, write_inquiry,
+    self, BundleWriter, Digest, DigestKey, Extensions, MessageType, Policy, Timing, digest,
+    write_inquiry,
 };
 use crate::{Address, Instant};
 
@@ -37,8 +38,19 @@ pub(crate) struct Operation {
 
 impl Operation {
     /// Creates an operation that has no sequence number in a session yet.
-    pub(crate) const fn new(ticket: Ticket, body: Bytes, submitted: Instant, deadline: Instant) -> Self {
-        Self { ticket, seq: 0, submitted, deadline, body }
+    pub(crate) const fn new(
+        ticket: Ticket,
+        body: Bytes,
+        submitted: Instant,
+        deadline: Instant,
+    ) -> Self {
+        Self {
+            ticket,
+            seq: 0,
+            submitted,
+            deadline,
+            body,
+        }
     }
 
     /// Returns the time halfway between the operation's submission and its deadline. During an
@@ -57,7 +69,12 @@ pub(crate) enum Role {
     Open { nonce: u64 },
     /// A session update: a keep-alive, an acknowledgement of messages, or the end of the session.
     /// The application gets no completion for it. `number` distinguishes it from other updates.
-    Update { client: u64, number: u32, acknowledged: u64, closes: bool },
+    Update {
+        client: u64,
+        number: u32,
+        acknowledged: u64,
+        closes: bool,
+    },
     /// The request carries operations of the session with the id `client`. `seq` is the sequence
     /// number of its first operation that is still pending.
     Session { client: u64, seq: u64 },
@@ -74,7 +91,14 @@ impl Role {
     /// own. `self` is the role of the request that currently carries it. For `Session`, the
     /// sequence number becomes that of `operation`. Other variants are returned unchanged.
     pub(crate) const fn of(self, operation: &Operation) -> Self {
-        if let Self::Session { client, .. } = self { Self::Session { client, seq: operation.seq } } else { self }
+        if let Self::Session { client, .. } = self {
+            Self::Session {
+                client,
+                seq: operation.seq,
+            }
+        } else {
+            self
+        }
     }
 
     /// Returns whether the request has operations for the service.
@@ -101,7 +125,10 @@ impl Role {
 
     /// Returns whether the request opens, updates or uses a session.
     pub(crate) const fn has_session(self) -> bool {
-        matches!(self, Self::Open { .. } | Self::Update { .. } | Self::Session { .. })
+        matches!(
+            self,
+            Self::Open { .. } | Self::Update { .. } | Self::Session { .. }
+        )
     }
 
     /// Returns the nonce of a request that has no session.
@@ -266,22 +293,38 @@ impl Request {
     /// request's accounting.
     #[inline]
     pub(crate) fn take(&mut self, at: usize) -> Option<Operation> {
-        if at == 0 { self.operations.pop_front() } else { self.operations.remove(at) }
+        if at == 0 {
+            self.operations.pop_front()
+        } else {
+            self.operations.remove(at)
+        }
     }
 
     /// Updates this request, which may carry several operations, after `taken` of them were
     /// removed. Returns the space that the removed operations occupied in the congestion windows.
     #[inline]
     pub(crate) fn settle(&mut self, taken: usize) -> Option<Claim> {
-        self.role = self.operations.front().map_or(self.role, |first| self.role.of(first));
-        self.claim.as_mut().map(|whole| whole.take_share(taken, taken + self.operations.len()))
+        self.role = self
+            .operations
+            .front()
+            .map_or(self.role, |first| self.role.of(first));
+        self.claim
+            .as_mut()
+            .map(|whole| whole.take_share(taken, taken + self.operations.len()))
     }
 
     /// Moves the operation at position `at` into a request of its own, which inherits this
     /// request's retransmission state. `operations` must be empty; only its allocation is reused.
     pub(crate) fn detach(&mut self, at: usize, operations: VecDeque<Operation>) -> Self {
         let role = self.role.of(&self.operations[at]);
-        let mut own = Self::new(Instant::ZERO, role, self.class, self.rid, Duration::ZERO, operations);
+        let mut own = Self::new(
+            Instant::ZERO,
+            role,
+            self.class,
+            self.rid,
+            Duration::ZERO,
+            operations,
+        );
         own.copies = self.copies;
         own.operations.extend(self.take(at));
         own.claim = self.settle(1);
@@ -293,7 +336,13 @@ impl Request {
     pub(crate) fn position_of(&self, client: u64, seq: u64) -> Option<usize> {
         let is_own = matches!(self.role, Role::Session { client: own, .. } if own == client);
         let is_first = self.operations.front().filter(|_| is_own)?.seq == seq;
-        if is_first { Some(0) } else { self.operations.iter().position(|operation| operation.seq == seq) }
+        if is_first {
+            Some(0)
+        } else {
+            self.operations
+                .iter()
+                .position(|operation| operation.seq == seq)
+        }
     }
 
     /// Returns the position of the operation that the header extensions `packet` identify. A
@@ -303,10 +352,17 @@ impl Request {
     pub(crate) fn position_named(&self, packet: &Extensions) -> Option<usize> {
         let is_named = match (self.role, packet.session) {
             (Role::Plain { nonce: None, .. }, None) => true,
-            (role, None) => role.nonce().is_some_and(|nonce| packet.entry_index == Some(nonce)),
+            (role, None) => role
+                .nonce()
+                .is_some_and(|nonce| packet.entry_index == Some(nonce)),
             (Role::Open { nonce }, Some(session)) => session.seq == nonce,
             (Role::Update { client, number, .. }, Some(session)) => {
-                session == wire::Session { client, seq: 0, first_unacked: number.into() }
+                session
+                    == wire::Session {
+                        client,
+                        seq: 0,
+                        first_unacked: number.into(),
+                    }
             }
             (_, Some(session)) => return self.position_of(session.client, session.seq),
         };
@@ -318,7 +374,11 @@ impl Request {
         if self.operations.len() == 1 {
             return self.operations[0].deadline;
         }
-        self.operations.iter().fold(Instant::FAR_FUTURE, |earliest, operation| earliest.min(operation.deadline))
+        self.operations
+            .iter()
+            .fold(Instant::FAR_FUTURE, |earliest, operation| {
+                earliest.min(operation.deadline)
+            })
     }
 
     /// Returns the time of the request's first transmission.
@@ -329,7 +389,8 @@ impl Request {
     /// Returns the room that this request takes up in the client's congestion windows, divided by
     /// its number of operations.
     pub(crate) fn claim(&self) -> Option<Claim> {
-        self.claim.map(|mut whole| whole.take_share(1, self.operations.len()))
+        self.claim
+            .map(|mut whole| whole.take_share(1, self.operations.len()))
     }
 
     /// Returns how much room this request, with all its operations, takes in the client's
@@ -342,7 +403,8 @@ impl Request {
     /// into one packet. `false` if the request does not count against the client's congestion
     /// windows.
     pub(crate) fn is_short(&self) -> bool {
-        self.claim.is_some_and(|claim| claim.length() == Length::Short)
+        self.claim
+            .is_some_and(|claim| claim.length() == Length::Short)
     }
 
     /// Returns whether a part of a long reply has arrived.
@@ -458,8 +520,12 @@ impl Request {
     /// Otherwise, if every long request lost a packet, there would be no samples and the timeout
     /// would keep doubling.
     pub(crate) fn round_trip(&self, now: Instant) -> Option<Duration> {
-        let is_one_copy = self.copies.attempts == 1 || self.upload.is_some() && self.copies.timeouts == 0;
-        let is_sample = is_one_copy && !self.copies.is_backing_off && !self.role.is_admin() && !self.role.is_update();
+        let is_one_copy =
+            self.copies.attempts == 1 || self.upload.is_some() && self.copies.timeouts == 0;
+        let is_sample = is_one_copy
+            && !self.copies.is_backing_off
+            && !self.role.is_admin()
+            && !self.role.is_update();
         is_sample.then(|| now.since(self.copies.first_sent))
     }
 
@@ -471,7 +537,13 @@ impl Request {
     pub(crate) fn write_copy(
         &mut self,
         now: Instant,
-        Transmission { part, path, session, timing, cluster }: Transmission,
+        Transmission {
+            part,
+            path,
+            session,
+            timing,
+            cluster,
+        }: Transmission,
         config: &ClientConfig,
         Buffers { items, chunk }: &mut Buffers,
         emit: &mut impl FnMut(Bytes),
@@ -489,16 +561,29 @@ impl Request {
             kind: MessageType::Request,
             policy,
             rid: self.rid,
-            extensions: Extensions { session, timing, entry_index, admin, cluster, ..Extensions::default() },
+            extensions: Extensions {
+                session,
+                timing,
+                entry_index,
+                admin,
+                cluster,
+                ..Extensions::default()
+            },
         };
         let body = if self.operations.len() == 1 {
             &self.operations[0].body[..]
         } else {
             items.clear();
-            let has_all = self.operations.iter().all(|of| items.push((self.rid, of.seq), None, &of.body, usize::MAX));
+            let has_all = self
+                .operations
+                .iter()
+                .all(|of| items.push((self.rid, of.seq), None, &of.body, usize::MAX));
             head.extensions.bundle = Some(items.count());
             let len = head.extensions.header_len() + items.as_bytes().len();
-            verify!(has_all && len <= config.packet_max, "a bundle fits one packet, and has {len} bytes");
+            verify!(
+                has_all && len <= config.packet_max,
+                "a bundle fits one packet, and has {len} bytes"
+            );
             items.as_bytes()
         };
 
@@ -524,39 +609,74 @@ impl Request {
             *handshake = true;
             write_first_packet(&head, body, packet_max, emit)
         } else {
-            let name = head.extensions.session.map(|session| (session.client, session.seq));
-            let digest = self.digest.get_or_insert_with(|| digest(&DigestKey::default(), name, body));
+            let name = head
+                .extensions
+                .session
+                .map(|session| (session.client, session.seq));
+            let digest = self
+                .digest
+                .get_or_insert_with(|| digest(&DigestKey::default(), name, body));
             head.extensions.digest = Some(*digest);
             head.extensions.no_handshake = true;
 
             match &mut self.upload {
                 Some(upload) => {
                     let (chosen, inquires) = upload.take(now, part);
-                    let written = write_chosen_packets(&head, body, packet_max, chosen.iter().copied(), emit);
+                    let written =
+                        write_chosen_packets(&head, body, packet_max, chosen.iter().copied(), emit);
                     if inquires {
                         emit(write_inquiry(&head, now, upload.packets()));
                     }
                     written.map(drop)
                 }
-                None => write_chosen_packets(&head, body, packet_max, 0..u16::MAX, emit).map(|packets| {
-                    if packets > 1 && matches!(self.role, Role::Session { .. }) {
-                        self.upload = Some(Box::new(Upload::new(now, packets)));
-                    }
-                }),
+                None => write_chosen_packets(&head, body, packet_max, 0..u16::MAX, emit).map(
+                    |packets| {
+                        if packets > 1 && matches!(self.role, Role::Session { .. }) {
+                            self.upload = Some(Box::new(Upload::new(now, packets)));
+                        }
+                    },
+                ),
             }
         };
-        verify!(written.is_ok(), "a body within request_max fits into the packets: {written:?}");
+        verify!(
+            written.is_ok(),
+            "a body within request_max fits into the packets: {written:?}"
+        );
     }
 
     /// Emits all packets but the first, after a server has acknowledged the first. Returns `false`
     /// if the request waits for no ACK.
-    pub(crate) fn write_remainder(&mut self, config: &ClientConfig, emit: &mut impl FnMut(Bytes)) -> bool {
-        let Role::Plain { nonce, handshake: true } = self.role else { return false };
-        self.role = Role::Plain { nonce, handshake: false };
-        let extensions = Extensions { entry_index: nonce, ..Extensions::default() };
-        let head = MessageHead { kind: MessageType::Request, policy: self.policy(config), rid: self.rid, extensions };
+    pub(crate) fn write_remainder(
+        &mut self,
+        config: &ClientConfig,
+        emit: &mut impl FnMut(Bytes),
+    ) -> bool {
+        let Role::Plain {
+            nonce,
+            handshake: true,
+        } = self.role
+        else {
+            return false;
+        };
+        self.role = Role::Plain {
+            nonce,
+            handshake: false,
+        };
+        let extensions = Extensions {
+            entry_index: nonce,
+            ..Extensions::default()
+        };
+        let head = MessageHead {
+            kind: MessageType::Request,
+            policy: self.policy(config),
+            rid: self.rid,
+            extensions,
+        };
         let written = write_later_packets(&head, &self.operations[0].body, config.packet_max, emit);
-        verify!(written.is_ok(), "the first packet was written with the same limits: {written:?}");
+        verify!(
+            written.is_ok(),
+            "the first packet was written with the same limits: {written:?}"
+        );
         true
     }
 
@@ -596,7 +716,9 @@ impl Request {
     /// to all nodes, or a retry is already scheduled.
     pub(crate) const fn missed_leader(&mut self) -> Option<Address> {
         self.answer_began = None;
-        let (Path::Sticky(node), false) = (self.copies.path, self.copies.is_backing_off) else { return None };
+        let (Path::Sticky(node), false) = (self.copies.path, self.copies.is_backing_off) else {
+            return None;
+        };
         (self.copies.is_backing_off, self.copies.to_group) = (true, true);
         Some(node)
     }
@@ -614,7 +736,8 @@ impl Request {
         let jitter = wait / 4 * u128::from(rng.random_range(0..1024_u32)) / 1024;
         if !matches!(self.role, Role::Plain { .. }) {
             let at = u128::from(now.as_nanos()) + wait + jitter;
-            self.copies.retry_at = u64::try_from(at).map_or(Instant::FAR_FUTURE, Instant::from_nanos);
+            self.copies.retry_at =
+                u64::try_from(at).map_or(Instant::FAR_FUTURE, Instant::from_nanos);
         }
     }
 
@@ -646,18 +769,30 @@ mod tests {
 
     const NODE: Address = Address::v4(Ipv4Addr::LOCALHOST, 1);
     const WAIT: Duration = Duration::from_millis(20);
-    const PLAIN: Role = Role::Plain { nonce: None, handshake: false };
+    const PLAIN: Role = Role::Plain {
+        nonce: None,
+        handshake: false,
+    };
     const IN_SESSION: Role = Role::Session { client: 1, seq: 1 };
 
     fn started(role: Role, len: usize) -> Request {
         let mut request = Request::new(Instant::ZERO, role, Class::Write, 7, WAIT, VecDeque::new());
-        request.append(Operation::new(Ticket(1), vec![0; len].into(), Instant::ZERO, Instant::ZERO + 10 * WAIT), None);
+        request.append(
+            Operation::new(
+                Ticket(1),
+                vec![0; len].into(),
+                Instant::ZERO,
+                Instant::ZERO + 10 * WAIT,
+            ),
+            None,
+        );
         request
     }
 
     #[test]
     fn only_the_reply_to_a_single_copy_gives_a_round_trip() {
-        let (mut request, now) = (started(IN_SESSION, 1), Instant::ZERO + WAIT);
+        let mut request = started(IN_SESSION, 1);
+        let now = Instant::ZERO + WAIT;
         request.sent(Instant::ZERO, Path::Full, false);
         assert_eq!(request.round_trip(now), Some(WAIT));
         request.dropped(&RttEstimator::new(WAIT, WAIT, 10 * WAIT));
@@ -668,7 +803,8 @@ mod tests {
 
     #[test]
     fn packets_that_an_ack_has_asked_for_leave_the_round_trip_measurable() {
-        let (mut request, now) = (started(IN_SESSION, 4000), Instant::ZERO + WAIT);
+        let mut request = started(IN_SESSION, 4000);
+        let now = Instant::ZERO + WAIT;
         request.upload = Some(Box::new(Upload::new(Instant::ZERO, 3)));
         (0..2).for_each(|_| request.sent(Instant::ZERO, Path::Full, false));
         assert_eq!(request.round_trip(now), Some(WAIT));
@@ -680,7 +816,10 @@ mod tests {
     fn not_leader_counts_once_and_only_for_a_copy_to_a_single_node() {
         let mut request = started(IN_SESSION, 1);
         request.sent(Instant::ZERO, Path::Sticky(NODE), false);
-        assert_eq!([request.missed_leader(), request.missed_leader()], [Some(NODE), None]);
+        assert_eq!(
+            [request.missed_leader(), request.missed_leader()],
+            [Some(NODE), None]
+        );
         assert!(request.needs_group());
         request.sent(Instant::ZERO, Path::Full, false);
         assert_eq!(request.missed_leader(), None);
@@ -688,10 +827,18 @@ mod tests {
 
     #[test]
     fn a_long_request_without_a_session_waits_for_one_ack() {
-        let (mut request, config, mut packets) = (started(PLAIN, 4000), ClientConfig::default(), Vec::new());
+        let mut request = started(PLAIN, 4000);
+        let config = ClientConfig::default();
+        let mut packets = Vec::new();
         request.write_copy(
             Instant::ZERO,
-            Transmission { part: Part::Whole, path: Path::Full, session: None, timing: None, cluster: 0 },
+            Transmission {
+                part: Part::Whole,
+                path: Path::Full,
+                session: None,
+                timing: None,
+                cluster: 0,
+            },
             &config,
             &mut Buffers::default(),
             &mut |packet| packets.push(packet),
@@ -712,6 +859,10 @@ mod tests {
         };
         assert!((WAIT..WAIT * 5 / 4).contains(&wake(IN_SESSION, WAIT)));
         assert_eq!(wake(IN_SESSION, 20 * WAIT), 10 * WAIT);
-        assert_eq!(wake(PLAIN, WAIT), 10 * WAIT, "a request without a session is not retransmitted");
+        assert_eq!(
+            wake(PLAIN, WAIT),
+            10 * WAIT,
+            "a request without a session is not retransmitted"
+        );
     }
 }

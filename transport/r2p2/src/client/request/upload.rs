@@ -104,7 +104,13 @@ impl Upload {
     /// Creates the state of a request that is sent `now` as `packets` packets.
     pub(crate) fn new(now: Instant, packets: u16) -> Self {
         Self {
-            packets: vec![Sent { at: now, is_repair: false }; packets.into()],
+            packets: vec![
+                Sent {
+                    at: now,
+                    is_repair: false
+                };
+                packets.into()
+            ],
             wanted: BTreeSet::new(),
             round: (now, packets.into()),
             rounds: 0,
@@ -143,30 +149,52 @@ impl Upload {
     /// After a timeout, the client asks the servers which packets they lack. If the ACK answers
     /// such an inquiry, `inquired` is the time at which the inquiry was sent. It is `None` if the
     /// ACK answers the request's last packet.
-    pub(crate) fn acknowledged(&mut self, inquired: Option<Instant>, missing: &BTreeSet<u16>, end: usize) -> Report {
-        let at = inquired.or(self.packets.last().map(|last| last.at)).unwrap_or(Instant::ZERO);
+    pub(crate) fn acknowledged(
+        &mut self,
+        inquired: Option<Instant>,
+        missing: &BTreeSet<u16>,
+        end: usize,
+    ) -> Report {
+        let at = inquired
+            .or(self.packets.last().map(|last| last.at))
+            .unwrap_or(Instant::ZERO);
         let inquired = inquired.filter(|at| *at > self.answered);
         self.answered = inquired.unwrap_or(self.answered);
         // A duplicate of the last packet arrives after its request is complete.
         let end = end.min(self.packets.len() - 1);
-        let judged = || (0..).zip(&self.packets).take(end).filter(|(_, sent)| !sent.is_repair);
-        let has_part = judged().next().is_none() || judged().any(|(packet, _)| !missing.contains(&packet));
+        let judged = || {
+            (0..)
+                .zip(&self.packets)
+                .take(end)
+                .filter(|(_, sent)| !sent.is_repair)
+        };
+        let has_part =
+            judged().next().is_none() || judged().any(|(packet, _)| !missing.contains(&packet));
         let before = self.wanted.len();
         if has_part {
             self.incomplete = self.incomplete.max(at);
             for (packet, sent) in (0..).zip(&mut self.packets) {
-                sent.is_repair |= sent.at <= at && missing.contains(&packet) && self.wanted.insert(packet);
+                sent.is_repair |=
+                    sent.at <= at && missing.contains(&packet) && self.wanted.insert(packet);
             }
         }
         let is_after_round = at >= self.round.0;
         let (phase, next) = match self.phase {
-            Phase::Sent | Phase::Forgotten if !self.wanted.is_empty() => (Phase::Pausing, Next::Round),
+            Phase::Sent | Phase::Forgotten if !self.wanted.is_empty() => {
+                (Phase::Pausing, Next::Round)
+            }
             Phase::InRound if is_after_round => (Phase::Pausing, Next::Round),
-            Phase::Sent if is_after_round && at > self.incomplete => (Phase::Forgotten, Next::AwaitReply),
+            Phase::Sent if is_after_round && at > self.incomplete => {
+                (Phase::Forgotten, Next::AwaitReply)
+            }
             phase => (phase, Next::Nothing),
         };
         self.phase = phase;
-        Report { inquired, lost: self.wanted.len() - before, next }
+        Report {
+            inquired,
+            lost: self.wanted.len() - before,
+            next,
+        }
     }
 
     /// Selects the packets of a multi-packet request that the caller must send `now`. `part` asks
@@ -180,7 +208,9 @@ impl Upload {
         };
         if part == Part::Whole || self.phase == Phase::Forgotten {
             (self.wanted, self.rounds) = ((0..self.packets()).collect(), 0);
-            self.packets.iter_mut().for_each(|sent| sent.is_repair = false);
+            self.packets
+                .iter_mut()
+                .for_each(|sent| sent.is_repair = false);
         }
         // The longest wait comes first. Failure that this prevents: one server loses the first
         // packets again and again, and those that another one lacks are never sent.
@@ -193,7 +223,11 @@ impl Upload {
             self.packets[usize::from(*packet)].at = now;
         }
         (self.round, self.rounds) = ((now, chosen.len()), self.rounds + 1);
-        self.phase = if self.wanted.is_empty() { Phase::Sent } else { Phase::InRound };
+        self.phase = if self.wanted.is_empty() {
+            Phase::Sent
+        } else {
+            Phase::InRound
+        };
         (chosen, self.phase == Phase::InRound)
     }
 }
@@ -206,8 +240,13 @@ mod tests {
         Instant::from_nanos(nanos)
     }
 
-    fn ack(upload: &mut Upload, inquired: Option<u64>, missing: impl IntoIterator<Item = u16>) -> (usize, Next) {
-        let Report { lost, next, .. } = upload.acknowledged(inquired.map(at), &missing.into_iter().collect(), 8);
+    fn ack(
+        upload: &mut Upload,
+        inquired: Option<u64>,
+        missing: impl IntoIterator<Item = u16>,
+    ) -> (usize, Next) {
+        let Report { lost, next, .. } =
+            upload.acknowledged(inquired.map(at), &missing.into_iter().collect(), 8);
         (lost, next)
     }
 
@@ -216,7 +255,10 @@ mod tests {
         let mut upload = Upload::new(at(1), 8);
         assert_eq!(ack(&mut upload, None, [2, 5, 900]), (2, Next::Round));
         assert_eq!(upload.take(at(10), Part::Round(32)), (vec![2, 5], false));
-        assert_eq!([None, Some(5)].map(|inquired| ack(&mut upload, inquired, [2, 5])), [(0, Next::Nothing); 2]);
+        assert_eq!(
+            [None, Some(5)].map(|inquired| ack(&mut upload, inquired, [2, 5])),
+            [(0, Next::Nothing); 2]
+        );
         assert_eq!(ack(&mut upload, Some(20), [2]), (1, Next::Round));
         assert!(upload.is_round_due());
     }
@@ -228,7 +270,10 @@ mod tests {
         assert_eq!(upload.take(at(10), Part::Round(2)), (vec![3, 4], true));
         assert_eq!(ack(&mut upload, Some(7), 2..8), (1, Next::Nothing));
         assert_eq!(ack(&mut upload, Some(10), 5..8), (0, Next::Round));
-        assert_eq!(upload.take(at(20), Part::Round(4)), (vec![2, 5, 6, 7], false));
+        assert_eq!(
+            upload.take(at(20), Part::Round(4)),
+            (vec![2, 5, 6, 7], false)
+        );
     }
 
     #[test]
@@ -244,7 +289,10 @@ mod tests {
     fn an_upload_is_stuck_after_one_round_for_each_packet_and_the_spare_ones() {
         let mut upload = Upload::new(at(1), 8);
         for time in 1..=32 {
-            assert_eq!((upload.is_stuck(), ack(&mut upload, Some(time), [3])), (false, (1, Next::Round)));
+            assert_eq!(
+                (upload.is_stuck(), ack(&mut upload, Some(time), [3])),
+                (false, (1, Next::Round))
+            );
             upload.take(at(time + 1), Part::Round(1));
         }
         assert!(upload.is_stuck());
@@ -252,14 +300,21 @@ mod tests {
 
     #[test]
     fn a_duplicate_of_the_last_packet_shows_no_loss() {
-        assert_eq!(ack(&mut Upload::new(at(1), 8), Some(5), 0..7), (0, Next::AwaitReply));
+        assert_eq!(
+            ack(&mut Upload::new(at(1), 8), Some(5), 0..7),
+            (0, Next::AwaitReply)
+        );
     }
 
     #[test]
     fn all_packets_are_repeated_if_no_server_has_more_than_repairs() {
         let mut upload = Upload::new(at(1), 8);
         ack(&mut upload, Some(5), [0]);
-        assert_eq!(ack(&mut upload, Some(5), 0..8), (0, Next::Nothing), "another server has a part");
+        assert_eq!(
+            ack(&mut upload, Some(5), 0..8),
+            (0, Next::Nothing),
+            "another server has a part"
+        );
         upload.take(at(10), Part::Round(32));
         assert_eq!(ack(&mut upload, Some(20), 1..8), (0, Next::AwaitReply));
         assert_eq!(upload.take(at(30), Part::Round(32)).0.len(), 8);

@@ -26,7 +26,10 @@ pub(super) struct GroupLoss {
 
 impl GroupLoss {
     pub(super) const fn new() -> Self {
-        Self { left: 0, next: COPIES_MIN }
+        Self {
+            left: 0,
+            next: COPIES_MIN,
+        }
     }
 
     /// Returns whether the first transmission of the next operation must also go to each node by

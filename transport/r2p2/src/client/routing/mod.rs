@@ -88,27 +88,40 @@ impl Routing {
         unreached: &'a [Address],
         config: &'a ClientConfig,
     ) -> Destinations<'a> {
-        let (role, is_first) = (request.role(), request.attempts() == 0);
+        let role = request.role();
+        let is_first = request.attempts() == 0;
         if let Role::Admin { node, .. } = role {
             let target = Target::Address(node);
-            return Destinations { target, path: Path::Full, copies: &[], to_each: false, in_turn: None };
+            return Destinations {
+                target,
+                path: Path::Full,
+                copies: &[],
+                to_each: false,
+                in_turn: None,
+            };
         }
         let reader = if direct == Some(DirectRead::ToOneNode) {
             self.readers.next(now, request.operations().len())
         } else {
             None
         };
-        let sticky = self.sticky.filter(|_| config.fan_out == Route::Sticky && !request.needs_group());
+        let sticky = self
+            .sticky
+            .filter(|_| config.fan_out == Route::Sticky && !request.needs_group());
         let (target, path) = match (reader, sticky) {
             (Some(node), _) => (Target::Address(node), Path::Reader(node)),
             (None, Some(node)) => (Target::Address(node), Path::Sticky(node)),
-            (None, None) if direct == Some(DirectRead::ToGroup) && now >= self.logs_single_reads_until => {
+            (None, None)
+                if direct == Some(DirectRead::ToGroup) && now >= self.logs_single_reads_until =>
+            {
                 (Target::Group, Path::AnyReader)
             }
             (None, None) => (Target::Group, Path::Full),
         };
-        let to_each =
-            target == Target::Group && is_first && config.unicast_after < u32::MAX && self.group_loss.takes_copy();
+        let to_each = target == Target::Group
+            && is_first
+            && config.unicast_after < u32::MAX
+            && self.group_loss.takes_copy();
         let nodes = &config.nodes[..];
         let copies = match target {
             Target::Group if to_each => nodes,
@@ -118,10 +131,20 @@ impl Routing {
         // The ticket varies the first node, so that operations that time out together do not all go
         // to the same one.
         let in_turn = (request.timeouts().checked_sub(config.unicast_after))
-            .and_then(|turn| (ticket.0 as usize).wrapping_add(turn as usize).checked_rem(nodes.len()))
+            .and_then(|turn| {
+                (ticket.0 as usize)
+                    .wrapping_add(turn as usize)
+                    .checked_rem(nodes.len())
+            })
             .map(|turn| nodes[turn])
             .filter(|node| !copies.contains(node));
-        Destinations { target, path, copies, to_each, in_turn }
+        Destinations {
+            target,
+            path,
+            copies,
+            to_each,
+            in_turn,
+        }
     }
 
     /// Whether a node has lately reported high load. The client should then send each read to a
@@ -144,8 +167,8 @@ impl Routing {
             if load >= LOAD_MIN {
                 self.loaded_until = now + LOADED_FOR;
             }
-            let took =
-                (request.path() == Path::Reader(from)).then(|| now.since(request.first_sent()) + load * LOAD_WEIGHT);
+            let took = (request.path() == Path::Reader(from))
+                .then(|| now.since(request.first_sent()) + load * LOAD_WEIGHT);
             self.readers.answered(now, from, took);
             if request.path() == Path::AnyReader {
                 self.group_read_timeouts = 0;
@@ -156,7 +179,8 @@ impl Routing {
         if !config.direct_reads || request.class() == Class::Write {
             // No seal covers the source address. A stranger whose copy of a reply arrives first
             // must not get the next requests.
-            self.sticky = Some(from).filter(|from| config.nodes.is_empty() || config.nodes.contains(from));
+            self.sticky =
+                Some(from).filter(|from| config.nodes.is_empty() || config.nodes.contains(from));
         }
     }
 
@@ -175,7 +199,9 @@ impl Routing {
     ) -> bool {
         // Failure that this prevents: each stall of a node looks like lost multicast, and the
         // client sends four copies of everything.
-        let was_only_late = request.claim().is_some() && is_earlier_copy && request.timeouts() == config.unicast_after;
+        let was_only_late = request.claim().is_some()
+            && is_earlier_copy
+            && request.timeouts() == config.unicast_after;
         if was_only_late {
             return false;
         }
@@ -188,7 +214,9 @@ impl Routing {
                 self.completed(request, config);
             }
             // A full link loses long requests first. Probes show whether multicast works.
-            let is_long = request.claim().is_some_and(|claim| claim.length() == Length::Long);
+            let is_long = request
+                .claim()
+                .is_some_and(|claim| claim.length() == Length::Long);
             if needed_unicast && !(is_long && config.remote) {
                 paths.doubt(config);
             }
@@ -201,7 +229,8 @@ impl Routing {
     /// then sends its next requests directly to each node as well.
     fn completed(&mut self, request: &Request, config: &ClientConfig) {
         if config.may_have_forwarder() && !request.went_to_each() {
-            self.group_loss.answered(request.timeouts() >= config.unicast_after);
+            self.group_loss
+                .answered(request.timeouts() >= config.unicast_after);
         }
     }
 
@@ -246,7 +275,11 @@ impl Routing {
     /// Checks that the nodes among which the client distributes its reads are exactly those in
     /// `config`. The error describes the violated invariant.
     pub(crate) fn check(&self, config: &ClientConfig) -> Result<(), String> {
-        invariant!(self.readers.nodes().eq(config.nodes.iter().copied()), "direct reads go to {:?}", self.readers);
+        invariant!(
+            self.readers.nodes().eq(config.nodes.iter().copied()),
+            "direct reads go to {:?}",
+            self.readers
+        );
         Ok(())
     }
 }
@@ -258,17 +291,32 @@ mod tests {
     use super::*;
     use crate::RttEstimator;
 
-    const NODES: [Address; 2] = [Address::v4(Ipv4Addr::LOCALHOST, 1), Address::v4(Ipv4Addr::LOCALHOST, 2)];
+    const NODES: [Address; 2] = [
+        Address::v4(Ipv4Addr::LOCALHOST, 1),
+        Address::v4(Ipv4Addr::LOCALHOST, 2),
+    ];
     const NOW: Instant = Instant::ZERO;
 
     fn write() -> Request {
-        Request::new(NOW, Role::Session { client: 1, seq: 1 }, Class::Write, 0, Duration::ZERO, [].into())
+        Request::new(
+            NOW,
+            Role::Session { client: 1, seq: 1 },
+            Class::Write,
+            0,
+            Duration::ZERO,
+            [].into(),
+        )
     }
 
     #[test]
     fn first_copies_follow_the_latest_answer_until_that_node_is_silent() {
-        let config = ClientConfig { nodes: NODES.to_vec(), fan_out: Route::Sticky, ..ClientConfig::default() };
-        let (mut routing, mut request) = (Routing::new(&NODES, 0), write());
+        let config = ClientConfig {
+            nodes: NODES.to_vec(),
+            fan_out: Route::Sticky,
+            ..ClientConfig::default()
+        };
+        let mut routing = Routing::new(&NODES, 0);
+        let mut request = write();
         routing.answered(NOW, NODES[1], Duration::ZERO, &write(), &config);
         let to = routing.choose(NOW, Ticket(0), &request, None, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Address(NODES[1]), &[][..]));
@@ -280,7 +328,11 @@ mod tests {
 
     #[test]
     fn a_stated_load_counts_from_its_minimum_and_for_a_while() {
-        let config = ClientConfig { nodes: NODES.to_vec(), direct_reads: true, ..ClientConfig::default() };
+        let config = ClientConfig {
+            nodes: NODES.to_vec(),
+            direct_reads: true,
+            ..ClientConfig::default()
+        };
         let mut routing = Routing::new(&NODES, 0);
         routing.answered(NOW, NODES[1], LOAD_MIN / 2, &write(), &config);
         assert!(!routing.sees_load(NOW));
@@ -290,33 +342,79 @@ mod tests {
 
     #[test]
     fn single_reads_go_through_the_log_for_a_while_after_several_timeouts() {
-        let config = ClientConfig { nodes: NODES.to_vec(), direct_reads: true, ..ClientConfig::default() };
+        let config = ClientConfig {
+            nodes: NODES.to_vec(),
+            direct_reads: true,
+            ..ClientConfig::default()
+        };
         let mut routing = Routing::new(&NODES, 0);
         let mut time_out = |now| {
             let mut request = write();
-            let path = routing.choose(now, Ticket(0), &request, Some(DirectRead::ToGroup), &[], &config).path;
+            let path = routing
+                .choose(
+                    now,
+                    Ticket(0),
+                    &request,
+                    Some(DirectRead::ToGroup),
+                    &[],
+                    &config,
+                )
+                .path;
             request.sent(now, path, false);
             routing.timed_out(now, &request);
             path
         };
 
         let paths = [NOW, NOW, NOW, NOW, NOW + SPARED_FOR].map(&mut time_out);
-        assert_eq!(paths, [Path::AnyReader, Path::AnyReader, Path::AnyReader, Path::Full, Path::AnyReader]);
+        assert_eq!(
+            paths,
+            [
+                Path::AnyReader,
+                Path::AnyReader,
+                Path::AnyReader,
+                Path::Full,
+                Path::AnyReader
+            ]
+        );
     }
 
     #[test]
     fn first_copies_do_not_follow_a_reply_from_a_stranger() {
-        let config = ClientConfig { nodes: NODES.to_vec(), fan_out: Route::Sticky, ..ClientConfig::default() };
+        let config = ClientConfig {
+            nodes: NODES.to_vec(),
+            fan_out: Route::Sticky,
+            ..ClientConfig::default()
+        };
         let mut routing = Routing::new(&NODES, 0);
-        routing.answered(NOW, Address::v4(Ipv4Addr::LOCALHOST, 3), Duration::ZERO, &write(), &config);
-        assert_eq!(routing.choose(NOW, Ticket(0), &write(), None, &[], &config).target, Target::Group);
+        routing.answered(
+            NOW,
+            Address::v4(Ipv4Addr::LOCALHOST, 3),
+            Duration::ZERO,
+            &write(),
+            &config,
+        );
+        assert_eq!(
+            routing
+                .choose(NOW, Ticket(0), &write(), None, &[], &config)
+                .target,
+            Target::Group
+        );
     }
 
     #[test]
     fn retransmissions_go_to_the_nodes_in_turn_unless_those_get_a_copy_anyway() {
-        let config = ClientConfig { nodes: NODES.to_vec(), unicast_after: 1, ..ClientConfig::default() };
-        let (mut routing, mut request) = (Routing::new(&NODES, 0), write());
-        let mut rtt = RttEstimator::new(config.retransmit_initial, config.retransmit_min, config.retransmit_max);
+        let config = ClientConfig {
+            nodes: NODES.to_vec(),
+            unicast_after: 1,
+            ..ClientConfig::default()
+        };
+        let mut routing = Routing::new(&NODES, 0);
+        let mut request = write();
+        let mut rtt = RttEstimator::new(
+            config.retransmit_initial,
+            config.retransmit_min,
+            config.retransmit_max,
+        );
         let turns = [(); 4].map(|()| {
             let to = routing.choose(NOW, Ticket(0), &request, None, &NODES[1..], &config);
             request.timed_out(&mut rtt);

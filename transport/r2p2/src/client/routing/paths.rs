@@ -85,8 +85,15 @@ impl Paths {
     /// Returns the number of extra datagrams, beyond the first, that are needed to deliver one
     /// packet to all nodes.
     pub(crate) fn copies(&self, config: &ClientConfig) -> usize {
-        let is_list = config.probing.as_ref().is_some_and(|probing| probing.delivery == Delivery::List);
-        if is_list { config.nodes.len().saturating_sub(1) } else { self.unreached.len() }
+        let is_list = config
+            .probing
+            .as_ref()
+            .is_some_and(|probing| probing.delivery == Delivery::List);
+        if is_list {
+            config.nodes.len().saturating_sub(1)
+        } else {
+            self.unreached.len()
+        }
     }
 
     /// Returns whether the client sends probes along with its requests, to find out which nodes
@@ -134,7 +141,10 @@ impl Paths {
         }
         self.requests = self.requests.saturating_add(config.remote.into());
         if now < self.probe_at || !config.has_multicast() {
-            return DueProbes { to_each_node, to_group: false };
+            return DueProbes {
+                to_each_node,
+                to_group: false,
+            };
         }
         if !self.awaited.is_empty() {
             (self.unreached, self.is_confirmed) = (std::mem::take(&mut self.awaited), true);
@@ -144,7 +154,10 @@ impl Paths {
             self.awaited.clone_from(&config.nodes);
             (self.requests, self.probe_at) = (0, now + INTERVAL);
         }
-        DueProbes { to_each_node, to_group }
+        DueProbes {
+            to_each_node,
+            to_group,
+        }
     }
 
     /// Stops waiting for replies to the latest multicast probe, because a full queue may have
@@ -204,23 +217,46 @@ impl Paths {
 
     /// Checks that every node that gets unicast copies of requests is one of the nodes in `config`.
     pub(crate) fn check(&self, config: &ClientConfig) -> Result<(), String> {
-        let stranger = self.unreached.iter().find(|node| !config.nodes.contains(node));
-        invariant!(stranger.is_none(), "{stranger:?} gets copies but is no node");
+        let stranger = self
+            .unreached
+            .iter()
+            .find(|node| !config.nodes.contains(node));
+        invariant!(
+            stranger.is_none(),
+            "{stranger:?} gets copies but is no node"
+        );
         Ok(())
     }
 }
 
 /// Sends a probe (an admin request that tests a path) to `target`, and returns its header fields.
 /// `None` if it could not be sent.
-fn send_probe(target: Target, spare_rid: impl FnOnce() -> Option<u16>, cx: &mut Context) -> Option<MessageHead> {
+fn send_probe(
+    target: Target,
+    spare_rid: impl FnOnce() -> Option<u16>,
+    cx: &mut Context,
+) -> Option<MessageHead> {
     let request = &cx.config.probing.as_ref()?.request;
     // Nodes of other clusters may receive the same multicast address.
     let cluster = cx.known_cluster();
     let entry_index = cx.config.nonce_seed.map(|_| cx.nonces.take());
-    let extensions = Extensions { admin: true, cluster, entry_index, ..Extensions::default() };
-    let head = MessageHead { kind: MessageType::Request, policy: Policy::Fixed, rid: spare_rid()?, extensions };
+    let extensions = Extensions {
+        admin: true,
+        cluster,
+        entry_index,
+        ..Extensions::default()
+    };
+    let head = MessageHead {
+        kind: MessageType::Request,
+        policy: Policy::Fixed,
+        rid: spare_rid()?,
+        extensions,
+    };
 
-    write_packets(&head, request, cx.config.packet_max, &mut |packet| cx.output.send(target, packet)).ok()?;
+    write_packets(&head, request, cx.config.packet_max, &mut |packet| {
+        cx.output.send(target, packet)
+    })
+    .ok()?;
     cx.counters.probes_sent += 1;
     Some(head)
 }
@@ -233,11 +269,22 @@ mod tests {
     use crate::client::config::Probing;
     use crate::wire::Packet;
 
-    const NODES: [Address; 2] = [Address::v4(Ipv4Addr::LOCALHOST, 1), Address::v4(Ipv4Addr::LOCALHOST, 2)];
+    const NODES: [Address; 2] = [
+        Address::v4(Ipv4Addr::LOCALHOST, 1),
+        Address::v4(Ipv4Addr::LOCALHOST, 2),
+    ];
 
     fn config(remote: bool) -> ClientConfig {
-        let probing = Some(Probing { request: "status".into(), delivery: Delivery::Multicast });
-        ClientConfig { nodes: NODES.to_vec(), remote, probing, ..ClientConfig::default() }
+        let probing = Some(Probing {
+            request: "status".into(),
+            delivery: Delivery::Multicast,
+        });
+        ClientConfig {
+            nodes: NODES.to_vec(),
+            remote,
+            probing,
+            ..ClientConfig::default()
+        }
     }
 
     #[test]
@@ -245,8 +292,20 @@ mod tests {
         let config = config(true);
         let mut paths = Paths::new(&config);
         assert_eq!(paths.unreached(), NODES);
-        assert_eq!(paths.take_due_probes(Instant::ZERO, &config), DueProbes { to_each_node: true, to_group: true });
-        assert_eq!(paths.take_due_probes(Instant::ZERO, &config), DueProbes { to_each_node: false, to_group: false });
+        assert_eq!(
+            paths.take_due_probes(Instant::ZERO, &config),
+            DueProbes {
+                to_each_node: true,
+                to_group: true
+            }
+        );
+        assert_eq!(
+            paths.take_due_probes(Instant::ZERO, &config),
+            DueProbes {
+                to_each_node: false,
+                to_group: false
+            }
+        );
 
         let head = MessageHead {
             kind: MessageType::Response,
@@ -256,10 +315,16 @@ mod tests {
         };
         let packets = head.packets(b"", config.packet_max).unwrap();
         let reply = Header::parse(&Packet::new_checked(&packets[0][..]).unwrap()).unwrap();
-        assert!(!paths.probe_answered(&reply, NODES[0]), "no probe has this rid");
+        assert!(
+            !paths.probe_answered(&reply, NODES[0]),
+            "no probe has this rid"
+        );
         paths.group_probed(Some(head));
         assert!(paths.probe_answered(&reply, NODES[0]));
-        assert_eq!((paths.unreached(), paths.check(&config)), (&NODES[1..], Ok(())));
+        assert_eq!(
+            (paths.unreached(), paths.check(&config)),
+            (&NODES[1..], Ok(()))
+        );
         assert!(paths.check(&ClientConfig::default()).is_err());
     }
 
@@ -270,6 +335,12 @@ mod tests {
         assert!(!paths.is_probing(&config));
         paths.doubt(&config);
         assert!(paths.is_probing(&config));
-        assert_eq!(paths.take_due_probes(Instant::ZERO, &config), DueProbes { to_each_node: false, to_group: true });
+        assert_eq!(
+            paths.take_due_probes(Instant::ZERO, &config),
+            DueProbes {
+                to_each_node: false,
+                to_group: true
+            }
+        );
     }
 }

@@ -45,8 +45,13 @@ impl Reader {
     /// it rises, because a slow node gets few chances to correct it.
     fn observe(&mut self, took: Duration) {
         let took = took.min(SPARED_FOR).as_nanos() as u64;
-        self.delay =
-            Some(self.delay.map_or(took, |old| if took < old { (old + took) / 2 } else { (3 * old + took) / 4 }));
+        self.delay = Some(self.delay.map_or(took, |old| {
+            if took < old {
+                (old + took) / 2
+            } else {
+                (3 * old + took) / 4
+            }
+        }));
     }
 }
 
@@ -54,7 +59,10 @@ impl Readers {
     /// Creates the state with which a client spreads its reads over `nodes`. `first` selects the
     /// node that gets the first read, so that clients can start at different nodes.
     pub(super) fn new(nodes: &[Address], first: usize) -> Self {
-        let mut readers = Self { nodes: Vec::new(), first };
+        let mut readers = Self {
+            nodes: Vec::new(),
+            first,
+        };
         readers.set_nodes(nodes);
         readers
     }
@@ -63,8 +71,17 @@ impl Readers {
     pub(super) fn set_nodes(&mut self, nodes: &[Address]) {
         let known = std::mem::take(&mut self.nodes);
         let reader = |node: &Address| known.iter().find(|reader| reader.node == *node).copied();
-        let fresh = |node| Reader { node, heard: Instant::ZERO, spared_until: Instant::ZERO, delay: None, pass: 0 };
-        self.nodes = nodes.iter().map(|node| reader(node).unwrap_or_else(|| fresh(*node))).collect();
+        let fresh = |node| Reader {
+            node,
+            heard: Instant::ZERO,
+            spared_until: Instant::ZERO,
+            delay: None,
+            pass: 0,
+        };
+        self.nodes = nodes
+            .iter()
+            .map(|node| reader(node).unwrap_or_else(|| fresh(*node)))
+            .collect();
     }
 
     /// Returns the addresses of all nodes to which reads can be sent, including those that have
@@ -76,14 +93,27 @@ impl Readers {
     /// Chooses the node for a request that contains `reads` reads. `None` if all nodes have stopped
     /// answering.
     pub(super) fn next(&mut self, now: Instant, reads: usize) -> Option<Address> {
-        let (len, first) = (self.nodes.len(), self.first.checked_rem(self.nodes.len())?);
-        let able = (first..len).chain(0..first).filter(|at| self.nodes[*at].spared_until <= now);
-        let least = able.clone().filter_map(|at| self.nodes[at].delay).min().unwrap_or(0).max(1);
+        let len = self.nodes.len();
+        let first = self.first.checked_rem(self.nodes.len())?;
+        let able = (first..len)
+            .chain(0..first)
+            .filter(|at| self.nodes[*at].spared_until <= now);
+        let least = able
+            .clone()
+            .filter_map(|at| self.nodes[at].delay)
+            .min()
+            .unwrap_or(0)
+            .max(1);
         let at = able.min_by_key(|at| self.nodes[*at].pass)?;
-        let Reader { node, delay, pass, .. } = self.nodes[at];
+        let Reader {
+            node, delay, pass, ..
+        } = self.nodes[at];
         // A node that was silent collects no claim to the reads that it has missed.
-        self.nodes.iter_mut().for_each(|reader| reader.pass = reader.pass.saturating_sub(pass));
-        self.nodes[at].pass = reads as u64 * STRIDE * delay.unwrap_or(least).clamp(least, RATIO_MAX * least) / least;
+        self.nodes
+            .iter_mut()
+            .for_each(|reader| reader.pass = reader.pass.saturating_sub(pass));
+        self.nodes[at].pass =
+            reads as u64 * STRIDE * delay.unwrap_or(least).clamp(least, RATIO_MAX * least) / least;
         Some(node)
     }
 
@@ -100,7 +130,9 @@ impl Readers {
     /// avoids that node for a while, unless it has answered another operation since. Such a node is
     /// merely slow, and avoiding it would put more reads on other nodes that may be just as slow.
     pub(super) fn timed_out(&mut self, now: Instant, node: Address, sent: Instant) {
-        let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node) else { return };
+        let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node) else {
+            return;
+        };
         reader.observe(now.since(sent));
         if reader.heard <= sent {
             reader.spared_until = now + SPARED_FOR;
@@ -128,10 +160,20 @@ mod tests {
 
     #[test]
     fn a_slow_node_gets_fewer_reads_until_it_is_fast_again() {
-        let mut readers = Readers::new(&[0, 1, 2].map(|port| Address::v4(Ipv4Addr::LOCALHOST, port)), 0);
+        let mut readers = Readers::new(
+            &[0, 1, 2].map(|port| Address::v4(Ipv4Addr::LOCALHOST, port)),
+            0,
+        );
         let [fast, half, distant] = shares(&mut readers, [100, 200, 50_000]);
-        assert!(fast.abs_diff(2 * half) <= 4 && distant.abs_diff(fast / 64) <= 2, "{fast} {half} {distant}");
+        assert!(
+            fast.abs_diff(2 * half) <= 4 && distant.abs_diff(fast / 64) <= 2,
+            "{fast} {half} {distant}"
+        );
         shares(&mut readers, [100; 3]);
-        assert!(shares(&mut readers, [100; 3]).iter().all(|count| count.abs_diff(433) <= 1));
+        assert!(
+            shares(&mut readers, [100; 3])
+                .iter()
+                .all(|count| count.abs_diff(433) <= 1)
+        );
     }
 }

@@ -113,7 +113,10 @@ impl Bundles {
     #[inline]
     pub(super) fn open_request(&self, class: Class, len: usize) -> Option<RequestId> {
         let (operations, bytes) = self.room[class as usize];
-        self.unsent[class as usize].back().copied().filter(|_| operations > 0 && ITEM_LEN + len <= bytes)
+        self.unsent[class as usize]
+            .back()
+            .copied()
+            .filter(|_| operations > 0 && ITEM_LEN + len <= bytes)
     }
 
     /// Makes the new request `id` the one that collects further operations of `class`.
@@ -121,7 +124,14 @@ impl Bundles {
     pub(super) fn open(&mut self, id: RequestId, class: Class, config: &ClientConfig) {
         let class = class as usize;
         self.cap.1 = self.cap.1.saturating_sub(1);
-        self.room[class] = (if self.alone[class] > 0 { 1 } else { self.limit(class, config) }, bytes_max(config));
+        self.room[class] = (
+            if self.alone[class] > 0 {
+                1
+            } else {
+                self.limit(class, config)
+            },
+            bytes_max(config),
+        );
         self.alone[class] = self.alone[class].saturating_sub(1);
         self.unsent[class].push_back(id);
     }
@@ -172,7 +182,13 @@ impl Bundles {
     }
 
     fn limit(&self, class: usize, config: &ClientConfig) -> usize {
-        self.limits[class].min(config.bundle_max).min(if self.cap.1 > 0 { self.cap.0 } else { usize::MAX })
+        self.limits[class]
+            .min(config.bundle_max)
+            .min(if self.cap.1 > 0 {
+                self.cap.0
+            } else {
+                usize::MAX
+            })
     }
 
     /// Returns whether `request`, which has just timed out, must now be split into one request per
@@ -183,7 +199,13 @@ impl Bundles {
     /// more timeouts before it splits. The likelier cause is then a stall, which must not trigger a
     /// retransmission for each operation.
     pub(super) fn dissolves(&self, request: &Request) -> bool {
-        let timeouts = || if len_of(request) <= self.taken_len { KNOWN_LENGTH_TIMEOUTS } else { 1 };
+        let timeouts = || {
+            if len_of(request) <= self.taken_len {
+                KNOWN_LENGTH_TIMEOUTS
+            } else {
+                1
+            }
+        };
         request.operations().len() > 1 && request.attempts() > 1 && request.timeouts() >= timeouts()
     }
 
@@ -242,7 +264,11 @@ impl Bundles {
             return;
         }
         let (began, count) = self.burst;
-        self.burst = if arrived.since(began) < TARGET_DELAY { (began, count + 1) } else { (arrived, 1) };
+        self.burst = if arrived.since(began) < TARGET_DELAY {
+            (began, count + 1)
+        } else {
+            (arrived, 1)
+        };
         if self.burst.1 >= BURST_MIN {
             let class = Class::Write as usize;
             (self.limits[class], self.alone[class]) = (self.limits[class].max(2 * self.burst.1), 0);
@@ -257,7 +283,11 @@ impl Bundles {
         let limit = &mut self.limits[class as usize];
         // A node also parts replies by chance, when it looks at its network. So one of them takes
         // only a quarter.
-        let kept = if answered >= sent { *limit } else { *limit * 3 / 4 };
+        let kept = if answered >= sent {
+            *limit
+        } else {
+            *limit * 3 / 4
+        };
         *limit = kept.max(2 * answered).max(LIMIT_MIN);
         if answered < LIMIT_MIN && *limit == LIMIT_MIN {
             self.alone[class as usize] = ALONE_FOR;
@@ -268,7 +298,11 @@ impl Bundles {
 /// Returns the total size in bytes of the operations batched in the request `bundle`, including the
 /// header of each operation.
 fn len_of(bundle: &Request) -> usize {
-    bundle.operations().iter().map(|operation| ITEM_LEN + operation.body.len()).sum()
+    bundle
+        .operations()
+        .iter()
+        .map(|operation| ITEM_LEN + operation.body.len())
+        .sum()
 }
 
 /// Returns the maximum total length in bytes of the operations that are packed into one request,
@@ -299,7 +333,11 @@ mod tests {
         for (micros, len, limit) in [(100, 8, 40), (1000, 8, LIMIT_MIN), (100, 1000, LIMIT_MIN)] {
             let mut bundles = Bundles::new();
             for number in 100..200 {
-                bundles.answered_alone(Instant::from_nanos(number * micros * 1000), len, &ClientConfig::default());
+                bundles.answered_alone(
+                    Instant::from_nanos(number * micros * 1000),
+                    len,
+                    &ClientConfig::default(),
+                );
             }
             assert_eq!(bundles.limits, [LIMIT_MIN, limit]);
         }

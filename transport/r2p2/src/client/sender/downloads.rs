@@ -75,7 +75,11 @@ pub(super) enum Progress {
     /// No packet of the multi-packet reply has arrived for a whole timeout. `pass` describes the
     /// packets requested in the current round, and `lost` is how many of them are missing. The
     /// client starts requesting those again, and the timer next fires after `wait`.
-    Stalled { pass: Flight, lost: usize, wait: Duration },
+    Stalled {
+        pass: Flight,
+        lost: usize,
+        wait: Duration,
+    },
     /// The client is no longer fetching the packets of a long reply to this request. Only a
     /// retransmission of the request can bring a reply.
     Ended,
@@ -105,15 +109,24 @@ impl Downloads {
     /// so, the client's requests for the remaining packets of that response are delayed by the same
     /// queue. Requesting fewer packets at a time would not reduce that delay.
     pub(super) fn is_marked(&self, id: RequestId) -> bool {
-        self.by_request.get(&id).is_some_and(|download| download.is_marked)
+        self.by_request
+            .get(&id)
+            .is_some_and(|download| download.is_marked)
     }
 
     /// Records the arrival of a new packet of a multi-packet response that is still incomplete.
     /// Used only for operations that belong to a session. About once per round trip, returns a
     /// sample for congestion control that covers the packets received since the previous sample.
-    pub(super) fn receive(&mut self, now: Instant, id: RequestId, from: Address, header: &Header) -> Option<Flight> {
+    pub(super) fn receive(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        from: Address,
+        header: &Header,
+    ) -> Option<Flight> {
         let is_same = |download: &Download| {
-            (download.from, download.header.extensions.entry_index) == (from, header.extensions.entry_index)
+            (download.from, download.header.extensions.entry_index)
+                == (from, header.extensions.entry_index)
         };
         // Several nodes may answer. The first one is followed for as long as it delivers.
         match self.by_request.get(&id) {
@@ -121,31 +134,60 @@ impl Downloads {
             Some(download) if download.fruitless == 0 => return None,
             _ => {
                 self.remove(id);
-                self.by_request.insert(id, Download::new(now, from, *header));
+                self.by_request
+                    .insert(id, Download::new(now, from, *header));
             }
         }
         let download = self.by_request.get_mut(&id)?;
         (download.active, download.fruitless) = (now, 0);
         let packet = if header.first { 0 } else { header.order };
-        download.is_marked |= header.extensions.timing.is_some_and(|timing| timing.mark != Mark::NONE);
+        download.is_marked |= header
+            .extensions
+            .timing
+            .is_some_and(|timing| timing.mark != Mark::NONE);
         download.asked += usize::from(packet < download.unasked);
         if (download.unasked..download.cursor).contains(&packet) && download.pulled > 0 {
             (download.pulled, download.arrived, self.pulled) =
                 (download.pulled - 1, download.arrived + 1, self.pulled - 1);
         }
-        let (_, sent) = download.timed.take_if(|(first, _)| (*first..download.cursor).contains(&packet))?;
-        Some(Flight { sent, packets: std::mem::take(&mut download.arrived) })
+        let (_, sent) = download
+            .timed
+            .take_if(|(first, _)| (*first..download.cursor).contains(&packet))?;
+        Some(Flight {
+            sent,
+            packets: std::mem::take(&mut download.arrived),
+        })
     }
 
     /// Requests missing packets of incomplete responses from the servers, while the congestion
     /// window has room.
-    pub(super) fn send_pulls(&mut self, now: Instant, congestion: &mut Congestion, cx: &mut Context) {
+    pub(super) fn send_pulls(
+        &mut self,
+        now: Instant,
+        congestion: &mut Congestion,
+        cx: &mut Context,
+    ) {
         while let room @ 1.. = congestion.room_to_pull(now, self.pulled)
             && let Some((server, response, pull)) = self.next_pull(now, room, &cx.reassembler)
         {
-            let Extensions { session, entry_index, cluster, .. } = response.extensions;
-            let extensions = Extensions { session, entry_index, cluster, ..Extensions::default() };
-            let head = MessageHead { kind: MessageType::Request, policy: Policy::Fixed, rid: response.rid, extensions };
+            let Extensions {
+                session,
+                entry_index,
+                cluster,
+                ..
+            } = response.extensions;
+            let extensions = Extensions {
+                session,
+                entry_index,
+                cluster,
+                ..Extensions::default()
+            };
+            let head = MessageHead {
+                kind: MessageType::Request,
+                policy: Policy::Fixed,
+                rid: response.rid,
+                extensions,
+            };
             let mut emit = |packet| cx.output.send(Target::Address(server), packet);
             let written = write_packets(&head, &pull.emit(), cx.config.packet_max, &mut emit);
             cx.counters.pulls_sent += u64::from(written.is_ok());
@@ -155,15 +197,23 @@ impl Downloads {
     /// Prepares the next `Pull`, a message that asks a server for at most `room` missing packets of
     /// a response. Returns the server's address, a packet header of that response, and the `Pull`.
     /// Returns `None` if there is nothing to ask for.
-    fn next_pull(&mut self, now: Instant, room: usize, reassembler: &Reassembler) -> Option<(Address, Header, Pull)> {
+    fn next_pull(
+        &mut self,
+        now: Instant,
+        room: usize,
+        reassembler: &Reassembler,
+    ) -> Option<(Address, Header, Pull)> {
         self.by_request.values_mut().find_map(|download| {
             let pull = Pull::of(download.missing(reassembler)?.take(room))?;
-            let (first, last, count) = (pull.packets().next()?, pull.packets().next_back()?, pull.packets().count());
+            let first = pull.packets().next()?;
+            let last = pull.packets().next_back()?;
+            let count = pull.packets().count();
             // In the first round trip of a later pass, a packet may answer an earlier pull.
             if download.fruitless == 0 {
                 download.timed.get_or_insert((first, now));
             }
-            (download.cursor, download.active, download.asked) = (last.saturating_add(1), now, download.asked + count);
+            (download.cursor, download.active, download.asked) =
+                (last.saturating_add(1), now, download.asked + count);
             (download.pulled, self.pulled) = (download.pulled + count, self.pulled + count);
             Some((download.from, download.header, pull))
         })
@@ -179,10 +229,16 @@ impl Downloads {
         wait: Duration,
         reassembler: &mut Reassembler,
     ) -> Progress {
-        let Some(download) = self.by_request.get_mut(&id) else { return Progress::Ended };
+        let Some(download) = self.by_request.get_mut(&id) else {
+            return Progress::Ended;
+        };
         reassembler.renew(now, download.from, &download.header);
-        let (wait, idle) = (wait * (1 << download.fruitless), now.since(download.active));
-        match download.missing(reassembler).map(|mut missing| missing.next().is_some()) {
+        let wait = wait * (1 << download.fruitless);
+        let idle = now.since(download.active);
+        match download
+            .missing(reassembler)
+            .map(|mut missing| missing.next().is_some())
+        {
             Some(true) if download.pulled == 0 => return Progress::Moving(wait),
             Some(_) if idle < wait => return Progress::Moving(wait - idle),
             Some(_) if download.fruitless < FRUITLESS_PASSES_MAX => {
@@ -192,11 +248,18 @@ impl Downloads {
                     .into_iter()
                     .flatten();
                 let lost = asked.take_while(|packet| *packet < download.cursor).count();
-                let pass = Flight { sent: download.active, packets: std::mem::take(&mut download.asked) };
+                let pass = Flight {
+                    sent: download.active,
+                    packets: std::mem::take(&mut download.asked),
+                };
                 self.pulled -= std::mem::take(&mut download.pulled);
                 (download.cursor, download.unasked, download.timed) = (0, 0, None);
                 download.fruitless += 1;
-                return Progress::Stalled { pass, lost, wait: wait * 2 };
+                return Progress::Stalled {
+                    pass,
+                    lost,
+                    wait: wait * 2,
+                };
             }
             _ => {}
         }
@@ -207,23 +270,38 @@ impl Downloads {
     /// Ends the download of an operation, if it has one.
     #[inline]
     pub(super) fn remove(&mut self, id: RequestId) {
-        self.pulled -= self.by_request.remove(&id).map_or(0, |download| download.pulled);
+        self.pulled -= self
+            .by_request
+            .remove(&id)
+            .map_or(0, |download| download.pulled);
     }
 
     /// Checks the invariants of the multi-packet replies that are being received. The count of
     /// requested packets in flight must equal the sum over these replies. `is_outstanding` must be
     /// true for the request of each reply.
     pub(super) fn check(&self, is_outstanding: impl Fn(RequestId) -> bool) -> Result<(), String> {
-        let pulled: usize = self.by_request.values().map(|download| download.pulled).sum();
-        invariant!(pulled == self.pulled, "{pulled} pulled packets count as {}", self.pulled);
-        invariant!(self.by_request.keys().all(|id| is_outstanding(*id)), "a download outlives its operation");
+        let pulled: usize = self
+            .by_request
+            .values()
+            .map(|download| download.pulled)
+            .sum();
+        invariant!(
+            pulled == self.pulled,
+            "{pulled} pulled packets count as {}",
+            self.pulled
+        );
+        invariant!(
+            self.by_request.keys().all(|id| is_outstanding(*id)),
+            "a download outlives its operation"
+        );
         Ok(())
     }
 }
 
 impl Download {
     const fn new(now: Instant, from: Address, header: Header) -> Self {
-        let (cursor, unasked) = (UNASKED_PACKETS, UNASKED_PACKETS);
+        let cursor = UNASKED_PACKETS;
+        let unasked = UNASKED_PACKETS;
         Self {
             from,
             header,
@@ -242,7 +320,14 @@ impl Download {
 
     /// Returns the numbers of the missing packets that the current pass over the response has not
     /// requested yet. `None` if the reassembler has dropped the response.
-    fn missing<'a>(&self, reassembler: &'a Reassembler) -> Option<impl Iterator<Item = u16> + use<'a>> {
-        Some(reassembler.arrived(self.from, &self.header)?.missing(self.cursor))
+    fn missing<'a>(
+        &self,
+        reassembler: &'a Reassembler,
+    ) -> Option<impl Iterator<Item = u16> + use<'a>> {
+        Some(
+            reassembler
+                .arrived(self.from, &self.header)?
+                .missing(self.cursor),
+        )
     }
 }

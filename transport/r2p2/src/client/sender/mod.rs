@@ -88,7 +88,11 @@ impl Sender {
             congestion: Congestion::new(config),
             routing: Routing::new(&config.nodes, seed as usize),
             paths: Paths::new(config),
-            rtt: RttEstimator::new(config.retransmit_initial, config.retransmit_min, config.retransmit_max),
+            rtt: RttEstimator::new(
+                config.retransmit_initial,
+                config.retransmit_min,
+                config.retransmit_max,
+            ),
             admin_wait: Duration::ZERO,
             heard: Instant::ZERO,
             waits_since: Instant::ZERO,
@@ -123,18 +127,25 @@ impl Sender {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
-        let role = sessions
-            .table
-            .take_seq()
-            .unwrap_or_else(|| Role::Plain { nonce: cx.config.nonce_seed.map(|_| cx.nonces.take()), handshake: false });
+        let role = sessions.table.take_seq().unwrap_or_else(|| Role::Plain {
+            nonce: cx.config.nonce_seed.map(|_| cx.nonces.take()),
+            handshake: false,
+        });
         if let Role::Session { seq, .. } = role {
             operation.seq = seq;
         }
 
         let len = operation.body.len();
         let length = Length::of(len, &cx.config);
-        self.congestion.note_wait(now, operation.submitted, cx.config.timeout);
-        let claim = self.congestion.claim(now, length, len, self.paths.copies(&cx.config), operation.deadline);
+        self.congestion
+            .note_wait(now, operation.submitted, cx.config.timeout);
+        let claim = self.congestion.claim(
+            now,
+            length,
+            len,
+            self.paths.copies(&cx.config),
+            operation.deadline,
+        );
 
         if cx.config.bundle_max == 1 || length == Length::Long || !role.has_session() {
             let id = self.start(now, operation.ticket, role, class, sessions, &cx.config);
@@ -144,8 +155,13 @@ impl Sender {
         }
 
         let open = self.bundles.open_request(class, len);
-        let id =
-            open.filter(|id| self.requests.find(*id).is_some_and(|open| open.can_name(role))).unwrap_or_else(|| {
+        let id = open
+            .filter(|id| {
+                self.requests
+                    .find(*id)
+                    .is_some_and(|open| open.can_name(role))
+            })
+            .unwrap_or_else(|| {
                 let id = self.start(now, operation.ticket, role, class, sessions, &cx.config);
                 self.bundles.open(id, class, &cx.config);
                 id
@@ -178,7 +194,11 @@ impl Sender {
         while self.bundles.has_unsent()
             && let Some(id) = self.bundles.take()
         {
-            if let Some(count @ 2..) = self.requests.find(id).map(|request| request.operations().len()) {
+            if let Some(count @ 2..) = self
+                .requests
+                .find(id)
+                .map(|request| request.operations().len())
+            {
                 cx.counters.bundles_sent += 1;
                 cx.counters.bundled += count as u64;
             }
@@ -196,7 +216,8 @@ impl Sender {
             self.downloads.send_pulls(now, &mut self.congestion, cx);
         }
         if cx.output.is_pacing() {
-            cx.output.release(now, |id| self.requests.find(id).is_some());
+            cx.output
+                .release(now, |id| self.requests.find(id).is_some());
         }
     }
 
@@ -204,24 +225,51 @@ impl Sender {
     #[inline]
     pub(crate) fn set_left(&mut self, now: Instant) {
         while let Some(id) = self.fresh.pop() {
-            self.requests.find_mut(id).into_iter().for_each(|request| request.set_left(now));
+            self.requests
+                .find_mut(id)
+                .into_iter()
+                .for_each(|request| request.set_left(now));
         }
     }
 
     /// Sends a SACK (selective acknowledgement), if one is due. It tells the leader which of the
     /// service's messages are missing.
-    pub(crate) fn send_due_sack(&mut self, now: Instant, sessions: &mut Sessions, cx: &mut Context) {
-        let Some((number, sack)) = sessions.updates.take_sack(now, || cx.nonces.take_update()) else { return };
-        let (Some(client), Some(rid)) = (sessions.table.id(), self.requests.spare_rid()) else { return };
+    pub(crate) fn send_due_sack(
+        &mut self,
+        now: Instant,
+        sessions: &mut Sessions,
+        cx: &mut Context,
+    ) {
+        let Some((number, sack)) = sessions.updates.take_sack(now, || cx.nonces.take_update())
+        else {
+            return;
+        };
+        let (Some(client), Some(rid)) = (sessions.table.id(), self.requests.spare_rid()) else {
+            return;
+        };
 
-        let session = Some(wire::Session { client, seq: 0, first_unacked: number.into() });
-        let extensions = Extensions { session, cluster: cx.known_cluster(), ..Extensions::default() };
-        let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid, extensions };
+        let session = Some(wire::Session {
+            client,
+            seq: 0,
+            first_unacked: number.into(),
+        });
+        let extensions = Extensions {
+            session,
+            cluster: cx.known_cluster(),
+            ..Extensions::default()
+        };
+        let head = MessageHead {
+            kind: MessageType::Request,
+            policy: Policy::Replicated,
+            rid,
+            extensions,
+        };
         let body = sack.emit(cx.config.packet_max - extensions.header_len());
 
         let to = Destinations::group(self.paths.unreached());
-        let written =
-            write_packets(&head, &body, cx.config.packet_max, &mut |packet| cx.output.send_to_all(&to, packet));
+        let written = write_packets(&head, &body, cx.config.packet_max, &mut |packet| {
+            cx.output.send_to_all(&to, packet)
+        });
         cx.counters.sacks_sent += u64::from(written.is_ok());
     }
 
@@ -250,29 +298,58 @@ impl Sender {
     }
 
     #[inline]
-    fn send_first_copy(&mut self, now: Instant, id: RequestId, sessions: &Sessions, cx: &mut Context) {
+    fn send_first_copy(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        sessions: &Sessions,
+        cx: &mut Context,
+    ) {
         self.fresh.push(id);
         self.send_copy(now, id, Part::Whole, sessions, cx);
     }
 
     /// Transmits the given `part` of a request to the destinations that routing chooses, and sets
     /// its retransmission timer.
-    fn send_copy(&mut self, now: Instant, id: RequestId, part: Part, sessions: &Sessions, cx: &mut Context) {
+    fn send_copy(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        part: Part,
+        sessions: &Sessions,
+        cx: &mut Context,
+    ) {
         let is_alone = self.requests.in_flight() == 1;
         self.requests.set_withheld(id, false);
-        let Some(request) = self.requests.find_mut(id) else { return };
+        let Some(request) = self.requests.find_mut(id) else {
+            return;
+        };
 
         let may_skip_log = cx.config.direct_reads
             && request.attempts() == 0
             && request.class() == Class::Read
-            && sessions.table.may_skip_log(now, request.role(), cx.config.session_idle);
+            && sessions
+                .table
+                .may_skip_log(now, request.role(), cx.config.session_idle);
         let direct = may_skip_log.then(|| {
-            let is_idle = is_alone && !self.congestion.sees_overload(now) && !self.routing.sees_load(now);
-            if is_idle && cx.config.single_reads_to_group { DirectRead::ToGroup } else { DirectRead::ToOneNode }
+            let is_idle =
+                is_alone && !self.congestion.sees_overload(now) && !self.routing.sees_load(now);
+            if is_idle && cx.config.single_reads_to_group {
+                DirectRead::ToGroup
+            } else {
+                DirectRead::ToOneNode
+            }
         });
         let to = match (part, request.path()) {
             (Part::Round(_), Path::Reader(node)) => Destinations::reader(node),
-            _ => self.routing.choose(now, id.ticket(), request, direct, self.paths.unreached(), &cx.config),
+            _ => self.routing.choose(
+                now,
+                id.ticket(),
+                request,
+                direct,
+                self.paths.unreached(),
+                &cx.config,
+            ),
         };
 
         let session = sessions.table.extension(request.role(), &cx.config);
@@ -281,7 +358,13 @@ impl Sender {
         let timing = matches!(request.role(), Role::Session { .. })
             .then(|| Timing::of_request(left, self.congestion.pressure(now)));
         let mut emit = |packet| cx.output.send_to_all(&to, packet);
-        let copy = Transmission { part, path: to.path, session, timing, cluster: cx.cluster };
+        let copy = Transmission {
+            part,
+            path: to.path,
+            session,
+            timing,
+            cluster: cx.cluster,
+        };
         request.write_copy(now, copy, &cx.config, &mut self.buffers, &mut emit);
 
         let claim = request.claim().filter(|_| part == Part::Whole);
@@ -302,7 +385,8 @@ impl Sender {
             if self.congestion.sees_overload(now) {
                 self.paths.exempt_probe();
             }
-            self.paths.send_due_probes(now, || self.requests.spare_rid(), cx);
+            self.paths
+                .send_due_probes(now, || self.requests.spare_rid(), cx);
             // Failure that this prevents: the packets of a long request fill a queue, which drops
             // every probe behind them.
             cx.output.send_last(packets);
@@ -312,7 +396,12 @@ impl Sender {
     // Retransmission.
 
     /// Sends the new requests, and then handles all timers of requests that are due.
-    pub(crate) fn handle_timeout(&mut self, now: Instant, sessions: &mut Sessions, cx: &mut Context) {
+    pub(crate) fn handle_timeout(
+        &mut self,
+        now: Instant,
+        sessions: &mut Sessions,
+        cx: &mut Context,
+    ) {
         self.send_unsent(now, sessions, cx);
         // This loop ends, because each request is removed or gets a timer after `now`.
         while let Some(id) = self.requests.due(now) {
@@ -328,8 +417,13 @@ impl Sender {
 
         let wait = self.rtt.timeout();
         let is_sent = |request: &Request| request.role().has_session() && request.attempts() > 0;
-        for id in self.requests.select(|request| is_sent(request) && !request.is_backing_off()) {
-            let Some(request) = self.requests.find_mut(id) else { continue };
+        for id in self
+            .requests
+            .select(|request| is_sent(request) && !request.is_backing_off())
+        {
+            let Some(request) = self.requests.find_mut(id) else {
+                continue;
+            };
             // The increased wait applied to nodes that may be gone.
             request.limit_wait(wait);
             let is_resent = self.retransmit(now, id, Part::Whole, wait, sessions, cx);
@@ -339,30 +433,48 @@ impl Sender {
 
     /// Gives up the operations of a request that have reached their deadlines, and retransmits the
     /// others if that is due.
-    fn handle_timer(&mut self, now: Instant, id: RequestId, sessions: &mut Sessions, cx: &mut Context) {
+    fn handle_timer(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        sessions: &mut Sessions,
+        cx: &mut Context,
+    ) {
         while let Some(request) = self.requests.find(id)
-            && let Some(at) = request.operations().iter().position(|operation| now >= operation.deadline)
+            && let Some(at) = request
+                .operations()
+                .iter()
+                .position(|operation| now >= operation.deadline)
         {
             if let Some(claim) = request.claim() {
-                self.congestion.gave_up(now, claim, request.left(), &mut cx.rng);
+                self.congestion
+                    .gave_up(now, claim, request.left(), &mut cx.rng);
             }
             self.give_up(now, id, at, sessions, cx);
         }
 
-        let Some(request) = self.requests.find(id) else { return };
+        let Some(request) = self.requests.find(id) else {
+            return;
+        };
         if now < request.wake_time() {
             self.requests.arm(id);
             return;
         }
 
-        match self.downloads.judge(now, id, self.rtt.timeout(), &mut cx.reassembler) {
+        match self
+            .downloads
+            .judge(now, id, self.rtt.timeout(), &mut cx.reassembler)
+        {
             Progress::Moving(wait) => {
                 self.wake_after(now, id, wait.min(cx.config.retransmit_max), sessions, cx);
                 return;
             }
             Progress::Stalled { pass, lost, wait } => {
                 cx.counters.pulls_retransmitted += 1;
-                request.claim().into_iter().for_each(|claim| self.congestion.packets_lost(now, claim, pass, lost));
+                request
+                    .claim()
+                    .into_iter()
+                    .for_each(|claim| self.congestion.packets_lost(now, claim, pass, lost));
                 self.wake_after(now, id, wait.min(cx.config.retransmit_max), sessions, cx);
                 return;
             }
@@ -380,18 +492,31 @@ impl Sender {
     /// Handles a request whose reply is overdue. Retransmits the whole request or its missing
     /// packets, or asks the server which packets are missing. Defers that if the congestion windows
     /// are overfull, or if retransmitting the oldest request suffices to detect a loss.
-    fn handle_missing_reply(&mut self, now: Instant, id: RequestId, sessions: &Sessions, cx: &mut Context) {
+    fn handle_missing_reply(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        sessions: &Sessions,
+        cx: &mut Context,
+    ) {
         // One stall of a process times out all requests at once. The copy of the oldest one finds
         // out whether any is lost.
         let is_probed = self.requests.is_probed_by_oldest(id);
-        let Some(request) = self.requests.find(id) else { return };
+        let Some(request) = self.requests.find(id) else {
+            return;
+        };
         // As in TCP's RACK, only the reply to a later operation shows a loss. Failure that this
         // prevents: each operation in a long queue is retransmitted seven times, and keep-alives
         // expire behind the copies.
         let is_overtaken = self.requests.is_overtaken((request.last_sent(), id));
         let session = sessions.table.extension(request.role(), &cx.config);
         let is_oldest = session.is_none_or(|session| session.seq == session.first_unacked);
-        if request.claim().is_some_and(|claim| self.congestion.is_overfull(claim)) && !is_overtaken && !is_oldest {
+        if request
+            .claim()
+            .is_some_and(|claim| self.congestion.is_overfull(claim))
+            && !is_overtaken
+            && !is_oldest
+        {
             cx.counters.retransmissions_deferred += 1;
             self.wake_after(now, id, self.rtt.timeout(), sessions, cx);
             return;
@@ -403,12 +528,18 @@ impl Sender {
             if !request.was_answered() {
                 self.bundles.unanswered(request.rid(), count);
             }
-            (1..count).rev().for_each(|at| _ = self.requests.detach(id, at));
+            (1..count)
+                .rev()
+                .for_each(|at| _ = self.requests.detach(id, at));
         }
 
-        let Some(request) = self.requests.find_mut(id) else { return };
+        let Some(request) = self.requests.find_mut(id) else {
+            return;
+        };
         let part = match request.upload() {
-            Some(upload) if upload.is_round_due() => Part::Round(self.congestion.room_for_round(now)),
+            Some(upload) if upload.is_round_due() => {
+                Part::Round(self.congestion.room_for_round(now))
+            }
             Some(_) => Part::Inquiry,
             None => Part::Whole,
         };
@@ -419,7 +550,8 @@ impl Sender {
             // window.
             let exempt = matches!(part, Part::Inquiry).into();
             if let Some(claim) = request.claim().filter(|_| request.timeouts() == exempt) {
-                self.congestion.timed_out(now, claim, request.left(), self.heard <= request.left());
+                self.congestion
+                    .timed_out(now, claim, request.left(), self.heard <= request.left());
             }
             request.timed_out(&mut self.rtt);
             self.routing.timed_out(now, request);
@@ -459,9 +591,22 @@ impl Sender {
     }
 
     /// Sets the timer of a request to `wait` plus jitter, or to a deadline if that is earlier.
-    fn wake_after(&mut self, now: Instant, id: RequestId, wait: Duration, sessions: &Sessions, cx: &mut Context) {
-        let Some(request) = self.requests.find_mut(id) else { return };
-        let wait = if request.role().is_update() { wait.min(sessions.updates.wait_max()) } else { wait };
+    fn wake_after(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        wait: Duration,
+        sessions: &Sessions,
+        cx: &mut Context,
+    ) {
+        let Some(request) = self.requests.find_mut(id) else {
+            return;
+        };
+        let wait = if request.role().is_update() {
+            wait.min(sessions.updates.wait_max())
+        } else {
+            wait
+        };
         request.retry_after(now, wait, &mut cx.rng);
         self.requests.arm(id);
     }
@@ -472,8 +617,15 @@ impl Sender {
     /// `arrived`. Returns the request that now has this operation alone, and the arrival time of
     /// the reply's first packet.
     #[inline]
-    pub(crate) fn note_reply(&mut self, id: RequestId, at: usize, arrived: Instant) -> (RequestId, Instant) {
-        let Some(request) = self.requests.find_mut(id) else { return (id, arrived) };
+    pub(crate) fn note_reply(
+        &mut self,
+        id: RequestId,
+        at: usize,
+        arrived: Instant,
+    ) -> (RequestId, Instant) {
+        let Some(request) = self.requests.find_mut(id) else {
+            return (id, arrived);
+        };
         self.bundles.note_answered(request, 1);
         if request.operations().len() == 1 {
             return (id, request.note_reply(arrived));
@@ -481,7 +633,10 @@ impl Sender {
 
         // The packets of a long reply need a timer of their own.
         let id = self.requests.detach(id, at);
-        let began = self.requests.find_mut(id).map_or(arrived, |request| request.note_reply(arrived));
+        let began = self
+            .requests
+            .find_mut(id)
+            .map_or(arrived, |request| request.note_reply(arrived));
         (id, began)
     }
 
@@ -495,60 +650,120 @@ impl Sender {
 
     /// Records that the request `id` got a response of its own while other operations were held.
     #[inline]
-    pub(crate) fn note_answered_alone(&mut self, id: RequestId, response: &Response<'_>, config: &ClientConfig) {
-        if self.requests.find(id).is_some_and(|request| request.is_short() && request.class() == Class::Write) {
-            self.bundles.answered_alone(response.arrived, response.len, config);
+    pub(crate) fn note_answered_alone(
+        &mut self,
+        id: RequestId,
+        response: &Response<'_>,
+        config: &ClientConfig,
+    ) {
+        if self
+            .requests
+            .find(id)
+            .is_some_and(|request| request.is_short() && request.class() == Class::Write)
+        {
+            self.bundles
+                .answered_alone(response.arrived, response.len, config);
         }
     }
 
     /// Updates the round-trip estimate, congestion control and routing from the response to the
     /// request `id`. Returns the role of that request.
     #[inline]
-    pub(crate) fn take_signals(&mut self, id: RequestId, response: &Response<'_>, cx: &mut Context) -> Option<Role> {
-        let &Response { now, arrived, from, extensions, operations, len } = response;
+    pub(crate) fn take_signals(
+        &mut self,
+        id: RequestId,
+        response: &Response<'_>,
+        cx: &mut Context,
+    ) -> Option<Role> {
+        let &Response {
+            now,
+            arrived,
+            from,
+            extensions,
+            operations,
+            len,
+        } = response;
         let request = self.requests.find(id)?;
         let role = request.role();
         let timing = extensions.timing;
         // The servers may have held the request since before its latest copy.
-        let is_earlier_copy = timing.is_some_and(|timing| arrived - timing.held() < request.last_sent());
+        let is_earlier_copy =
+            timing.is_some_and(|timing| arrived - timing.held() < request.last_sent());
         if let Some(round_trip) = request.round_trip(self.downloads.began(id).unwrap_or(now)) {
             self.rtt.sample(round_trip);
         }
 
         let mut answered = None;
-        if request.claim().is_some() || self.congestion.is_enabled() && matches!(role, Role::Open { .. }) {
+        if request.claim().is_some()
+            || self.congestion.is_enabled() && matches!(role, Role::Open { .. })
+        {
             let was_retransmitted = request.attempts() > 1;
             if timing.is_some_and(|timing| timing.mark != Mark::NONE) {
                 cx.counters.replies_marked += 1;
             }
-            let copies =
-                if matches!(request.path(), Path::Full | Path::AnyReader) { self.paths.copies(&cx.config) } else { 0 };
-            let sample =
-                Sample { from, sent: request.left(), arrived, timing, operations, len, was_retransmitted, copies };
-            self.congestion.answered(now, request.claim(), sample, &mut cx.rng);
+            let copies = if matches!(request.path(), Path::Full | Path::AnyReader) {
+                self.paths.copies(&cx.config)
+            } else {
+                0
+            };
+            let sample = Sample {
+                from,
+                sent: request.left(),
+                arrived,
+                timing,
+                operations,
+                len,
+                was_retransmitted,
+                copies,
+            };
+            self.congestion
+                .answered(now, request.claim(), sample, &mut cx.rng);
             // Failure that this prevents: the oldest operation is retransmitted and then answered,
             // and all that wait behind it look overtaken.
-            let copy = if was_retransmitted && is_earlier_copy { request.first_sent() } else { request.last_sent() };
+            let copy = if was_retransmitted && is_earlier_copy {
+                request.first_sent()
+            } else {
+                request.last_sent()
+            };
             answered = Some((copy, id));
         }
 
         let mut needed_unicast = false;
         if !role.is_admin() {
             self.heard = now;
-            self.routing.answered(now, from, timing.map(Timing::load).unwrap_or_default(), request, &cx.config);
+            self.routing.answered(
+                now,
+                from,
+                timing.map(Timing::load).unwrap_or_default(),
+                request,
+                &cx.config,
+            );
             self.paths.heard(from);
-            needed_unicast =
-                self.routing.judge_group(now, request, is_earlier_copy, &self.congestion, &mut self.paths, &cx.config);
+            needed_unicast = self.routing.judge_group(
+                now,
+                request,
+                is_earlier_copy,
+                &self.congestion,
+                &mut self.paths,
+                &cx.config,
+            );
         }
 
-        self.requests.release_overtaken(now, answered, needed_unicast);
+        self.requests
+            .release_overtaken(now, answered, needed_unicast);
         Some(role)
     }
 
     /// Processes a packet of a multi-packet response that is still incomplete. Duplicate packets
     /// are passed here only if the client has stopped fetching the response and must resume.
     pub(crate) fn handle_part(&mut self, id: RequestId, datagram: &Datagram<'_>) {
-        let &Datagram { now, arrived, from, header, .. } = datagram;
+        let &Datagram {
+            now,
+            arrived,
+            from,
+            header,
+            ..
+        } = datagram;
         if header.extensions.session.is_none() || header.extensions.entry_index.is_none() {
             return;
         }
@@ -557,12 +772,19 @@ impl Sender {
         if let Some(flight) = self.downloads.receive(now, id, from, header) {
             self.rtt.sample(now.since(flight.sent));
             let arrived = (!self.downloads.is_marked(id)).then_some(arrived);
-            self.congestion.flight_ended(now, from, (flight, arrived), self.downloads.pulled());
+            self.congestion
+                .flight_ended(now, from, (flight, arrived), self.downloads.pulled());
         }
     }
 
     /// Retries the request `id` soon, because it went to a single node that is not the leader.
-    pub(crate) fn handle_not_leader(&mut self, now: Instant, id: RequestId, sessions: &Sessions, cx: &mut Context) {
+    pub(crate) fn handle_not_leader(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        sessions: &Sessions,
+        cx: &mut Context,
+    ) {
         let Some(node) = self.requests.find_mut(id).and_then(Request::missed_leader) else {
             cx.counters.not_leader_ignored += 1;
             return;
@@ -574,11 +796,22 @@ impl Sender {
     }
 
     /// Handles a DROP, with which a server refuses a request for now.
-    pub(crate) fn handle_drop(&mut self, now: Instant, header: &Header, sessions: &mut Sessions, cx: &mut Context) {
+    pub(crate) fn handle_drop(
+        &mut self,
+        now: Instant,
+        header: &Header,
+        sessions: &mut Sessions,
+        cx: &mut Context,
+    ) {
         // A DROP that names the first operation may be about the whole bundle, which then waits as
         // one.
-        let id =
-            self.addressee(header, &cx.config).map(|(id, at)| if at == 0 { id } else { self.requests.detach(id, at) });
+        let id = self.addressee(header, &cx.config).map(|(id, at)| {
+            if at == 0 {
+                id
+            } else {
+                self.requests.detach(id, at)
+            }
+        });
         let found = id.and_then(|id| Some((id, self.requests.find_mut(id)?)));
         let Some((id, request)) = found.filter(|(_, request)| !request.is_backing_off()) else {
             cx.counters.drops_ignored += 1;
@@ -588,7 +821,12 @@ impl Sender {
         cx.counters.drops += 1;
         self.heard = now;
         if matches!(request.role(), Role::Plain { .. }) {
-            self.end_request(id, &Outcome::NotExecuted(NotExecuted::Dropped), sessions, cx);
+            self.end_request(
+                id,
+                &Outcome::NotExecuted(NotExecuted::Dropped),
+                sessions,
+                cx,
+            );
             return;
         }
 
@@ -603,15 +841,30 @@ impl Sender {
     /// Handles an ACK, with which a server asks for packets of a multi-packet request, by sending
     /// those packets. For a request without a session, sends all packets but the first to the
     /// server that has sent the ACK. Returns whether the ACK was usable.
-    pub(crate) fn handle_ack(&mut self, datagram: &Datagram<'_>, sessions: &Sessions, cx: &mut Context) -> bool {
-        let &Datagram { now, from, header, .. } = datagram;
-        let Some((id, _)) = self.addressee(header, &cx.config) else { return false };
-        let Some(request) = self.requests.find_mut(id) else { return false };
-        if request.write_remainder(&cx.config, &mut |packet| cx.output.send(Target::Address(from), packet)) {
+    pub(crate) fn handle_ack(
+        &mut self,
+        datagram: &Datagram<'_>,
+        sessions: &Sessions,
+        cx: &mut Context,
+    ) -> bool {
+        let &Datagram {
+            now, from, header, ..
+        } = datagram;
+        let Some((id, _)) = self.addressee(header, &cx.config) else {
+            return false;
+        };
+        let Some(request) = self.requests.find_mut(id) else {
+            return false;
+        };
+        if request.write_remainder(&cx.config, &mut |packet| {
+            cx.output.send(Target::Address(from), packet)
+        }) {
             return true;
         }
 
-        let Some(repair) = Repair::plan(request, datagram, &mut self.congestion) else { return false };
+        let Some(repair) = Repair::plan(request, datagram, &mut self.congestion) else {
+            return false;
+        };
         match repair {
             Repair::Nothing => {}
             Repair::Now => {
@@ -628,9 +881,15 @@ impl Sender {
     /// the affected operation in that request. Without encryption, the packet may carry only a
     /// request id, which several requests can share. Each DROP then applies to just one of them.
     fn addressee(&self, header: &Header, config: &ClientConfig) -> Option<(RequestId, usize)> {
-        let named = self.requests.find_rid(header.rid, |request| request.position_named(&header.extensions));
+        let named = self.requests.find_rid(header.rid, |request| {
+            request.position_named(&header.extensions)
+        });
         let is_unsealed = config.nonce_seed.is_none();
-        named.or_else(|| self.requests.find_rid(header.rid, |of| (is_unsealed && !of.is_backing_off()).then_some(0)))
+        named.or_else(|| {
+            self.requests.find_rid(header.rid, |of| {
+                (is_unsealed && !of.is_backing_off()).then_some(0)
+            })
+        })
     }
 
     // The end of requests.
@@ -644,17 +903,28 @@ impl Sender {
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
-        let Some(request) = self.requests.find(id) else { return };
+        let Some(request) = self.requests.find(id) else {
+            return;
+        };
         let operation = &request.operations()[at];
         let ticket = operation.ticket;
         let role = request.role().of(operation);
-        tracing::debug!(?now, ?ticket, ?role, attempts = request.attempts(), "gave up an operation");
+        tracing::debug!(
+            ?now,
+            ?ticket,
+            ?role,
+            attempts = request.attempts(),
+            "gave up an operation"
+        );
         if let Role::Session { client, seq } = role {
             sessions.table.gave_up(client, seq);
         }
 
-        let outcome =
-            if mutated!(SentNotExecuted) { Outcome::NotExecuted(NotExecuted::NeverSent) } else { Outcome::Unknown };
+        let outcome = if mutated!(SentNotExecuted) {
+            Outcome::NotExecuted(NotExecuted::NeverSent)
+        } else {
+            Outcome::Unknown
+        };
         let mut end = Some((at, outcome));
         self.end(id, None, None, sessions, cx, |_| end.take());
     }
@@ -674,8 +944,16 @@ impl Sender {
 
     /// Ends all operations of the request `id` with the same `outcome`. Their completions name no
     /// node and no log entry.
-    pub(crate) fn end_request(&mut self, id: RequestId, outcome: &Outcome, sessions: &mut Sessions, cx: &mut Context) {
-        self.end(id, None, None, sessions, cx, |request| request.operations().front().map(|_| (0, outcome.clone())));
+    pub(crate) fn end_request(
+        &mut self,
+        id: RequestId,
+        outcome: &Outcome,
+        sessions: &mut Sessions,
+        cx: &mut Context,
+    ) {
+        self.end(id, None, None, sessions, cx, |request| {
+            request.operations().front().map(|_| (0, outcome.clone()))
+        });
     }
 
     /// Ends operations of the request `id`, and removes them from all of the client's state. Each
@@ -691,20 +969,38 @@ impl Sender {
         cx: &mut Context,
         mut next: impl FnMut(&Request) -> Option<(usize, Outcome)>,
     ) {
-        let Some(request) = self.requests.find_mut(id) else { return };
+        let Some(request) = self.requests.find_mut(id) else {
+            return;
+        };
         let role = request.role();
         let attempts = request.attempts();
-        let mut session = if let Role::Session { client, .. } = role { sessions.table.get_mut(client) } else { None };
+        let mut session = if let Role::Session { client, .. } = role {
+            sessions.table.get_mut(client)
+        } else {
+            None
+        };
         let has_completion = role.has_completion();
 
         let mut ended = 0;
         while let Some((at, outcome)) = next(request)
-            && let Some(Operation { ticket, seq, submitted, .. }) = request.take(at)
+            && let Some(Operation {
+                ticket,
+                seq,
+                submitted,
+                ..
+            }) = request.take(at)
         {
             ended += 1;
             session.iter_mut().for_each(|session| session.end(seq));
             if has_completion {
-                let completion = Completion { ticket, outcome, entry_index, from, attempts, submitted };
+                let completion = Completion {
+                    ticket,
+                    outcome,
+                    entry_index,
+                    from,
+                    attempts,
+                    submitted,
+                };
                 cx.output.complete(completion, &mut cx.counters);
             }
         }
@@ -770,7 +1066,8 @@ impl Sender {
     /// Returns since when the client has been waiting for any reply, if it waits for one.
     #[inline]
     pub(crate) fn silent_since(&self, sessions: &Sessions) -> Option<Instant> {
-        self.awaits_replies(sessions).then_some(self.heard.max(self.waits_since))
+        self.awaits_replies(sessions)
+            .then_some(self.heard.max(self.waits_since))
     }
 
     /// Returns whether any operation or session request is in flight. Admin requests do not count.
@@ -786,11 +1083,23 @@ impl Sender {
         sessions.table.check(requests.roles(), config.seq_window)?;
         sessions.updates.check(requests.roles())?;
         self.congestion.check(requests.claims())?;
-        self.downloads.check(|id| requests.find(id).is_some_and(|request| request.operations().len() == 1))?;
+        self.downloads.check(|id| {
+            requests
+                .find(id)
+                .is_some_and(|request| request.operations().len() == 1)
+        })?;
         self.routing.check(config)?;
         self.paths.check(config)?;
-        invariant!(requests.in_flight() <= config.outstanding_max, "{} are in flight", requests.in_flight());
-        invariant!(requests.admin_in_flight() <= config.admin_max, "{} admin requests", requests.admin_in_flight());
+        invariant!(
+            requests.in_flight() <= config.outstanding_max,
+            "{} are in flight",
+            requests.in_flight()
+        );
+        invariant!(
+            requests.admin_in_flight() <= config.admin_max,
+            "{} admin requests",
+            requests.admin_in_flight()
+        );
         Ok(())
     }
 }

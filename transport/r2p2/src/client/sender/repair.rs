@@ -25,10 +25,22 @@ pub(super) enum Repair {
 impl Repair {
     /// Passes the ACK in `datagram` to `request` and to congestion control, and returns the next
     /// step. Returns `None` if the ACK is unusable.
-    pub(super) fn plan(request: &mut Request, datagram: &Datagram<'_>, congestion: &mut Congestion) -> Option<Self> {
-        let &Datagram { now, arrived, from, header, payload } = datagram;
+    pub(super) fn plan(
+        request: &mut Request,
+        datagram: &Datagram<'_>,
+        congestion: &mut Congestion,
+    ) -> Option<Self> {
+        let &Datagram {
+            now,
+            arrived,
+            from,
+            header,
+            payload,
+        } = datagram;
         let ack = Lacking::parse(header, payload)?;
-        let is_plausible = ack.inquired.is_none_or(|at| (request.first_sent()..=now).contains(&at));
+        let is_plausible = ack
+            .inquired
+            .is_none_or(|at| (request.first_sent()..=now).contains(&at));
         if request.is_backing_off() || !is_plausible {
             return None;
         }
@@ -37,8 +49,16 @@ impl Repair {
         let wait = request.wait();
         let upload = request.upload_mut()?;
         let (sent, packets) = upload.round();
-        let Report { inquired, lost, next } = upload.acknowledged(ack.inquired, &ack.missing, ack.end);
-        let pause_min = if upload.is_stuck() { wait.min(ROUND_PAUSE_MAX / 2) } else { Duration::ZERO };
+        let Report {
+            inquired,
+            lost,
+            next,
+        } = upload.acknowledged(ack.inquired, &ack.missing, ack.end);
+        let pause_min = if upload.is_stuck() {
+            wait.min(ROUND_PAUSE_MAX / 2)
+        } else {
+            Duration::ZERO
+        };
 
         if let Some(claim) = claim.filter(|_| lost > 0) {
             // A late ACK may be about the first copy, and not about the latest round.
@@ -53,11 +73,18 @@ impl Repair {
         let asked = ack.inquired.unwrap_or(sent);
         let pause = match next {
             Next::Nothing => return Some(Self::Nothing),
-            Next::Round => congestion.pause_between_rounds(now.since(asked)).max(pause_min).min(ROUND_PAUSE_MAX),
-            Next::AwaitReply => {
-                (wait / 2).max(claim.map_or(Duration::ZERO, |claim| congestion.await_reply(now, from, claim, asked)))
-            }
+            Next::Round => congestion
+                .pause_between_rounds(now.since(asked))
+                .max(pause_min)
+                .min(ROUND_PAUSE_MAX),
+            Next::AwaitReply => (wait / 2).max(claim.map_or(Duration::ZERO, |claim| {
+                congestion.await_reply(now, from, claim, asked)
+            })),
         };
-        Some(if pause.is_zero() { Self::Now } else { Self::After(pause) })
+        Some(if pause.is_zero() {
+            Self::Now
+        } else {
+            Self::After(pause)
+        })
     }
 }

@@ -101,7 +101,14 @@ impl Requests {
         let (id, operations) = self.reserve(ticket);
         let rid = self.rids.allocate(id);
         verify!(rid.is_some(), "at most half of all rids are in flight");
-        self.slots[id.slot()].request = Some(Request::new(now, role, class, rid.unwrap_or(0), wait, operations));
+        self.slots[id.slot()].request = Some(Request::new(
+            now,
+            role,
+            class,
+            rid.unwrap_or(0),
+            wait,
+            operations,
+        ));
         id
     }
 
@@ -109,20 +116,32 @@ impl Requests {
     /// the operation occupies in the congestion windows.
     #[inline(always)]
     pub(super) fn append(&mut self, id: RequestId, operation: Operation, claim: Option<Claim>) {
-        let Some(request) = self.find_mut(id) else { return };
+        let Some(request) = self.find_mut(id) else {
+            return;
+        };
         request.append(operation, claim);
         let role = request.role();
-        self.count_of(role).into_iter().for_each(|count| *count += 1);
+        self.count_of(role)
+            .into_iter()
+            .for_each(|count| *count += 1);
     }
 
     #[inline]
     pub(crate) fn find(&self, id: RequestId) -> Option<&Request> {
-        self.slots.get(id.slot()).filter(|slot| slot.id == id)?.request.as_ref()
+        self.slots
+            .get(id.slot())
+            .filter(|slot| slot.id == id)?
+            .request
+            .as_ref()
     }
 
     #[inline]
     pub(super) fn find_mut(&mut self, id: RequestId) -> Option<&mut Request> {
-        self.slots.get_mut(id.slot()).filter(|slot| slot.id == id)?.request.as_mut()
+        self.slots
+            .get_mut(id.slot())
+            .filter(|slot| slot.id == id)?
+            .request
+            .as_mut()
     }
 
     /// Looks for an operation among the requests that were sent with the wire id `rid`. The
@@ -134,7 +153,12 @@ impl Requests {
         rid: u16,
         position: impl Fn(&Request) -> Option<usize>,
     ) -> Option<(RequestId, usize)> {
-        let look = |id| Some((id, position(self.find(id).filter(|request| request.attempts() > 0)?)?));
+        let look = |id| {
+            Some((
+                id,
+                position(self.find(id).filter(|request| request.attempts() > 0)?)?,
+            ))
+        };
         look(self.rids.find(rid)?).or_else(|| self.detached_with(rid).find_map(look))
     }
 
@@ -143,8 +167,14 @@ impl Requests {
     /// index.
     pub(crate) fn find_ticket(&self, ticket: Ticket) -> Option<(RequestId, usize)> {
         let mut older = self.iter().filter(|(slot, _)| slot.id.ticket() <= ticket);
-        older
-            .find_map(|(slot, of)| Some((slot.id, of.operations().binary_search_by_key(&ticket, |of| of.ticket).ok()?)))
+        older.find_map(|(slot, of)| {
+            Some((
+                slot.id,
+                of.operations()
+                    .binary_search_by_key(&ticket, |of| of.ticket)
+                    .ok()?,
+            ))
+        })
     }
 
     /// Returns whether `rid` was ever assigned, in flight or not.
@@ -159,7 +189,11 @@ impl Requests {
 
     /// Returns the requests for which `wanted` holds, oldest first.
     pub(super) fn select(&self, wanted: impl Fn(&Request) -> bool) -> Vec<RequestId> {
-        let mut ids: Vec<_> = self.iter().filter(|(_, request)| wanted(request)).map(|(slot, _)| slot.id).collect();
+        let mut ids: Vec<_> = self
+            .iter()
+            .filter(|(_, request)| wanted(request))
+            .map(|(slot, _)| slot.id)
+            .collect();
         ids.sort_unstable();
         ids
     }
@@ -167,13 +201,15 @@ impl Requests {
     /// Returns the role (purpose, such as opening a session) of each operation in flight, in no
     /// particular order.
     pub(super) fn roles(&self) -> impl Iterator<Item = Role> {
-        self.iter().flat_map(|(_, request)| request.operations().iter().map(|of| request.role().of(of)))
+        self.iter()
+            .flat_map(|(_, request)| request.operations().iter().map(|of| request.role().of(of)))
     }
 
     /// Returns, for each request, its share of the congestion windows and the number of its
     /// operations.
     pub(super) fn claims(&self) -> impl Iterator<Item = (Claim, usize)> {
-        self.iter().filter_map(|(_, request)| Some((request.whole_claim()?, request.operations().len())))
+        self.iter()
+            .filter_map(|(_, request)| Some((request.whole_claim()?, request.operations().len())))
     }
 
     /// Updates the counts of operations in flight after the caller has removed `taken` operations
@@ -182,8 +218,12 @@ impl Requests {
     #[inline]
     pub(super) fn settle(&mut self, id: RequestId, taken: usize) -> Option<Claim> {
         let request = self.find_mut(id)?;
-        let (role, is_empty, claim) = (request.role(), request.operations().is_empty(), request.settle(taken));
-        self.count_of(role).into_iter().for_each(|count| *count -= taken);
+        let role = request.role();
+        let is_empty = request.operations().is_empty();
+        let claim = request.settle(taken);
+        self.count_of(role)
+            .into_iter()
+            .for_each(|count| *count -= taken);
         if is_empty {
             self.remove(id);
         }
@@ -195,10 +235,16 @@ impl Requests {
     /// been sent alone, with the original request's rid and timer.
     #[inline]
     pub(super) fn detach(&mut self, id: RequestId, at: usize) -> RequestId {
-        let bundle = self.find(id).filter(|request| request.operations().len() > 1);
-        let Some(ticket) = bundle.map(|bundle| bundle.operations()[at].ticket) else { return id };
+        let bundle = self
+            .find(id)
+            .filter(|request| request.operations().len() > 1);
+        let Some(ticket) = bundle.map(|bundle| bundle.operations()[at].ticket) else {
+            return id;
+        };
         let (own, operations) = self.reserve(ticket);
-        let request = self.find_mut(id).map(|bundle| bundle.detach(at, operations));
+        let request = self
+            .find_mut(id)
+            .map(|bundle| bundle.detach(at, operations));
         if let Some(request) = &request {
             self.detached.insert((request.rid(), own));
             if self.withheld.contains(&(request.last_sent(), id)) {
@@ -221,15 +267,30 @@ impl Requests {
     /// request in flight has timed out together with it. Retransmitting the oldest request is then
     /// enough to detect a loss. Both requests must consist of a single packet.
     pub(super) fn is_probed_by_oldest(&mut self, id: RequestId) -> bool {
-        let Some(sent) = self.find(id).filter(|of| of.is_short() && of.timeouts() == 0).map(Request::last_sent) else {
+        let Some(sent) = self
+            .find(id)
+            .filter(|of| of.is_short() && of.timeouts() == 0)
+            .map(Request::last_sent)
+        else {
             return false;
         };
-        self.oldest = (self.oldest.filter(|oldest| self.find(*oldest).is_some()))
-            .or_else(|| self.iter().filter(|(_, of)| of.role().is_operation()).map(|(slot, _)| slot.id).min());
-        self.oldest.filter(|oldest| *oldest != id).and_then(|oldest| self.find(oldest)).is_some_and(|oldest| {
-            let has_copy = oldest.timeouts() == 0 || oldest.timeouts() == 1 && oldest.last_sent() >= sent;
-            has_copy && oldest.is_short() && !oldest.is_backing_off() && !oldest.is_downloading()
-        })
+        self.oldest = (self.oldest.filter(|oldest| self.find(*oldest).is_some())).or_else(|| {
+            self.iter()
+                .filter(|(_, of)| of.role().is_operation())
+                .map(|(slot, _)| slot.id)
+                .min()
+        });
+        self.oldest
+            .filter(|oldest| *oldest != id)
+            .and_then(|oldest| self.find(oldest))
+            .is_some_and(|oldest| {
+                let has_copy =
+                    oldest.timeouts() == 0 || oldest.timeouts() == 1 && oldest.last_sent() >= sent;
+                has_copy
+                    && oldest.is_short()
+                    && !oldest.is_backing_off()
+                    && !oldest.is_downloading()
+            })
     }
 
     /// Adds the request `id` to the set of timed-out requests whose retransmission is deferred, or
@@ -240,7 +301,11 @@ impl Requests {
         if (is_withheld || !self.withheld.is_empty())
             && let Some(copy) = self.find(id).map(|request| (request.last_sent(), id))
         {
-            _ = if is_withheld { self.withheld.insert(copy) } else { self.withheld.remove(&copy) };
+            _ = if is_withheld {
+                self.withheld.insert(copy)
+            } else {
+                self.withheld.remove(&copy)
+            };
         }
     }
 
@@ -264,17 +329,25 @@ impl Requests {
         needed_unicast: bool,
     ) {
         self.newest_answered = self.newest_answered.max(answered);
-        while self.withheld.first().is_some_and(|copy| self.is_overtaken(*copy))
+        while self
+            .withheld
+            .first()
+            .is_some_and(|copy| self.is_overtaken(*copy))
             && let Some((_, id)) = self.withheld.pop_first()
         {
-            self.find_mut(id).into_iter().for_each(|request| request.release(now, needed_unicast));
+            self.find_mut(id)
+                .into_iter()
+                .for_each(|request| request.release(now, needed_unicast));
             self.arm(id);
         }
     }
 
     /// Returns the request with the earliest timer, if that timer is due.
     pub(super) fn due(&self, now: Instant) -> Option<RequestId> {
-        self.timers.first().filter(|timer| timer.at <= now).map(|timer| timer.id)
+        self.timers
+            .first()
+            .filter(|timer| timer.at <= now)
+            .map(|timer| timer.id)
     }
 
     /// Returns the time of the earliest timer, and what the client does then.
@@ -287,34 +360,69 @@ impl Requests {
     /// stored requests exactly. `is_unsent` returns whether a request still waits for its first
     /// transmission.
     pub(super) fn check(&self, is_unsent: impl Fn(RequestId) -> bool) -> Result<(), String> {
-        let (mut timers, mut in_flight, mut admin) = (0, 0, 0);
+        let mut timers = 0;
+        let mut in_flight = 0;
+        let mut admin = 0;
         for (&Slot { id, .. }, request) in self.iter() {
-            let (rid, operations) = (request.rid(), request.operations().len());
+            let rid = request.rid();
+            let operations = request.operations().len();
             invariant!(operations > 0, "{id:?} has no operation");
-            invariant!(is_unsent(id) == (request.attempts() == 0), "{id:?} was sent {} times", request.attempts());
+            invariant!(
+                is_unsent(id) == (request.attempts() == 0),
+                "{id:?} was sent {} times",
+                request.attempts()
+            );
             let timer = self.timers.get(id);
-            let has_timer = timer.is_some_and(|timer| timer.id == id && timer.at <= request.wake_time());
-            invariant!(has_timer || is_unsent(id), "{id:?} has no timer by its wake time");
+            let has_timer =
+                timer.is_some_and(|timer| timer.id == id && timer.at <= request.wake_time());
+            invariant!(
+                has_timer || is_unsent(id),
+                "{id:?} has no timer by its wake time"
+            );
             let owner = self.rids.find(rid);
-            invariant!(owner == Some(id) || owner.is_some() && self.detached.contains(&(rid, id)), "{id:?} has no rid");
+            invariant!(
+                owner == Some(id) || owner.is_some() && self.detached.contains(&(rid, id)),
+                "{id:?} has no rid"
+            );
             timers += usize::from(timer.is_some());
-            in_flight += if request.role().is_operation() { operations } else { 0 };
+            in_flight += if request.role().is_operation() {
+                operations
+            } else {
+                0
+            };
             admin += usize::from(request.role().is_admin());
         }
-        let is_latest = |&(sent, id): &(Instant, RequestId)| self.find(id).is_some_and(|of| of.last_sent() == sent);
-        invariant!(self.withheld.iter().all(is_latest), "a withheld request has ended, or was sent again");
-        let stated = [self.timers.len(), self.rids.len() + self.detached.len(), self.in_flight, self.admin_in_flight];
+        let is_latest = |&(sent, id): &(Instant, RequestId)| {
+            self.find(id).is_some_and(|of| of.last_sent() == sent)
+        };
+        invariant!(
+            self.withheld.iter().all(is_latest),
+            "a withheld request has ended, or was sent again"
+        );
+        let stated = [
+            self.timers.len(),
+            self.rids.len() + self.detached.len(),
+            self.in_flight,
+            self.admin_in_flight,
+        ];
         let counted = [timers, self.len(), in_flight, admin];
-        invariant!(stated == counted, "timers, rids, in flight and admin are {stated:?}, not {counted:?}");
+        invariant!(
+            stated == counted,
+            "timers, rids, in flight and admin are {stated:?}, not {counted:?}"
+        );
         Ok(())
     }
 
     fn iter(&self) -> impl Iterator<Item = (&Slot, &Request)> {
-        self.slots.iter().filter_map(|slot| Some((slot, slot.request.as_ref()?)))
+        self.slots
+            .iter()
+            .filter_map(|slot| Some((slot, slot.request.as_ref()?)))
     }
 
     fn detached_with(&self, rid: u16) -> impl Iterator<Item = RequestId> {
-        self.detached.range((rid, RequestId(0))..=(rid, RequestId(u64::MAX))).map(|(_, id)| *id)
+        self.detached
+            .range((rid, RequestId(0))..=(rid, RequestId(u64::MAX)))
+            .map(|(_, id)| *id)
     }
 
     /// Returns the counter of operations in flight that applies to a request with `role`. `None`
@@ -332,7 +440,10 @@ impl Requests {
     #[inline(always)]
     fn reserve(&mut self, ticket: Ticket) -> (RequestId, VecDeque<Operation>) {
         let slot = self.vacant.pop().unwrap_or(self.slots.len() as u32);
-        verify!((slot as usize) < SLOTS_MAX, "the limits of the configuration bound the slots");
+        verify!(
+            (slot as usize) < SLOTS_MAX,
+            "the limits of the configuration bound the slots"
+        );
         let id = RequestId::new(ticket, slot);
         match self.slots.get_mut(slot as usize) {
             Some(slot) => slot.id = id,
@@ -345,7 +456,9 @@ impl Requests {
     /// request's id on the wire (rid), unless another request shares that rid and takes it over.
     fn remove(&mut self, id: RequestId) {
         self.set_withheld(id, false);
-        let Some(request) = self.slots[id.slot()].request.take() else { return };
+        let Some(request) = self.slots[id.slot()].request.take() else {
+            return;
+        };
         self.timers.cancel(id);
         let rid = request.rid();
         self.vacant.push(id.slot() as u32);
@@ -369,14 +482,34 @@ mod tests {
 
     /// Sends a request whose operations have these numbers as ticket, seq and deadline.
     fn send(requests: &mut Requests, seqs: &[u64]) -> RequestId {
-        let role = Role::Session { client: 1, seq: seqs[0] };
-        let id = requests.start(Instant::ZERO, Ticket(seqs[0]), role, Class::Read, Duration::ZERO);
+        let role = Role::Session {
+            client: 1,
+            seq: seqs[0],
+        };
+        let id = requests.start(
+            Instant::ZERO,
+            Ticket(seqs[0]),
+            role,
+            Class::Read,
+            Duration::ZERO,
+        );
         for &seq in seqs {
-            let operation = Operation::new(Ticket(seq), "".into(), Instant::ZERO, Instant::from_nanos(seq));
+            let operation = Operation::new(
+                Ticket(seq),
+                "".into(),
+                Instant::ZERO,
+                Instant::from_nanos(seq),
+            );
             requests.append(id, Operation { seq, ..operation }, None);
         }
-        assert!(requests.check(|_| false).is_err(), "in flight without a copy");
-        requests.find_mut(id).unwrap().sent(Instant::ZERO, Path::Full, false);
+        assert!(
+            requests.check(|_| false).is_err(),
+            "in flight without a copy"
+        );
+        requests
+            .find_mut(id)
+            .unwrap()
+            .sent(Instant::ZERO, Path::Full, false);
         requests.arm(id);
         id
     }
@@ -389,12 +522,19 @@ mod tests {
     #[test]
     fn an_old_id_does_not_match_a_reused_slot() {
         let mut requests = Requests::new(0, 1 << 16);
-        let (first, second) = (send(&mut requests, &[1]), send(&mut requests, &[2]));
+        let first = send(&mut requests, &[1]);
+        let second = send(&mut requests, &[2]);
         end(&mut requests, first);
         let third = send(&mut requests, &[3]);
         assert!(requests.find(first).is_none() && requests.find_mut(first).is_none());
-        assert!(requests.find(RequestId(u64::MAX)).is_none() && requests.find_ticket(Ticket(1)).is_none());
-        assert_eq!((requests.len(), requests.select(|_| true)), (2, vec![second, third]));
+        assert!(
+            requests.find(RequestId(u64::MAX)).is_none()
+                && requests.find_ticket(Ticket(1)).is_none()
+        );
+        assert_eq!(
+            (requests.len(), requests.select(|_| true)),
+            (2, vec![second, third])
+        );
     }
 
     #[test]
@@ -403,15 +543,27 @@ mod tests {
             let mut requests = Requests::new(5, 1 << 16);
             let bundle = send(&mut requests, &[1, 2, 3]);
             let ids = [2, 1, 0].map(|at| requests.detach(bundle, at));
-            assert_eq!((ids[2], requests.len(), requests.in_flight()), (bundle, 3, 3));
-            assert_eq!([0, 1].map(|now| requests.due(Instant::from_nanos(now))), [None, Some(bundle)]);
+            assert_eq!(
+                (ids[2], requests.len(), requests.in_flight()),
+                (bundle, 3, 3)
+            );
+            assert_eq!(
+                [0, 1].map(|now| requests.due(Instant::from_nanos(now))),
+                [None, Some(bundle)]
+            );
             for seq in order {
                 let found = requests.find_rid(5, |request| request.position_of(1, seq));
-                assert_eq!([found, requests.find_ticket(Ticket(seq))], [Some((ids[3 - seq as usize], 0)); 2]);
+                assert_eq!(
+                    [found, requests.find_ticket(Ticket(seq))],
+                    [Some((ids[3 - seq as usize], 0)); 2]
+                );
                 end(&mut requests, found.unwrap().0);
                 assert_eq!(requests.check(|_| false), Ok(()));
             }
-            assert_eq!((requests.find_rid(5, |_| Some(0)), requests.next_timer()), (None, None));
+            assert_eq!(
+                (requests.find_rid(5, |_| Some(0)), requests.next_timer()),
+                (None, None)
+            );
         }
     }
 }

@@ -26,7 +26,13 @@ impl Rids {
     /// modulo `count`. `count` must be a power of two.
     pub(super) const fn new(first: u16, count: usize) -> Self {
         let last = (count - 1) as u16;
-        Self { last, next: first & last, issued: 0, recent: VecDeque::new(), in_flight: 0 }
+        Self {
+            last,
+            next: first & last,
+            issued: 0,
+            recent: VecDeque::new(),
+            in_flight: 0,
+        }
     }
 
     /// Assigns the next free rid (16-bit request id on the wire) to `id`. Returns `None` if all
@@ -51,7 +57,9 @@ impl Rids {
 
     /// Reassigns `rid`, a 16-bit request id that is in use on the wire, to the request `id`.
     pub(super) fn transfer(&mut self, rid: u16, id: RequestId) {
-        self.place(rid).into_iter().for_each(|at| self.recent[at] = Some(id));
+        self.place(rid)
+            .into_iter()
+            .for_each(|at| self.recent[at] = Some(id));
     }
 
     #[inline]
@@ -112,7 +120,10 @@ impl Rids {
 
     /// Returns the position of `rid` in `recent`.
     fn place(&self, rid: u16) -> Option<usize> {
-        self.recent.len().checked_sub(usize::from(self.age(rid)) + 1).filter(|_| rid <= self.last)
+        self.recent
+            .len()
+            .checked_sub(usize::from(self.age(rid)) + 1)
+            .filter(|_| rid <= self.last)
     }
 
     fn step(&mut self) {
@@ -142,7 +153,9 @@ mod tests {
     #[test]
     fn rids_in_flight_are_skipped() {
         let mut rids = Rids::new(0, RIDS);
-        let kept: Vec<u16> = (0..1000).map(|i| rids.allocate(RequestId(i)).unwrap()).collect();
+        let kept: Vec<u16> = (0..1000)
+            .map(|i| rids.allocate(RequestId(i)).unwrap())
+            .collect();
         for _ in 0..200_000 {
             let rid = rids.allocate(ID).unwrap();
             assert!(!kept.contains(&rid));
@@ -167,7 +180,10 @@ mod tests {
     #[test]
     fn fewer_rids_recur_sooner_and_no_other_rid_is_found() {
         let mut rids = Rids::new(7, 4);
-        assert_eq!([(); 5].map(|()| rids.allocate(ID)), [Some(3), Some(0), Some(1), Some(2), None]);
+        assert_eq!(
+            [(); 5].map(|()| rids.allocate(ID)),
+            [Some(3), Some(0), Some(1), Some(2), None]
+        );
         assert_eq!([rids.find(3), rids.find(7)], [Some(ID), None]);
     }
 

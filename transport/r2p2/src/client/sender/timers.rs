@@ -22,7 +22,10 @@ pub(super) struct Timer {
 
 impl Timers {
     pub(super) const fn new() -> Self {
-        Self { heap: Vec::new(), positions: Vec::new() }
+        Self {
+            heap: Vec::new(),
+            positions: Vec::new(),
+        }
     }
 
     pub(super) const fn len(&self) -> usize {
@@ -62,7 +65,9 @@ impl Timers {
     /// Cancels the timer of the request `id`, if it has one.
     #[inline]
     pub(super) fn cancel(&mut self, id: RequestId) {
-        let Some(position) = self.positions.get_mut(id.slot()).and_then(Option::take) else { return };
+        let Some(position) = self.positions.get_mut(id.slot()).and_then(Option::take) else {
+            return;
+        };
         if let Some(last) = self.heap.pop()
             && (position as usize) < self.heap.len()
         {

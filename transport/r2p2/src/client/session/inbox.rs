@@ -125,11 +125,22 @@ impl Inbox {
         let cost = cost(body.as_ref());
         // The leader retransmits this message whatever the room is, also if earlier sessions fill
         // it.
-        let has_room = self.bytes + cost <= INBOX_BYTES || number == self.next && number == self.taken + 1;
-        let gap = self.gaps.range(..=number).next_back().filter(|(_, end)| number < **end && has_room);
-        let Some((&start, &end)) = gap else { return false };
+        let has_room =
+            self.bytes + cost <= INBOX_BYTES || number == self.next && number == self.taken + 1;
+        let gap = self
+            .gaps
+            .range(..=number)
+            .next_back()
+            .filter(|(_, end)| number < **end && has_room);
+        let Some((&start, &end)) = gap else {
+            return false;
+        };
         self.gaps.remove(&start);
-        self.gaps.extend([(start, number), (number + 1, end)].into_iter().filter(|(start, end)| start < end));
+        self.gaps.extend(
+            [(start, number), (number + 1, end)]
+                .into_iter()
+                .filter(|(start, end)| start < end),
+        );
         self.bytes += cost;
         self.early.insert(number, body);
         self.sort();
@@ -142,8 +153,14 @@ impl Inbox {
         // No session has so many messages, and the number after the newest one must exist.
         let newest = newest.max(first.saturating_sub(1)).min(u64::MAX - 1);
         if newest > self.newest {
-            let adjacent = self.gaps.last_key_value().filter(|(_, end)| **end > self.newest);
-            self.gaps.insert(adjacent.map_or(self.newest + 1, |(start, _)| *start), newest + 1);
+            let adjacent = self
+                .gaps
+                .last_key_value()
+                .filter(|(_, end)| **end > self.newest);
+            self.gaps.insert(
+                adjacent.map_or(self.newest + 1, |(start, _)| *start),
+                newest + 1,
+            );
             self.newest = newest;
         }
         self.skip_to(first);
@@ -156,15 +173,30 @@ impl Inbox {
 
     /// Returns whether any of the messages from `first` to `last` is known to be missing.
     pub(super) fn lacks_any(&self, first: u64, last: u64) -> bool {
-        first <= last && self.gaps.range(..=last).next_back().is_some_and(|(_, end)| *end > first)
+        first <= last
+            && self
+                .gaps
+                .range(..=last)
+                .next_back()
+                .is_some_and(|(_, end)| *end > first)
     }
 
     /// Returns a SACK (selective acknowledgement) that lists the first `Sack::GAPS_MAX` gaps in the
     /// messages up to `newest`. Its `label` is 0, which means none.
     pub(super) fn sack(&self, newest: u64) -> Sack {
-        let gaps = self.gaps.range(..=newest).take(Sack::GAPS_MAX).map(|(start, end)| *start..(newest + 1).min(*end));
+        let gaps = self
+            .gaps
+            .range(..=newest)
+            .take(Sack::GAPS_MAX)
+            .map(|(start, end)| *start..(newest + 1).min(*end));
         let room = INBOX_BYTES.saturating_sub(self.bytes) as u64;
-        Sack { taken: self.taken, newest, room, label: 0, gaps: gaps.collect() }
+        Sack {
+            taken: self.taken,
+            newest,
+            room,
+            label: 0,
+            gaps: gaps.collect(),
+        }
     }
 
     /// Takes the next event for the application.
@@ -198,7 +230,12 @@ impl Inbox {
             self.bytes -= cost(body.as_ref());
         }
         self.ready.iter_mut().for_each(|(last, _)| *last = 0);
-        if tells && self.ready.back().is_none_or(|(_, event)| *event != Event::SessionEnded) {
+        if tells
+            && self
+                .ready
+                .back()
+                .is_none_or(|(_, event)| *event != Event::SessionEnded)
+        {
             self.ready.push_back((0, Event::SessionEnded));
         }
         self.gaps.clear();
@@ -208,20 +245,47 @@ impl Inbox {
     /// Checks that no message is held back although it is next in order, and that the recorded gaps
     /// and byte count match the stored messages.
     pub(super) fn check(&self) -> Result<(), String> {
-        invariant!(self.taken < self.next, "message {} was taken before it arrived", self.taken);
+        invariant!(
+            self.taken < self.next,
+            "message {} was taken before it arrived",
+            self.taken
+        );
         let is_own = |(last, _): &(u64, Event)| *last < self.next;
-        invariant!(self.ready.iter().all(is_own), "a message of an earlier session has a number in this one");
-        let is_sorted = self.early.first_key_value().is_none_or(|(number, _)| *number > self.next);
-        invariant!(is_sorted, "an early message is not after message {}", self.next);
+        invariant!(
+            self.ready.iter().all(is_own),
+            "a message of an earlier session has a number in this one"
+        );
+        let is_sorted = self
+            .early
+            .first_key_value()
+            .is_none_or(|(number, _)| *number > self.next);
+        invariant!(
+            is_sorted,
+            "an early message is not after message {}",
+            self.next
+        );
         let missing: u64 = self.gaps.iter().map(|(start, end)| end - start).sum();
         let is_covered = missing + self.early.len() as u64 == self.newest + 1 - self.next;
-        invariant!(is_covered, "{missing} messages from {} to {} are in gaps", self.next, self.newest);
+        invariant!(
+            is_covered,
+            "{missing} messages from {} to {} are in gaps",
+            self.next,
+            self.newest
+        );
         let ready = self.ready.iter().filter_map(|(_, event)| match event {
             Event::Message { body, .. } => Some(body),
             _ => None,
         });
-        let bytes: usize = ready.map(Some).chain(self.early.values().map(Option::as_ref)).map(cost).sum();
-        invariant!(bytes == self.bytes, "the inbox counts {} of {bytes} bytes", self.bytes);
+        let bytes: usize = ready
+            .map(Some)
+            .chain(self.early.values().map(Option::as_ref))
+            .map(cost)
+            .sum();
+        invariant!(
+            bytes == self.bytes,
+            "the inbox counts {} of {bytes} bytes",
+            self.bytes
+        );
         Ok(())
     }
 
@@ -230,7 +294,13 @@ impl Inbox {
     fn sort(&mut self) {
         while let Some(body) = self.early.remove(&self.next) {
             match body {
-                Some(body) => self.ready.push_back((self.next, Event::Message { number: self.next, body })),
+                Some(body) => self.ready.push_back((
+                    self.next,
+                    Event::Message {
+                        number: self.next,
+                        body,
+                    },
+                )),
                 None => {
                     self.bytes -= cost(None);
                     self.miss(self.next, 1);
@@ -268,7 +338,10 @@ mod tests {
     use super::*;
 
     fn message(number: u64) -> Event {
-        Event::Message { number, body: Bytes::from(number.to_string()) }
+        Event::Message {
+            number,
+            body: Bytes::from(number.to_string()),
+        }
     }
 
     fn accept(inbox: &mut Inbox, number: u64, first: u64) -> bool {
@@ -286,7 +359,10 @@ mod tests {
         assert!(accept(&mut inbox, 2, 1) && !accept(&mut inbox, 2, 1) && accept(&mut inbox, 4, 1));
         assert_eq!((inbox.take(), inbox.taken()), (None, 0));
         assert!(accept(&mut inbox, 1, 1) && !accept(&mut inbox, 1, 1));
-        assert_eq!((all(&mut inbox), inbox.taken()), (vec![message(1), message(2)], 2));
+        assert_eq!(
+            (all(&mut inbox), inbox.taken()),
+            (vec![message(1), message(2)], 2)
+        );
         assert!(accept(&mut inbox, 3, 3));
         assert_eq!(all(&mut inbox), [message(3), message(4)]);
         assert_eq!(inbox.bytes, 0);
@@ -297,35 +373,64 @@ mod tests {
         let mut inbox = Inbox::new();
         accept(&mut inbox, 3, 1);
         accept(&mut inbox, 7, 6);
-        assert_eq!(all(&mut inbox), [Event::Missed { count: 2 }, message(3), Event::Missed { count: 2 }]);
+        assert_eq!(
+            all(&mut inbox),
+            [
+                Event::Missed { count: 2 },
+                message(3),
+                Event::Missed { count: 2 }
+            ]
+        );
         assert_eq!(inbox.taken(), 5);
         assert!(inbox.accept(6, 6, None));
         assert_eq!(all(&mut inbox), [Event::Missed { count: 1 }, message(7)]);
         // The servers have dropped all messages, and say so with the number of the last one.
         assert!(!inbox.accept(u64::MAX - 1, u64::MAX, None));
-        assert_eq!((all(&mut inbox), inbox.taken()), (vec![Event::Missed { count: u64::MAX - 8 }], u64::MAX - 1));
+        assert_eq!(
+            (all(&mut inbox), inbox.taken()),
+            (
+                vec![Event::Missed {
+                    count: u64::MAX - 8
+                }],
+                u64::MAX - 1
+            )
+        );
     }
 
     #[test]
     fn a_sack_names_the_missing_messages() {
         let mut inbox = Inbox::new();
-        [1, 4, 6].into_iter().for_each(|number| assert!(accept(&mut inbox, number, 1)));
-        [8, 9].into_iter().for_each(|newest| inbox.expect(newest, 1));
-        assert_eq!((inbox.sack(9).gaps, inbox.sack(7).gaps), (vec![2..4, 5..6, 7..10], vec![2..4, 5..6, 7..8]));
-        assert_eq!([(4, 4), (4, 5), (3, 4)].map(|(first, last)| inbox.lacks_any(first, last)), [false, true, true]);
+        [1, 4, 6]
+            .into_iter()
+            .for_each(|number| assert!(accept(&mut inbox, number, 1)));
+        [8, 9]
+            .into_iter()
+            .for_each(|newest| inbox.expect(newest, 1));
+        assert_eq!(
+            (inbox.sack(9).gaps, inbox.sack(7).gaps),
+            (vec![2..4, 5..6, 7..10], vec![2..4, 5..6, 7..8])
+        );
+        assert_eq!(
+            [(4, 4), (4, 5), (3, 4)].map(|(first, last)| inbox.lacks_any(first, last)),
+            [false, true, true]
+        );
         inbox.expect(u64::MAX, u64::MAX);
         assert!(!accept(&mut inbox, u64::MAX, u64::MAX) && inbox.check().is_ok());
     }
 
     #[test]
     fn an_application_that_takes_nothing_holds_a_bounded_number_of_bytes() {
-        let (mut inbox, count) = (Inbox::new(), INBOX_BYTES as u64 / 1024);
+        let mut inbox = Inbox::new();
+        let count = INBOX_BYTES as u64 / 1024;
         let body = Some(Bytes::from(vec![0; 1024 - MESSAGE_COST]));
         assert!((1..=count).all(|number| inbox.accept(number, 1, body.clone())));
         assert!(!inbox.accept(count + 1, 1, None) && inbox.sack(0).room == 0);
         assert!(inbox.take().is_some() && inbox.accept(count + 1, 1, body));
         let mut inbox = Inbox::new();
-        assert!(inbox.accept(1, 1, Some(vec![0; INBOX_BYTES + 1].into())), "one message always has room");
+        assert!(
+            inbox.accept(1, 1, Some(vec![0; INBOX_BYTES + 1].into())),
+            "one message always has room"
+        );
         assert!(!accept(&mut inbox, 2, 1));
     }
 
@@ -346,7 +451,10 @@ mod tests {
         inbox.begin(true);
         accept(&mut inbox, 1, 1);
         assert_eq!(inbox.take(), Some(message(1)));
-        assert_eq!((inbox.take(), inbox.taken()), (Some(Event::SessionEnded), 0));
+        assert_eq!(
+            (inbox.take(), inbox.taken()),
+            (Some(Event::SessionEnded), 0)
+        );
         assert_eq!((all(&mut inbox), inbox.taken()), (vec![message(1)], 1));
     }
 }

@@ -32,7 +32,10 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     pub(crate) fn new(config: &ClientConfig) -> Self {
-        Self { table: SessionTable::new(), updates: SessionUpdates::new(config.session_expiry) }
+        Self {
+            table: SessionTable::new(),
+            updates: SessionUpdates::new(config.session_expiry),
+        }
     }
 
     /// Returns whether a request that opens or updates a session is in flight.
@@ -77,10 +80,20 @@ impl Sessions {
     /// Processes a packet of an event: a message that the service pushes to this client outside of
     /// any reply.
     pub(crate) fn handle_event(&mut self, datagram: &Datagram<'_>, cx: &mut Context) {
-        let &Datagram { now, from, header, payload, .. } = datagram;
+        let &Datagram {
+            now,
+            from,
+            header,
+            payload,
+            ..
+        } = datagram;
         let is_of_cluster = cx.is_of_cluster(&header.extensions);
         let session = header.extensions.session.filter(|session| {
-            is_of_cluster && !guard!("client-event-of-other-session", Some(session.client) != self.table.id())
+            is_of_cluster
+                && !guard!(
+                    "client-event-of-other-session",
+                    Some(session.client) != self.table.id()
+                )
         });
         let Some(session) = session else {
             cx.counters.messages_ignored += 1;
@@ -90,8 +103,14 @@ impl Sessions {
         // The rid is a label. Without it, packets of different retransmissions complete one
         // message.
         self.updates.note_label(now, header.rid);
-        match cx.reassembler.accept_parsed(now, from, &Header { rid: 0, ..*header }, payload) {
-            Ok(Some(probe)) if session.seq == 0 => self.updates.receive_probe(now, session.first_unacked, &probe.body),
+        match cx
+            .reassembler
+            .accept_parsed(now, from, &Header { rid: 0, ..*header }, payload)
+        {
+            Ok(Some(probe)) if session.seq == 0 => {
+                self.updates
+                    .receive_probe(now, session.first_unacked, &probe.body)
+            }
             Ok(Some(message)) => {
                 let body = message.extensions.status.is_none().then_some(message.body);
                 if self.updates.receive(now, session, header.rid, body) {

@@ -83,7 +83,9 @@ impl Sacks {
     /// Returns when [`take`](Self::take) has to be called next.
     #[inline]
     pub(super) fn due_at(&self) -> Option<Instant> {
-        self.planned.map(|(at, _)| at).or(self.retransmit.map(|(at, _)| at))
+        self.planned
+            .map(|(at, _)| at)
+            .or(self.retransmit.map(|(at, _)| at))
     }
 
     /// Returns the SACK that is due, with its number. `next_number` supplies the number of a new
@@ -96,7 +98,8 @@ impl Sacks {
     ) -> Option<(u32, Sack)> {
         let mut is_new = false;
         if let Some((_, newest)) = self.planned.take_if(|(at, _)| *at <= now) {
-            is_new = std::mem::take(&mut self.has_news) || inbox.lacks_any(self.covered + 1, newest);
+            is_new =
+                std::mem::take(&mut self.has_news) || inbox.lacks_any(self.covered + 1, newest);
             self.covered = newest;
             self.plan(now, false, inbox);
         }
@@ -105,11 +108,20 @@ impl Sacks {
             self.number = next_number();
             RETRANSMIT_AFTER_MIN
         } else {
-            let (_, waited) = self.retransmit.take_if(|(at, _)| *at <= now).filter(|_| has_gaps)?;
+            let (_, waited) = self
+                .retransmit
+                .take_if(|(at, _)| *at <= now)
+                .filter(|_| has_gaps)?;
             2 * waited
         };
         self.retransmit = (has_gaps && wait <= RETRANSMIT_AFTER_MAX).then_some((now + wait, wait));
-        Some((self.number, Sack { label: self.label, ..inbox.sack(self.covered) }))
+        Some((
+            self.number,
+            Sack {
+                label: self.label,
+                ..inbox.sack(self.covered)
+            },
+        ))
     }
 }
 
@@ -153,7 +165,9 @@ mod tests {
     #[test]
     fn a_sack_names_only_gaps_that_have_lasted_for_a_millisecond() {
         let mut client = Client::new();
-        [(0, 2), (900, 1), (950, 4)].into_iter().for_each(|(micros, number)| client.receive(micros, number, 0));
+        [(0, 2), (900, 1), (950, 4)]
+            .into_iter()
+            .for_each(|(micros, number)| client.receive(micros, number, 0));
         assert_eq!(client.sacks(1999), []);
         client.receive(1999, 6, 0);
         assert_eq!(client.sacks(3000), [(2000, 1, 0, 1), (3000, 2, 0, 2)]);
@@ -166,6 +180,9 @@ mod tests {
         let expected = [1, 6, 16, 36, 76, 156, 316].map(|millis| (1000 * millis, 1, 0, 1));
         assert_eq!(client.sacks(9_000_000), expected);
         client.receive(9_000_000, 1, 77);
-        assert_eq!((client.sacks(99_000_000), client.1.due_at()), (vec![(9_001_000, 2, 77, 0)], None));
+        assert_eq!(
+            (client.sacks(99_000_000), client.1.due_at()),
+            (vec![(9_001_000, 2, 77, 0)], None)
+        );
     }
 }

@@ -54,14 +54,25 @@ struct Unfenced {
 impl Session {
     /// Creates the state of the session `client`, which was requested at `asked`.
     const fn new(client: u64, asked: Instant) -> Self {
-        Self { client, first_unacked: 1, ended: VecDeque::new(), outstanding: 0, used: asked, unfenced: None }
+        Self {
+            client,
+            first_unacked: 1,
+            ended: VecDeque::new(),
+            outstanding: 0,
+            used: asked,
+            unfenced: None,
+        }
     }
 
     /// Returns whether the session has no operations, and has been unused for so long that it must
     /// be replaced or renewed before the next one.
     #[inline]
     pub(crate) fn is_idle(&self, now: Instant, config: &ClientConfig) -> bool {
-        let idle_max = || config.session_expiry.map_or(config.session_idle, |own| own.min(config.session_idle));
+        let idle_max = || {
+            config
+                .session_expiry
+                .map_or(config.session_idle, |own| own.min(config.session_idle))
+        };
         self.outstanding == 0 && now.since(self.used) > idle_max()
     }
 
@@ -77,7 +88,10 @@ impl Session {
         let seq = self.first_unacked + self.ended.len() as u64;
         if let Some(unfenced) = &mut self.unfenced
             && unfenced.by.is_none()
-            && !guard!("client-fence-behind-open-operation", unfenced.given_up >= self.first_unacked)
+            && !guard!(
+                "client-fence-behind-open-operation",
+                unfenced.given_up >= self.first_unacked
+            )
         {
             unfenced.by = Some(seq);
         }
@@ -110,12 +124,16 @@ impl Session {
     /// `sent`.
     fn ordered(&mut self, seq: u64, sent: Instant) {
         self.used = self.used.max(sent);
-        self.unfenced = self.unfenced.filter(|unfenced| unfenced.by.is_none_or(|by| seq < by));
+        self.unfenced = self
+            .unfenced
+            .filter(|unfenced| unfenced.by.is_none_or(|by| seq < by));
     }
 
     /// Records that the operation `seq` was given up.
     fn gave_up(&mut self, seq: u64) {
-        let given_up = self.unfenced.map_or(seq, |unfenced| unfenced.given_up.max(seq));
+        let given_up = self
+            .unfenced
+            .map_or(seq, |unfenced| unfenced.given_up.max(seq));
         self.unfenced = Some(Unfenced { given_up, by: None });
     }
 
@@ -132,19 +150,34 @@ impl Session {
 
     /// Returns the header extension that names this session in the packets of the operation `seq`.
     const fn extension(&self, seq: u64) -> wire::Session {
-        wire::Session { client: self.client, seq, first_unacked: self.first_unacked }
+        wire::Session {
+            client: self.client,
+            seq,
+            first_unacked: self.first_unacked,
+        }
     }
 
     fn is_outstanding(&self, seq: u64) -> bool {
-        seq.checked_sub(self.first_unacked).is_some_and(|offset| self.ended.get(offset as usize) == Some(&false))
+        seq.checked_sub(self.first_unacked)
+            .is_some_and(|offset| self.ended.get(offset as usize) == Some(&false))
     }
 
     fn check(&self, window: u64) -> Result<(), String> {
         let client = self.client;
-        invariant!(self.ended.len() as u64 <= window, "session {client} exceeds its window of {window} seqs");
-        invariant!(self.ended.front() != Some(&true), "first-unacknowledged of session {client} has not advanced");
+        invariant!(
+            self.ended.len() as u64 <= window,
+            "session {client} exceeds its window of {window} seqs"
+        );
+        invariant!(
+            self.ended.front() != Some(&true),
+            "first-unacknowledged of session {client} has not advanced"
+        );
         let unended = self.ended.iter().filter(|ended| !**ended).count();
-        invariant!(unended == self.outstanding, "session {client} counts {} of {unended} seqs", self.outstanding);
+        invariant!(
+            unended == self.outstanding,
+            "session {client} counts {} of {unended} seqs",
+            self.outstanding
+        );
         Ok(())
     }
 }
@@ -160,7 +193,10 @@ pub(crate) struct SessionTable {
 
 impl SessionTable {
     pub(crate) const fn new() -> Self {
-        Self { all: Vec::new(), current: Current::Closed }
+        Self {
+            all: Vec::new(),
+            current: Current::Closed,
+        }
     }
 
     /// Returns the state of the session for new operations.
@@ -192,7 +228,9 @@ impl SessionTable {
 
     #[inline]
     pub(crate) fn get_mut(&mut self, client: u64) -> Option<&mut Session> {
-        self.all.iter_mut().rfind(|session| session.client == client)
+        self.all
+            .iter_mut()
+            .rfind(|session| session.client == client)
     }
 
     /// Returns the latest time at which the servers are known to have seen activity in the current
@@ -240,7 +278,10 @@ impl SessionTable {
     /// the `Role` that identifies the new operation in replies. `None` if no session is open.
     pub(crate) fn take_seq(&mut self) -> Option<Role> {
         let client = self.id()?;
-        Some(Role::Session { client, seq: self.get_mut(client)?.take_seq() })
+        Some(Role::Session {
+            client,
+            seq: self.get_mut(client)?.take_seq(),
+        })
     }
 
     /// Records that the servers have put a request into their log and answered it. `client` is the
@@ -264,7 +305,8 @@ impl SessionTable {
     #[inline]
     pub(crate) fn forget_if_unused(&mut self, client: u64) {
         if self.current != Current::Open(client) {
-            self.all.retain(|session| session.client != client || session.outstanding > 0);
+            self.all
+                .retain(|session| session.client != client || session.outstanding > 0);
         }
     }
 
@@ -275,10 +317,21 @@ impl SessionTable {
         match role {
             Role::Open { nonce } => {
                 let expiry = config.session_expiry.unwrap_or_default();
-                let terms = wire::SessionTerms { expiry, is_anonymous: config.acts_for == ActsFor::Anyone };
-                Some(wire::Session { client: 0, seq: nonce, first_unacked: terms.to_word() })
+                let terms = wire::SessionTerms {
+                    expiry,
+                    is_anonymous: config.acts_for == ActsFor::Anyone,
+                };
+                Some(wire::Session {
+                    client: 0,
+                    seq: nonce,
+                    first_unacked: terms.to_word(),
+                })
             }
-            Role::Update { client, number, .. } => Some(wire::Session { client, seq: 0, first_unacked: number.into() }),
+            Role::Update { client, number, .. } => Some(wire::Session {
+                client,
+                seq: 0,
+                first_unacked: number.into(),
+            }),
             Role::Session { client, seq } => Some(self.get(client)?.extension(seq)),
             Role::Plain { .. } | Role::Admin { .. } => None,
         }
@@ -292,9 +345,12 @@ impl SessionTable {
     /// client has given up on an operation, and only a new entry makes the servers ignore late
     /// copies of that operation.
     pub(crate) fn may_skip_log(&self, now: Instant, role: Role, session_idle: Duration) -> bool {
-        let Role::Session { client, .. } = role else { return false };
+        let Role::Session { client, .. } = role else {
+            return false;
+        };
         self.get(client).is_some_and(|session| {
-            now.since(session.used) <= session_idle / 2 && !guard!("client-direct-read-unfenced", session.is_unfenced())
+            now.since(session.used) <= session_idle / 2
+                && !guard!("client-direct-read-unfenced", session.is_unfenced())
         })
     }
 
@@ -302,13 +358,23 @@ impl SessionTable {
     /// outstanding sequence number must belong to exactly one operation, and at most one request
     /// may be opening a session. Each session is also checked against `window`, the size of its
     /// sequence number window.
-    pub(crate) fn check(&self, roles: impl Iterator<Item = Role>, window: u64) -> Result<(), String> {
-        let (mut requests, mut operations) = (0, 0);
+    pub(crate) fn check(
+        &self,
+        roles: impl Iterator<Item = Role>,
+        window: u64,
+    ) -> Result<(), String> {
+        let mut requests = 0;
+        let mut operations = 0;
         for role in roles {
             requests += usize::from(matches!(role, Role::Open { .. }));
             if let Role::Session { client, seq } = role {
-                let is_known = self.get(client).is_some_and(|session| session.is_outstanding(seq));
-                invariant!(is_known, "seq {seq} of session {client} is in flight but not outstanding");
+                let is_known = self
+                    .get(client)
+                    .is_some_and(|session| session.is_outstanding(seq));
+                invariant!(
+                    is_known,
+                    "seq {seq} of session {client} is in flight but not outstanding"
+                );
                 operations += 1;
             }
         }
@@ -317,13 +383,23 @@ impl SessionTable {
             "{requests} session requests in {:?}",
             self.current
         );
-        invariant!(self.id().is_none_or(|client| self.get(client).is_some()), "{:?} has no state", self.current);
+        invariant!(
+            self.id().is_none_or(|client| self.get(client).is_some()),
+            "{:?} has no state",
+            self.current
+        );
         for session @ &Session { client, .. } in &self.all {
             session.check(window)?;
-            invariant!(session.outstanding > 0 || self.id() == Some(client), "the unused session {client} is kept");
+            invariant!(
+                session.outstanding > 0 || self.id() == Some(client),
+                "the unused session {client} is kept"
+            );
         }
         let outstanding: usize = self.all.iter().map(|session| session.outstanding).sum();
-        invariant!(outstanding == operations, "{outstanding} seqs are outstanding for {operations} operations");
+        invariant!(
+            outstanding == operations,
+            "{outstanding} seqs are outstanding for {operations} operations"
+        );
         Ok(())
     }
 }
@@ -335,9 +411,19 @@ mod tests {
     #[test]
     fn seqs_start_at_one_and_count_up() {
         let mut session = Session::new(9, Instant::ZERO);
-        assert_eq!((session.take_seq(), session.take_seq(), session.take_seq()), (1, 2, 3));
+        assert_eq!(
+            (session.take_seq(), session.take_seq(), session.take_seq()),
+            (1, 2, 3)
+        );
         assert_eq!(session.outstanding, 3);
-        assert_eq!(session.extension(2), wire::Session { client: 9, seq: 2, first_unacked: 1 });
+        assert_eq!(
+            session.extension(2),
+            wire::Session {
+                client: 9,
+                seq: 2,
+                first_unacked: 1
+            }
+        );
     }
 
     #[test]
@@ -370,7 +456,12 @@ mod tests {
         assert!(session.has_room(4));
         assert_eq!(session.take_seq(), 5);
         assert!(!session.has_room(4));
-        assert!(session.has_taken(5) && session.has_taken(1) && !session.has_taken(6) && !session.has_taken(0));
+        assert!(
+            session.has_taken(5)
+                && session.has_taken(1)
+                && !session.has_taken(6)
+                && !session.has_taken(0)
+        );
     }
 
     #[test]
@@ -408,21 +499,34 @@ mod tests {
         assert!(!sessions.open(0, Instant::ZERO) && sessions.open(7, Instant::ZERO));
         let role = sessions.take_seq().unwrap();
         assert!(!sessions.leave(8) && sessions.leave(7));
-        assert_eq!((sessions.take_seq(), sessions.check([role].into_iter(), 4)), (None, Ok(())));
-        assert!(sessions.check([].into_iter(), 4).is_err(), "a seq without an operation");
+        assert_eq!(
+            (sessions.take_seq(), sessions.check([role].into_iter(), 4)),
+            (None, Ok(()))
+        );
+        assert!(
+            sessions.check([].into_iter(), 4).is_err(),
+            "a seq without an operation"
+        );
         assert!(!sessions.open(7, Instant::ZERO) && sessions.open(8, Instant::ZERO));
         sessions.get_mut(7).unwrap().end(1);
         sessions.forget_if_unused(7);
         assert!(sessions.get(7).is_none());
-        assert!(sessions.check([role].into_iter(), 4).is_err(), "an operation without a session");
+        assert!(
+            sessions.check([role].into_iter(), 4).is_err(),
+            "an operation without a session"
+        );
     }
 
     #[test]
     fn a_read_needs_the_log_if_the_session_is_old_or_unfenced() {
-        let (mut sessions, idle) = (SessionTable::new(), Duration::from_nanos(10));
+        let mut sessions = SessionTable::new();
+        let idle = Duration::from_nanos(10);
         sessions.open(7, Instant::ZERO);
         let role = sessions.take_seq().unwrap();
-        assert_eq!([5, 6].map(|now| sessions.may_skip_log(Instant::from_nanos(now), role, idle)), [true, false]);
+        assert_eq!(
+            [5, 6].map(|now| sessions.may_skip_log(Instant::from_nanos(now), role, idle)),
+            [true, false]
+        );
         sessions.gave_up(7, 1);
         assert!(!sessions.may_skip_log(Instant::ZERO, role, idle));
     }

@@ -87,7 +87,13 @@ impl SessionUpdates {
     ///
     /// `named` carries the message's sequence number. A non-zero `label` means that the leader asks
     /// for a selective acknowledgement.
-    pub(crate) fn receive(&mut self, now: Instant, named: Session, label: u16, body: Option<Bytes>) -> bool {
+    pub(crate) fn receive(
+        &mut self,
+        now: Instant,
+        named: Session,
+        label: u16,
+        body: Option<Bytes>,
+    ) -> bool {
         let is_new = self.inbox.accept(named.seq, named.first_unacked, body);
         self.sacks.plan(now, label != 0, &self.inbox);
         is_new
@@ -97,10 +103,13 @@ impl SessionUpdates {
     /// messages. `body` has the number of the newest message pushed to this session. The servers no
     /// longer have the messages numbered below `first`.
     pub(crate) fn receive_probe(&mut self, now: Instant, first: u64, body: &[u8]) {
-        let Ok(newest) = body.try_into().map(u64::from_be_bytes) else { return };
+        let Ok(newest) = body.try_into().map(u64::from_be_bytes) else {
+            return;
+        };
         self.inbox.expect(newest, first);
         self.is_asked_again |= first.min(newest) <= self.inbox.taken();
-        self.sacks.plan(now, self.inbox.lacks_any(1, u64::MAX), &self.inbox);
+        self.sacks
+            .plan(now, self.inbox.lacks_any(1, u64::MAX), &self.inbox);
     }
 
     /// Returns the time at which the next selective acknowledgement (SACK) is due, if any. The
@@ -112,13 +121,21 @@ impl SessionUpdates {
 
     /// Returns the SACK (selective acknowledgement) that is due, with its number. `next_number`
     /// supplies the number of a new SACK; a retransmission keeps the old number.
-    pub(crate) fn take_sack(&mut self, now: Instant, next_number: impl FnOnce() -> u32) -> Option<(u32, Sack)> {
+    pub(crate) fn take_sack(
+        &mut self,
+        now: Instant,
+        next_number: impl FnOnce() -> u32,
+    ) -> Option<(u32, Sack)> {
         self.sacks.take(now, &self.inbox, next_number)
     }
 
     /// Takes the next event for the application.
     pub(crate) fn take_event(&mut self) -> Option<Event> {
-        self.inbox.take().or_else(|| Some(Event::ContactLost { silence: self.contact.take_report()? }))
+        self.inbox.take().or_else(|| {
+            Some(Event::ContactLost {
+                silence: self.contact.take_report()?,
+            })
+        })
     }
 
     /// Returns whether an event waits for the application.
@@ -175,7 +192,8 @@ impl SessionUpdates {
     /// end if the clients' multicast does not reach the leader, because followers forward only
     /// retransmissions to it.
     pub(crate) fn wait_max(&self) -> Duration {
-        self.expiry.map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
+        self.expiry
+            .map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
     }
 
     /// Builds the request that keeps the session `client` alive, closes it or abandons it, as
@@ -184,7 +202,15 @@ impl SessionUpdates {
     pub(crate) fn compose(&self, client: u64, number: u32, fate: Fate) -> (Role, Bytes) {
         let acknowledged = self.inbox.taken();
         let body = [&acknowledged.to_be_bytes()[..], &[fate as u8]].concat();
-        (Role::Update { client, number, acknowledged, closes: fate != Fate::Lives }, body.into())
+        (
+            Role::Update {
+                client,
+                number,
+                acknowledged,
+                closes: fate != Fate::Lives,
+            },
+            body.into(),
+        )
     }
 
     /// Records that a session update has been sent as the request `id`. An update is a keep-alive,
@@ -194,7 +220,8 @@ impl SessionUpdates {
         self.contact.ask(now);
         // The application has taken messages, and the leader may be waiting for that room.
         if self.inbox.taken() > self.confirmed {
-            self.sacks.plan(now, self.sacks.has_named_gaps(&self.inbox), &self.inbox);
+            self.sacks
+                .plan(now, self.sacks.has_named_gaps(&self.inbox), &self.inbox);
         }
     }
 
@@ -230,7 +257,8 @@ impl SessionUpdates {
     /// Records that the session has ended. An application that has received messages or has chosen
     /// an expiry time gets [`Event::SessionEnded`].
     pub(crate) fn session_ended(&mut self) {
-        self.inbox.begin(self.expiry.is_some() || self.inbox.is_used());
+        self.inbox
+            .begin(self.expiry.is_some() || self.inbox.is_used());
         (self.contact, self.sacks) = Default::default();
         (self.confirmed, self.is_asked_again) = (0, false);
     }
@@ -261,7 +289,11 @@ impl SessionUpdates {
 
     /// Queues an [`Event::ContactLost`] if one is due, and returns whether it was.
     pub(crate) fn report_lost_contact(&mut self, now: Instant, sessions: &SessionTable) -> bool {
-        self.expiry.is_some_and(|expiry| sessions.used().is_some_and(|used| self.contact.report(now, used, expiry)))
+        self.expiry.is_some_and(|expiry| {
+            sessions
+                .used()
+                .is_some_and(|used| self.contact.report(now, used, expiry))
+        })
     }
 
     /// Checks that the client has exactly one session update, such as a keep-alive, outstanding if
@@ -270,7 +302,11 @@ impl SessionUpdates {
     /// pushed.
     pub(crate) fn check(&self, roles: impl Iterator<Item = Role>) -> Result<(), String> {
         let updates = roles.filter(|role| role.is_update()).count();
-        invariant!(updates == usize::from(self.in_flight.is_some()), "{updates} updates for {:?}", self.in_flight);
+        invariant!(
+            updates == usize::from(self.in_flight.is_some()),
+            "{updates} updates for {:?}",
+            self.in_flight
+        );
         self.inbox.check()
     }
 }
@@ -294,14 +330,29 @@ mod tests {
     #[test]
     fn a_message_is_acknowledged_when_it_is_taken_and_when_a_probe_asks_for_it() {
         let (mut updates, _) = open();
-        let named = Session { client: 7, seq: 1, first_unacked: 1 };
-        assert!(updates.receive(at(0), named, 0, Some("a".into())) && !updates.owes_acknowledgement());
+        let named = Session {
+            client: 7,
+            seq: 1,
+            first_unacked: 1,
+        };
+        assert!(
+            updates.receive(at(0), named, 0, Some("a".into())) && !updates.owes_acknowledgement()
+        );
         assert!(updates.take_event().is_some() && updates.owes_acknowledgement());
         let (role, body) = updates.compose(7, 1, Fate::Lives);
         assert_eq!(body[..], [0, 0, 0, 0, 0, 0, 0, 1, 0]);
-        assert!(updates.check([role].into_iter()).is_err(), "an update that was not sent");
+        assert!(
+            updates.check([role].into_iter()).is_err(),
+            "an update that was not sent"
+        );
         updates.sent(at(0), RequestId(1), Fate::Lives);
-        assert_eq!((updates.owes_acknowledgement(), updates.check([role].into_iter())), (false, Ok(())));
+        assert_eq!(
+            (
+                updates.owes_acknowledgement(),
+                updates.check([role].into_iter())
+            ),
+            (false, Ok(()))
+        );
         updates.confirm(1);
         updates.ended();
         assert!(!updates.owes_acknowledgement());
@@ -312,11 +363,26 @@ mod tests {
     #[test]
     fn an_unanswered_keep_alive_is_reported_after_the_expiry_time() {
         let (mut updates, sessions) = open();
-        assert_eq!([0, 1].map(|now| updates.is_due(at(now), &sessions)), [false, true]);
+        assert_eq!(
+            [0, 1].map(|now| updates.is_due(at(now), &sessions)),
+            [false, true]
+        );
         updates.sent(at(1), RequestId(1), Fate::Lives);
-        assert_eq!((updates.keep_alive_at(&sessions), updates.contact_lost_at(&sessions)), (None, Some(at(4))));
-        assert_eq!([3, 4].map(|now| updates.report_lost_contact(at(now), &sessions)), [false, true]);
-        assert_eq!(updates.take_event(), Some(Event::ContactLost { silence: EXPIRY }));
+        assert_eq!(
+            (
+                updates.keep_alive_at(&sessions),
+                updates.contact_lost_at(&sessions)
+            ),
+            (None, Some(at(4)))
+        );
+        assert_eq!(
+            [3, 4].map(|now| updates.report_lost_contact(at(now), &sessions)),
+            [false, true]
+        );
+        assert_eq!(
+            updates.take_event(),
+            Some(Event::ContactLost { silence: EXPIRY })
+        );
     }
 
     #[test]
@@ -325,6 +391,9 @@ mod tests {
         updates.sent(at(0), RequestId(1), Fate::Closed);
         assert!(updates.is_closing() && !updates.has_event());
         updates.ended();
-        assert_eq!((updates.is_closing(), updates.take_event()), (false, Some(Event::SessionEnded)));
+        assert_eq!(
+            (updates.is_closing(), updates.take_event()),
+            (false, Some(Event::SessionEnded))
+        );
     }
 }

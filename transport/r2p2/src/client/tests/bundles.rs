@@ -4,13 +4,19 @@ use super::*;
 use crate::server::SharedResponse;
 
 fn bundling() -> ClientConfig {
-    ClientConfig { bundle_max: 32, ..config() }
+    ClientConfig {
+        bundle_max: 32,
+        ..config()
+    }
 }
 
 impl World {
     /// Submits operations in one turn.
     fn submit_all(&mut self, kinds: &[Class]) -> Vec<Ticket> {
-        let tickets = kinds.iter().map(|class| self.client.submit(self.now, *class, "x".into()).unwrap()).collect();
+        let tickets = kinds
+            .iter()
+            .map(|class| self.client.submit(self.now, *class, "x".into()).unwrap())
+            .collect();
         self.drain();
         tickets
     }
@@ -18,33 +24,49 @@ impl World {
     /// Returns a world whose client has learned that `count` writes can share a reply.
     fn bundling(count: usize) -> Self {
         let mut world = Self::open(bundling());
-        world.client.sender.bundles_mut().answered(Class::Write, count, count);
+        world
+            .client
+            .sender
+            .bundles_mut()
+            .answered(Class::Write, count, count);
         world
     }
 
     /// Answers the operations at these positions of a request in one packet. Each reply is its seq.
     fn answer_some(&mut self, request: &Sent, positions: std::ops::Range<usize>) {
-        let (mut shared, mut packets) = (SharedResponse::new(config().packet_max), Vec::new());
+        let mut shared = SharedResponse::new(config().packet_max);
+        let mut packets = Vec::new();
         let mut send = |_, packet| packets.push(packet);
         for &(rid, seq) in &request.operations()[positions] {
-            let extensions = Extensions { session: Some(session(SESSION, seq, 1)), ..Extensions::default() };
+            let extensions = Extensions {
+                session: Some(session(SESSION, seq, 1)),
+                ..Extensions::default()
+            };
             assert!(shared.push((Address::NONE, rid), &extensions, &[seq as u8], &mut send));
         }
         shared.flush(&mut send);
-        packets.iter().for_each(|packet| self.receive(NODES[0], packet));
+        packets
+            .iter()
+            .for_each(|packet| self.receive(NODES[0], packet));
     }
 
     fn seqs_sent(&mut self) -> Vec<Vec<u64>> {
-        self.sent().iter().map(|sent| sent.operations().iter().map(|(_, seq)| *seq).collect()).collect()
+        self.sent()
+            .iter()
+            .map(|sent| sent.operations().iter().map(|(_, seq)| *seq).collect())
+            .collect()
     }
 }
 
 impl Sent {
     /// Returns rid and seq of each operation in the packet.
     fn operations(&self) -> Vec<(u16, u64)> {
-        let (first, items) = (self.session().seq, Items::of_packet(&self.head, &self.payload));
+        let first = self.session().seq;
+        let items = Items::of_packet(&self.head, &self.payload);
         items.map_or(vec![(self.head.rid, first)], |items| {
-            items.map(|item| (item.rid, first + u64::from(item.offset))).collect()
+            items
+                .map(|item| (item.rid, first + u64::from(item.offset)))
+                .collect()
         })
     }
 }
@@ -65,11 +87,21 @@ fn each_operation_of_a_bundle_has_its_own_outcome() {
     let tickets = world.submit_all(&[Class::Write; 3]);
     let request = world.only_sent();
     world.answer_some(&request, 0..3);
-    let done: Vec<_> = world.done().into_iter().map(|done| (done.ticket, done.outcome, done.attempts)).collect();
-    assert_eq!(done, [0, 1, 2].map(|at| (tickets[at], Outcome::Ok(vec![at as u8 + 1].into()), 1)));
+    let done: Vec<_> = world
+        .done()
+        .into_iter()
+        .map(|done| (done.ticket, done.outcome, done.attempts))
+        .collect();
+    assert_eq!(
+        done,
+        [0, 1, 2].map(|at| (tickets[at], Outcome::Ok(vec![at as u8 + 1].into()), 1))
+    );
     assert_eq!(world.timeout().0, Instant::FAR_FUTURE);
     world.answer_some(&request, 0..3);
-    assert_eq!((world.done().len(), world.client.counters().responses_late), (0, 3));
+    assert_eq!(
+        (world.done().len(), world.client.counters().responses_late),
+        (0, 3)
+    );
 }
 
 #[test]
@@ -81,12 +113,14 @@ fn reads_do_not_travel_with_writes() {
 
 #[test]
 fn bundles_grow_while_their_replies_share_a_packet() {
-    let (mut world, mut sizes) = (World::open(bundling()), Vec::new());
+    let mut world = World::open(bundling());
+    let mut sizes = Vec::new();
     for _ in 0..4 {
         world.submit_all(&[Class::Write; 32]);
         let sent = world.sent();
         sizes.push(sent[0].operations().len());
-        sent.iter().for_each(|request| world.answer_some(request, 0..request.operations().len()));
+        sent.iter()
+            .for_each(|request| world.answer_some(request, 0..request.operations().len()));
     }
     assert_eq!(sizes, [2, 4, 8, 16]);
 }
@@ -116,7 +150,10 @@ fn held_operations_of_one_kind_leave_in_their_order() {
     let mut world = World::bundling(4);
     let kinds = [Class::Write, Class::Write, Class::Read].repeat(60);
     for (number, class) in (0_u8..).zip(&kinds) {
-        world.client.submit(world.now, *class, vec![number].into()).unwrap();
+        world
+            .client
+            .submit(world.now, *class, vec![number].into())
+            .unwrap();
     }
     world.drain();
     assert!(world.client.held() > 100);
@@ -130,9 +167,13 @@ fn held_operations_of_one_kind_leave_in_their_order() {
             world.answer_some(&request, 0..request.operations().len());
         }
     }
-    let (reads, writes): (Vec<u8>, Vec<u8>) =
-        left.iter().partition(|number| kinds[usize::from(**number)] == Class::Read);
-    assert!(left.len() == kinds.len() && reads.is_sorted() && writes.is_sorted(), "{left:?}");
+    let (reads, writes): (Vec<u8>, Vec<u8>) = left
+        .iter()
+        .partition(|number| kinds[usize::from(**number)] == Class::Read);
+    assert!(
+        left.len() == kinds.len() && reads.is_sorted() && writes.is_sorted(),
+        "{left:?}"
+    );
 }
 
 #[test]
@@ -147,13 +188,30 @@ fn operations_that_are_answered_one_by_one_go_alone() {
 
 #[test]
 fn a_bundle_has_one_packet_and_respects_the_limit_of_requests() {
-    for (request_max, len, sizes) in [(1 << 20, 600, vec![2, 1]), (100, 40, vec![2, 1]), (100, 50, vec![1, 1, 1])] {
-        let mut world = World::open(ClientConfig { request_max, ..bundling() });
-        world.client.sender.bundles_mut().answered(Class::Write, 3, 3);
+    for (request_max, len, sizes) in [
+        (1 << 20, 600, vec![2, 1]),
+        (100, 40, vec![2, 1]),
+        (100, 50, vec![1, 1, 1]),
+    ] {
+        let mut world = World::open(ClientConfig {
+            request_max,
+            ..bundling()
+        });
+        world
+            .client
+            .sender
+            .bundles_mut()
+            .answered(Class::Write, 3, 3);
         for _ in 0..3 {
-            world.client.submit(world.now, Class::Write, vec![0; len].into()).unwrap();
+            world
+                .client
+                .submit(world.now, Class::Write, vec![0; len].into())
+                .unwrap();
         }
-        assert_eq!(world.seqs_sent().iter().map(Vec::len).collect::<Vec<_>>(), sizes);
+        assert_eq!(
+            world.seqs_sent().iter().map(Vec::len).collect::<Vec<_>>(),
+            sizes
+        );
     }
 }
 
@@ -163,7 +221,11 @@ fn a_bundle_is_retransmitted_once_and_then_dissolves() {
     world.submit_all(&[Class::Write; 3]);
     let first = world.only_sent();
     world.fire("retransmit request");
-    assert_eq!(world.only_sent().payload, first.payload, "the nodes recognise the copy by its bytes");
+    assert_eq!(
+        world.only_sent().payload,
+        first.payload,
+        "the nodes recognise the copy by its bytes"
+    );
     world.fire("retransmit request");
     let mut seqs = world.seqs_sent();
     seqs.dedup();
@@ -223,7 +285,10 @@ fn only_the_unanswered_operations_of_a_bundle_are_repeated() {
     let request = world.only_sent();
     world.answer_some(&request, 1..3);
     world.fire("retransmit request");
-    assert_eq!(world.only_sent().operations(), [1, 4].map(|seq| (request.head.rid, seq)));
+    assert_eq!(
+        world.only_sent().operations(),
+        [1, 4].map(|seq| (request.head.rid, seq))
+    );
 }
 
 #[test]
@@ -235,7 +300,12 @@ fn an_operation_that_was_given_up_is_never_sent_again() {
         world.client.cancel(world.now, tickets[position]);
         assert_eq!(world.only_done().outcome, Outcome::Unknown);
         world.fire("retransmit request");
-        assert!(world.sent.iter().all(|sent| sent.session().first_unacked == first_unacked));
+        assert!(
+            world
+                .sent
+                .iter()
+                .all(|sent| sent.session().first_unacked == first_unacked)
+        );
         assert_eq!(world.seqs_sent(), rest);
     }
 }
@@ -243,7 +313,12 @@ fn an_operation_that_was_given_up_is_never_sent_again() {
 #[test]
 fn an_operation_that_is_cancelled_before_its_turn_ends_is_left_out() {
     let mut world = World::bundling(3);
-    let tickets = [(); 3].map(|()| world.client.submit(world.now, Class::Write, "x".into()).unwrap());
+    let tickets = [(); 3].map(|()| {
+        world
+            .client
+            .submit(world.now, Class::Write, "x".into())
+            .unwrap()
+    });
     world.client.cancel(world.now, tickets[0]);
     assert_eq!(world.seqs_sent(), [[2, 3]]);
 }
@@ -252,11 +327,20 @@ fn an_operation_that_is_cancelled_before_its_turn_ends_is_left_out() {
 fn each_operation_of_a_bundle_ends_at_its_own_deadline() {
     let mut world = World::bundling(3);
     world.pass(ms(100));
-    let (now, timeout) = (world.now, config().timeout);
+    let now = world.now;
+    let timeout = config().timeout;
     let since = [now - ms(20), now, now - ms(40)];
-    let tickets = since.map(|since| world.client.submit_since(now, since, Class::Write, "x".into()).unwrap());
+    let tickets = since.map(|since| {
+        world
+            .client
+            .submit_since(now, since, Class::Write, "x".into())
+            .unwrap()
+    });
     let request = world.only_sent();
-    assert_eq!(request.head.extensions.timing.unwrap().left(), timeout - ms(40));
+    assert_eq!(
+        request.head.extensions.timing.unwrap().left(),
+        timeout - ms(40)
+    );
     for at in [2, 0, 1] {
         world.run_to(since[at] + timeout);
         assert_eq!(world.only_done().ticket, tickets[at]);
@@ -269,11 +353,17 @@ fn a_deadline_neither_hastens_the_next_copy_nor_leaves_its_operation_in_it() {
     let timeout = config().timeout;
     for timeout in [timeout, ms(1), timeout] {
         world.client.cx.config.timeout = timeout;
-        world.client.submit(world.now, Class::Write, "x".into()).unwrap();
+        world
+            .client
+            .submit(world.now, Class::Write, "x".into())
+            .unwrap();
     }
     assert_eq!(world.seqs_sent(), [[1, 2, 3]]);
     world.fire("give up operation");
-    assert_eq!((world.only_done().outcome, world.sent().len()), (Outcome::Unknown, 0));
+    assert_eq!(
+        (world.only_done().outcome, world.sent().len()),
+        (Outcome::Unknown, 0)
+    );
     world.fire("retransmit request");
     assert_eq!(world.seqs_sent(), [[1, 3]]);
 }
@@ -285,12 +375,22 @@ fn long_replies_to_one_bundle_share_its_rid_and_do_not_mix() {
     let request = world.only_sent();
     let [first, third] = [1, 3].map(|seq| {
         let mut head = reply(&request);
-        (head.extensions.session, head.extensions.entry_index) = (Some(session(SESSION, seq, 1)), Some(7));
+        (head.extensions.session, head.extensions.entry_index) =
+            (Some(session(SESSION, seq, 1)), Some(7));
         packets_of(&head, &[seq as u8; 2000])
     });
-    [&first[0], &third[1], &third[0], &first[1]].into_iter().for_each(|packet| world.receive(NODES[0], packet));
-    let done: Vec<_> = world.done().into_iter().map(|done| (done.ticket, done.outcome)).collect();
-    assert_eq!(done, [2, 0].map(|at| (tickets[at], Outcome::Ok(vec![at as u8 + 1; 2000].into()))));
+    [&first[0], &third[1], &third[0], &first[1]]
+        .into_iter()
+        .for_each(|packet| world.receive(NODES[0], packet));
+    let done: Vec<_> = world
+        .done()
+        .into_iter()
+        .map(|done| (done.ticket, done.outcome))
+        .collect();
+    assert_eq!(
+        done,
+        [2, 0].map(|at| (tickets[at], Outcome::Ok(vec![at as u8 + 1; 2000].into())))
+    );
     world.fire("retransmit request");
     assert_eq!(world.only_sent().operations(), [(request.head.rid, 2)]);
 }
@@ -301,10 +401,17 @@ fn a_drop_delays_the_whole_bundle_or_only_the_later_operation_that_it_names() {
         let mut world = World::bundling(2);
         world.submit_all(&[Class::Write; 2]);
         let request = world.only_sent();
-        let mut head = MessageHead { kind: MessageType::Drop, ..reply(&request) };
+        let mut head = MessageHead {
+            kind: MessageType::Drop,
+            ..reply(&request)
+        };
         head.extensions.session = Some(session(SESSION, position + 1, 1));
         world.receive_message(NODES[0], &head, b"DROP");
-        world.fire(if position == 0 { "retry after refusal" } else { "retransmit request" });
+        world.fire(if position == 0 {
+            "retry after refusal"
+        } else {
+            "retransmit request"
+        });
         assert_eq!(world.seqs_sent(), expected);
     }
 }
@@ -323,7 +430,12 @@ fn a_shared_answer_of_another_session_ends_nothing() {
 #[test]
 fn the_end_of_a_session_follows_the_operations_of_the_same_turn() {
     let mut world = World::bundling(2);
-    (0..2).for_each(|_| _ = world.client.submit(world.now, Class::Write, "x".into()).unwrap());
+    (0..2).for_each(|_| {
+        _ = world
+            .client
+            .submit(world.now, Class::Write, "x".into())
+            .unwrap()
+    });
     world.client.close(world.now);
     world.drain();
     assert_eq!(world.seqs_sent()[0], [1, 2]);

@@ -6,13 +6,18 @@ const LONG: usize = 30_000;
 
 impl World {
     fn submit_of(&mut self, len: usize) -> Ticket {
-        self.client.submit(self.now, Class::Write, vec![0; len].into()).unwrap()
+        self.client
+            .submit(self.now, Class::Write, vec![0; len].into())
+            .unwrap()
     }
 
     /// Answers a request that the servers have held for `held`, behind a queue of `queue` ms.
     fn answer_timed(&mut self, request: &Sent, from: Address, held: Duration, queue: Option<u64>) {
         let mut head = reply(request);
-        head.extensions.timing = Some(Timing { micros: held.as_micros() as u32, mark: Mark::of(queue.map(ms)) });
+        head.extensions.timing = Some(Timing {
+            micros: held.as_micros() as u32,
+            mark: Mark::of(queue.map(ms)),
+        });
         self.answer_with(request, from, head, b"");
     }
 
@@ -30,7 +35,8 @@ impl World {
     /// Sends one request alone, which takes 4 ms in the servers and `network` on the way.
     fn round_trip(&mut self, len: usize, network: Duration, queue: Option<u64>) {
         self.submit_of(len);
-        let (request, sent) = (self.next_sent(), self.now);
+        let request = self.next_sent();
+        let sent = self.now;
         while self.timeout().1.starts_with("send the next packet") {
             self.fire("send the next packet of a long request");
         }
@@ -56,16 +62,27 @@ fn a_marked_flight_halves_the_window_once() {
     let flight = world.sent();
     assert_eq!((flight.len(), world.client.is_held_back()), (32, true));
     world.pass(ms(4));
-    flight.iter().for_each(|request| world.answer_timed(request, NODES[0], ms(4), Some(3)));
-    assert_eq!((world.sent().len(), world.client.counters().replies_marked), (16, 32));
+    flight
+        .iter()
+        .for_each(|request| world.answer_timed(request, NODES[0], ms(4), Some(3)));
+    assert_eq!(
+        (world.sent().len(), world.client.counters().replies_marked),
+        (16, 32)
+    );
 }
 
 #[test]
 fn a_client_without_congestion_control_sends_everything() {
-    let mut world = World::open(ClientConfig { congestion_control: false, ..config() });
+    let mut world = World::open(ClientConfig {
+        congestion_control: false,
+        ..config()
+    });
     world.round_trip(1, Duration::ZERO, Some(100));
     (0..100).for_each(|_| _ = world.submit("a"));
-    assert_eq!((world.sent().len(), world.client.is_held_back()), (100, false));
+    assert_eq!(
+        (world.sent().len(), world.client.is_held_back()),
+        (100, false)
+    );
 }
 
 #[test]
@@ -82,22 +99,52 @@ fn below_one_operation_the_client_pauses_and_one_calm_answer_shortens_the_pause(
 
 #[test]
 fn an_operation_that_was_held_for_half_of_its_time_is_not_executed() {
-    let mut world = slowed(ClientConfig { timeout: ms(2000), ..config() }, 8);
+    let mut world = slowed(
+        ClientConfig {
+            timeout: ms(2000),
+            ..config()
+        },
+        8,
+    );
     let submitted = world.now;
     (0..3).for_each(|_| _ = world.submit("a"));
     world.run_to(submitted + ms(1000));
-    let shed: Vec<_> = world.done().into_iter().map(|done| (done.outcome, done.attempts)).collect();
-    assert!(shed.len() >= 2 && shed.iter().all(|end| *end == (Outcome::NotExecuted(NotExecuted::Overloaded), 0)));
+    let shed: Vec<_> = world
+        .done()
+        .into_iter()
+        .map(|done| (done.outcome, done.attempts))
+        .collect();
+    assert!(
+        shed.len() >= 2
+            && shed
+                .iter()
+                .all(|end| *end == (Outcome::NotExecuted(NotExecuted::Overloaded), 0))
+    );
 }
 
 #[test]
 fn a_client_reports_that_an_operation_has_waited_long_for_its_window() {
     let mut world = slowed(config(), 8);
     world.round_trip(1, Duration::ZERO, None);
-    assert!(world.client.sender.congestion().pressure(world.now).in_client, "after a pause of 500 ms or more");
+    assert!(
+        world
+            .client
+            .sender
+            .congestion()
+            .pressure(world.now)
+            .in_client,
+        "after a pause of 500 ms or more"
+    );
     world.run_to(world.now + ms(200));
     world.round_trip(1, Duration::ZERO, None);
-    assert!(!world.client.sender.congestion().pressure(world.now).in_client);
+    assert!(
+        !world
+            .client
+            .sender
+            .congestion()
+            .pressure(world.now)
+            .in_client
+    );
 }
 
 #[test]
@@ -107,8 +154,17 @@ fn silence_alone_sheds_nothing_and_causes_no_pause() {
     let flight = world.sent();
     world.run_to(world.now + ms(8000));
     assert!(world.done().is_empty() && (16.0..32.0).contains(&world.client.window()));
-    flight.iter().for_each(|request| world.answer(request, NODES[0], b""));
-    assert_eq!(world.sent().iter().filter(|sent| sent.session().seq > 32 && sent.target == Target::Group).count(), 8);
+    flight
+        .iter()
+        .for_each(|request| world.answer(request, NODES[0], b""));
+    assert_eq!(
+        world
+            .sent()
+            .iter()
+            .filter(|sent| sent.session().seq > 32 && sent.target == Target::Group)
+            .count(),
+        8
+    );
 }
 
 #[test]
@@ -130,12 +186,18 @@ fn a_keep_alive_does_not_wait_for_the_pause() {
     let mut world = slowed(config(), 9);
     world.submit("a");
     world.client.renew(world.now);
-    assert_eq!((world.only_sent().session().seq, world.client.is_held_back()), (0, true));
+    assert_eq!(
+        (world.only_sent().session().seq, world.client.is_held_back()),
+        (0, true)
+    );
 }
 
 #[test]
 fn time_in_the_servers_and_distance_do_not_slow_a_client_down() {
-    let mut world = World::open(ClientConfig { retransmit_min: ms(200), ..config() });
+    let mut world = World::open(ClientConfig {
+        retransmit_min: ms(200),
+        ..config()
+    });
     for held in (0..50).map(|turn| ms(turn % 7 * 10)) {
         world.submit_of(LONG);
         let packets = world.sent();
@@ -147,23 +209,38 @@ fn time_in_the_servers_and_distance_do_not_slow_a_client_down() {
 
 #[test]
 fn jitter_does_not_slow_a_lone_client_down_much() {
-    for (least, most, len, factor) in [(1, 9, 1200, 1.5), (20, 40, 1200, 1.1), (20, 40, LONG, 1.2), (1, 9, LONG, 5.0)] {
-        let mut world = World::new(ClientConfig { retransmit_min: ms(200), ..config() });
+    for (least, most, len, factor) in [
+        (1, 9, 1200, 1.5),
+        (20, 40, 1200, 1.1),
+        (20, 40, LONG, 1.2),
+        (1, 9, LONG, 5.0),
+    ] {
+        let mut world = World::new(ClientConfig {
+            retransmit_min: ms(200),
+            ..config()
+        });
         world.client.sessions.table.open(SESSION, world.now);
-        let (mut rng, mut needed) = (SmallRng::seed_from_u64(1), Duration::ZERO);
+        let mut rng = SmallRng::seed_from_u64(1);
+        let mut needed = Duration::ZERO;
         for _ in 0..500 {
             let network = rng.random_range(ms(least)..ms(most));
             world.round_trip(len, network, None);
             needed += ms(4) + network;
         }
         let slowdown = world.now.since(Instant::ZERO).div_duration_f64(needed);
-        assert!(slowdown <= factor, "{len} bytes, {least} to {most} ms: {slowdown}");
+        assert!(
+            slowdown <= factor,
+            "{len} bytes, {least} to {most} ms: {slowdown}"
+        );
     }
 }
 
 #[test]
 fn a_distant_replier_is_no_queue() {
-    let mut world = World::open(ClientConfig { retransmit_min: ms(200), ..config() });
+    let mut world = World::open(ClientConfig {
+        retransmit_min: ms(200),
+        ..config()
+    });
     world.round_trip(LONG, Duration::ZERO, None);
     for _ in 0..20 {
         world.submit_of(LONG);
@@ -190,7 +267,11 @@ fn an_outage_leaves_no_long_pause() {
         world.submit_of(len);
         let answered = world.now;
         world.next_sent();
-        assert!(world.now.since(answered) <= ms(10), "{:?}", world.now.since(answered));
+        assert!(
+            world.now.since(answered) <= ms(10),
+            "{:?}",
+            world.now.since(answered)
+        );
     }
 }
 
@@ -199,21 +280,53 @@ fn time_in_the_socket_of_the_client_is_no_queue_in_the_network() {
     let mut world = World::open(config());
     for turn in 0..20 {
         world.submit("a");
-        let (mut head, arrived) = (reply(&world.only_sent()), world.now);
-        head.extensions.timing = Some(Timing { micros: 0, mark: Mark::NONE });
+        let mut head = reply(&world.only_sent());
+        let arrived = world.now;
+        head.extensions.timing = Some(Timing {
+            micros: 0,
+            mark: Mark::NONE,
+        });
         world.pass(ms(10 * turn));
-        world.client.handle_waiting_datagram(world.now, arrived, NODES[0], &packets_of(&head, b"")[0]);
+        world.client.handle_waiting_datagram(
+            world.now,
+            arrived,
+            NODES[0],
+            &packets_of(&head, b"")[0],
+        );
     }
-    assert!(!world.client.sender.congestion().pressure(world.now).in_network);
+    assert!(
+        !world
+            .client
+            .sender
+            .congestion()
+            .pressure(world.now)
+            .in_network
+    );
 }
 
 #[test]
 fn a_queue_in_the_network_paces_a_long_request_and_a_short_one_passes_it() {
-    let mut world = World::open(ClientConfig { retransmit_min: ms(200), ..config() });
-    [0, 20, 25, 30].into_iter().for_each(|network| world.round_trip(LONG, ms(network), None));
-    let (_, _, started) = (world.submit_of(LONG), world.submit_of(LONG), world.next_sent());
-    assert!(started.head.first && world.sent().is_empty(), "the other packets follow later");
-    assert_ne!(started.head.extensions.timing.unwrap().mark, Mark::NONE, "the servers learn of the queue");
+    let mut world = World::open(ClientConfig {
+        retransmit_min: ms(200),
+        ..config()
+    });
+    [0, 20, 25, 30]
+        .into_iter()
+        .for_each(|network| world.round_trip(LONG, ms(network), None));
+    let (_, _, started) = (
+        world.submit_of(LONG),
+        world.submit_of(LONG),
+        world.next_sent(),
+    );
+    assert!(
+        started.head.first && world.sent().is_empty(),
+        "the other packets follow later"
+    );
+    assert_ne!(
+        started.head.extensions.timing.unwrap().mark,
+        Mark::NONE,
+        "the servers learn of the queue"
+    );
     world.submit("short");
     assert_eq!(world.only_sent().payload, "short");
     let start = world.now;
@@ -223,8 +336,13 @@ fn a_queue_in_the_network_paces_a_long_request_and_a_short_one_passes_it() {
 
 #[test]
 fn short_and_long_held_operations_take_turns_by_packets() {
-    let mut world = World::open(ClientConfig { outstanding_max: 1, ..config() });
-    [1, 4000, 4000, 1, 1, 1, 1, 1, 1, 1].into_iter().for_each(|len| _ = world.submit_of(len));
+    let mut world = World::open(ClientConfig {
+        outstanding_max: 1,
+        ..config()
+    });
+    [1, 4000, 4000, 1, 1, 1, 1, 1, 1, 1]
+        .into_iter()
+        .for_each(|len| _ = world.submit_of(len));
     let packets = [(); 10].map(|()| {
         let sent = world.sent();
         world.answer(&sent[0], NODES[0], b"");
@@ -246,13 +364,25 @@ fn each_copy_states_the_time_until_the_client_gives_up() {
 
 #[test]
 fn a_late_reply_with_a_mark_or_to_the_first_copy_is_no_evidence_of_lost_multicast() {
-    for (is_to_first, queue, unreached) in [(false, None, 3), (false, Some(50), 0), (true, None, 0)] {
-        let probing = Some(Probing { request: "members".into(), delivery: Delivery::Multicast });
-        let mut world = World::open(ClientConfig { probing, ..config() });
+    for (is_to_first, queue, unreached) in [(false, None, 3), (false, Some(50), 0), (true, None, 0)]
+    {
+        let probing = Some(Probing {
+            request: "members".into(),
+            delivery: Delivery::Multicast,
+        });
+        let mut world = World::open(ClientConfig {
+            probing,
+            ..config()
+        });
         world.submit("a");
-        let (request, sent) = (world.only_sent(), world.now);
+        let request = world.only_sent();
+        let sent = world.now;
         (0..2).for_each(|_| world.fire("retransmit request"));
-        let held = if is_to_first { world.now.since(sent) } else { Duration::ZERO };
+        let held = if is_to_first {
+            world.now.since(sent)
+        } else {
+            Duration::ZERO
+        };
         world.answer_timed(&request, NODES[0], held, queue);
         assert_eq!(world.client.unreached().len(), unreached);
     }

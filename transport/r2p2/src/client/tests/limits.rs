@@ -4,11 +4,20 @@ use super::*;
 
 #[test]
 fn operations_in_flight_are_bounded() {
-    let mut world = World::open(ClientConfig { outstanding_max: 2, held_max: 1, ..config() });
+    let mut world = World::open(ClientConfig {
+        outstanding_max: 2,
+        held_max: 1,
+        ..config()
+    });
     for _ in 0..3 {
         world.submit("x");
     }
-    assert!(world.client.submit(world.now, Class::Write, "x".into()).is_err());
+    assert!(
+        world
+            .client
+            .submit(world.now, Class::Write, "x".into())
+            .is_err()
+    );
     let sent = world.sent();
     assert_eq!(sent.len(), 2);
     assert_eq!(world.client.held(), 1);
@@ -18,21 +27,34 @@ fn operations_in_flight_are_bounded() {
 
 #[test]
 fn the_wait_of_a_caller_counts_towards_the_timeout() {
-    let (mut world, half) = (World::open(config()), config().timeout / 2);
+    let mut world = World::open(config());
+    let half = config().timeout / 2;
     world.pass(half);
-    world.client.submit_since(world.now, world.now - half, Class::Write, "old".into()).unwrap();
+    world
+        .client
+        .submit_since(world.now, world.now - half, Class::Write, "old".into())
+        .unwrap();
     assert_eq!(world.sent().len(), 0);
-    assert_eq!(world.only_done().outcome, Outcome::NotExecuted(NotExecuted::NeverSent));
+    assert_eq!(
+        world.only_done().outcome,
+        Outcome::NotExecuted(NotExecuted::NeverSent)
+    );
 
     let since = world.now - (half - ms(1));
-    world.client.submit_since(world.now, since, Class::Write, "young".into()).unwrap();
+    world
+        .client
+        .submit_since(world.now, since, Class::Write, "young".into())
+        .unwrap();
     world.run_to(since + config().timeout);
     assert_eq!(world.only_done().outcome, Outcome::Unknown);
 }
 
 #[test]
 fn the_sequence_window_starts_at_first_unacked() {
-    let mut world = World::open(ClientConfig { seq_window: 2, ..config() });
+    let mut world = World::open(ClientConfig {
+        seq_window: 2,
+        ..config()
+    });
     let first = world.submit("x");
     world.submit("x");
     world.submit("x");
@@ -51,10 +73,16 @@ fn giving_up_ends_as_unknown_and_advances_first_unacked() {
     let opened = world.now;
     world.run_to(opened + config().timeout);
     let done = world.only_done();
-    assert_eq!((done.ticket, done.outcome, done.from), (ticket, Outcome::Unknown, None));
+    assert_eq!(
+        (done.ticket, done.outcome, done.from),
+        (ticket, Outcome::Unknown, None)
+    );
     assert!(done.attempts > 3, "{}", done.attempts);
     world.submit("b");
-    assert_eq!(world.sent().last().unwrap().session(), session(SESSION, 2, 2));
+    assert_eq!(
+        world.sent().last().unwrap().session(),
+        session(SESSION, 2, 2)
+    );
 }
 
 #[test]
@@ -80,22 +108,52 @@ fn a_session_request_cannot_be_cancelled() {
 
 #[test]
 fn request_length_at_the_limit_and_one_past_it() {
-    let mut world = World::open(ClientConfig { request_max: 5000, ..config() });
-    let refused = world.client.submit(world.now, Class::Write, vec![0; 5001].into());
-    assert_eq!(refused, Err(SubmitError::TooLarge { len: 5001, limit: 5000 }));
+    let mut world = World::open(ClientConfig {
+        request_max: 5000,
+        ..config()
+    });
+    let refused = world
+        .client
+        .submit(world.now, Class::Write, vec![0; 5001].into());
+    assert_eq!(
+        refused,
+        Err(SubmitError::TooLarge {
+            len: 5001,
+            limit: 5000
+        })
+    );
     assert_eq!(world.client.outstanding(), 0);
-    assert!(world.client.submit(world.now, Class::Write, vec![0; 5000].into()).is_ok());
+    assert!(
+        world
+            .client
+            .submit(world.now, Class::Write, vec![0; 5000].into())
+            .is_ok()
+    );
     assert_eq!(world.sent().len(), 4);
 }
 
 #[test]
 fn waiting_packets_hold_operations_and_skip_retransmissions() {
-    let mut world = World::open(ClientConfig { transmits_max: 2, congestion_control: false, ..config() });
+    let mut world = World::open(ClientConfig {
+        transmits_max: 2,
+        congestion_control: false,
+        ..config()
+    });
     for _ in 0..4 {
-        world.client.submit(world.now, Class::Write, "x".into()).unwrap();
+        world
+            .client
+            .submit(world.now, Class::Write, "x".into())
+            .unwrap();
     }
-    assert_eq!((world.client.held(), world.client.cx.output.packets()), (2, 2));
-    assert_eq!(world.sent().len(), 4, "taking packets releases held operations");
+    assert_eq!(
+        (world.client.held(), world.client.cx.output.packets()),
+        (2, 2)
+    );
+    assert_eq!(
+        world.sent().len(),
+        4,
+        "taking packets releases held operations"
+    );
 
     world.now += ms(100);
     world.client.handle_timeout(world.now);
@@ -106,13 +164,21 @@ fn waiting_packets_hold_operations_and_skip_retransmissions() {
 
 #[test]
 fn too_many_untaken_completions_stop_submission() {
-    let mut world = World::new(ClientConfig { sessions: false, outstanding_max: 2, held_max: 2, ..config() });
+    let mut world = World::new(ClientConfig {
+        sessions: false,
+        outstanding_max: 2,
+        held_max: 2,
+        ..config()
+    });
     let now = world.now;
     for _ in 0..4 {
         let ticket = world.client.submit(now, Class::Write, "x".into()).unwrap();
         world.client.cancel(now, ticket);
     }
-    assert_eq!(world.client.submit(now, Class::Write, "x".into()), Err(SubmitError::Full { limit: 2 }));
+    assert_eq!(
+        world.client.submit(now, Class::Write, "x".into()),
+        Err(SubmitError::Full { limit: 2 })
+    );
     assert_eq!(world.done().len(), 4);
     assert!(world.client.submit(now, Class::Write, "x".into()).is_ok());
 }

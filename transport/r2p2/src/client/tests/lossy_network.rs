@@ -19,17 +19,31 @@ fn a_perfect_network_needs_no_retransmission() {
 
 #[test]
 fn operations_to_a_silent_group_are_given_up() {
-    let mut pair = Pair::new(config(), Faults { loss: 1.0, ..Faults::none() }, 1);
+    let mut pair = Pair::new(
+        config(),
+        Faults {
+            loss: 1.0,
+            ..Faults::none()
+        },
+        1,
+    );
     (0..10).for_each(|_| pair.submit());
     pair.drive();
     assert_eq!(pair.client.counters().completed_not_executed, 10);
     assert_eq!(pair.client.outstanding(), 0);
-    assert!(pair.client.sender.requests().len() == 0 && pair.client.sender.requests().next_timer().is_none());
+    assert!(
+        pair.client.sender.requests().len() == 0
+            && pair.client.sender.requests().next_timer().is_none()
+    );
 }
 
 #[test]
 fn the_timeout_adapts_to_a_slow_server() {
-    let slow = Faults { latency_max: ms(60), latency_min: ms(50), ..Faults::none() };
+    let slow = Faults {
+        latency_max: ms(60),
+        latency_min: ms(50),
+        ..Faults::none()
+    };
     let mut pair = Pair::new(config(), slow, 1);
     for _ in 0..100 {
         pair.submit();
@@ -37,7 +51,11 @@ fn the_timeout_adapts_to_a_slow_server() {
     }
     pair.check();
     assert_eq!(pair.client.counters().completed_ok, 100);
-    assert!(pair.client.counters().retransmissions < 10, "{}", pair.client.counters().retransmissions);
+    assert!(
+        pair.client.counters().retransmissions < 10,
+        "{}",
+        pair.client.counters().retransmissions
+    );
 }
 
 proptest! {

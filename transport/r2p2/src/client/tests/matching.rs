@@ -21,7 +21,13 @@ fn answers_to_other_operations_are_counted_and_ignored() {
     let sent = world.sent();
     let right = sent[0].session();
     for (wrong, rid) in [
-        (wire::Session { client: SESSION + 1, ..right }, sent[0].head.rid),
+        (
+            wire::Session {
+                client: SESSION + 1,
+                ..right
+            },
+            sent[0].head.rid,
+        ),
         (wire::Session { seq: 9, ..right }, sent[0].head.rid),
         (right, sent[1].head.rid),
         (right, sent[0].head.rid.wrapping_sub(1000)),
@@ -36,7 +42,11 @@ fn answers_to_other_operations_are_counted_and_ignored() {
     world.receive_message(NODES[0], &bare, b"wrong");
     let counters = *world.client.counters();
     assert_eq!(
-        (counters.responses_mismatched, counters.responses_late, counters.responses_unknown),
+        (
+            counters.responses_mismatched,
+            counters.responses_late,
+            counters.responses_unknown
+        ),
         (3, 1, 1),
         "{counters:?}"
     );
@@ -44,7 +54,16 @@ fn answers_to_other_operations_are_counted_and_ignored() {
     world.receive(NODES[0], &request);
     assert_eq!(world.client.counters().packets_refused_unexpected_type, 1);
     world.receive(NODES[0], b"nonsense");
-    assert_eq!(world.client.counters().rejected.iter().map(|(_, count)| count).sum::<u64>(), 1);
+    assert_eq!(
+        world
+            .client
+            .counters()
+            .rejected
+            .iter()
+            .map(|(_, count)| count)
+            .sum::<u64>(),
+        1
+    );
     assert_eq!(world.done().len(), 0);
     assert_eq!(world.client.outstanding(), 2);
 }
@@ -59,7 +78,8 @@ fn packets_of_different_answers_never_mix() {
         head.extensions.entry_index = Some(index);
         packets_of(&head, &[byte; 2000])
     };
-    let (old, new) = (answer(10, b'o'), answer(11, b'n'));
+    let old = answer(10, b'o');
+    let new = answer(11, b'n');
     assert_eq!(old.len(), 2);
     world.receive(NODES[1], &old[0]);
     world.receive(NODES[1], &new[1]);
@@ -81,10 +101,28 @@ fn packets_of_different_answers_never_mix() {
 fn every_status_has_its_outcome() {
     for (status, body, outcome) in [
         (ReplyStatus::ReplyGone, &b""[..], Outcome::ReplyGone),
-        (ReplyStatus::ServiceError, b"panicked", Outcome::ServiceError("panicked".into())),
-        (ReplyStatus::TooLarge, &4096u64.to_be_bytes(), Outcome::TooLarge { limit: 4096 }),
-        (ReplyStatus::TooLarge, b"", Outcome::TooLarge { limit: config().request_max }),
-        (ReplyStatus::Refused, b"unknown", Outcome::NotExecuted(NotExecuted::Refused("unknown".into()))),
+        (
+            ReplyStatus::ServiceError,
+            b"panicked",
+            Outcome::ServiceError("panicked".into()),
+        ),
+        (
+            ReplyStatus::TooLarge,
+            &4096u64.to_be_bytes(),
+            Outcome::TooLarge { limit: 4096 },
+        ),
+        (
+            ReplyStatus::TooLarge,
+            b"",
+            Outcome::TooLarge {
+                limit: config().request_max,
+            },
+        ),
+        (
+            ReplyStatus::Refused,
+            b"unknown",
+            Outcome::NotExecuted(NotExecuted::Refused("unknown".into())),
+        ),
         (ReplyStatus::Expired, b"", Outcome::Expired),
     ] {
         let mut world = World::open(config());
@@ -97,14 +135,26 @@ fn every_status_has_its_outcome() {
 
 #[test]
 fn a_reply_beyond_the_limit_is_refused_and_counted() {
-    let mut world = World::open(ClientConfig { reply_max: 1999, ..config() });
+    let mut world = World::open(ClientConfig {
+        reply_max: 1999,
+        ..config()
+    });
     world.submit("a");
     let sent = world.only_sent();
     for packet in packets_of(&reply(&sent), &[7; 4000]) {
         world.receive(NODES[0], &packet);
     }
     assert_eq!(world.done().len(), 0);
-    assert!(world.client.counters().rejected.iter().map(|(_, count)| count).sum::<u64>() > 0);
+    assert!(
+        world
+            .client
+            .counters()
+            .rejected
+            .iter()
+            .map(|(_, count)| count)
+            .sum::<u64>()
+            > 0
+    );
 }
 
 #[test]
@@ -123,7 +173,14 @@ fn an_invalid_answer_to_a_session_request_is_ignored() {
 #[test]
 fn the_same_seed_gives_the_same_packets() {
     let run = |seed| {
-        let mut pair = Pair::new(ClientConfig { seq_window: 4, ..config() }, Faults::bad(), seed);
+        let mut pair = Pair::new(
+            ClientConfig {
+                seq_window: 4,
+                ..config()
+            },
+            Faults::bad(),
+            seed,
+        );
         (0..40).for_each(|_| pair.submit());
         pair.drive();
         (pair.done, pair.transmitted)

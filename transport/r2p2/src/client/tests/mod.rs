@@ -43,11 +43,18 @@ const fn ms(millis: u64) -> Duration {
 }
 
 fn config() -> ClientConfig {
-    ClientConfig { nodes: NODES.to_vec(), ..ClientConfig::default() }
+    ClientConfig {
+        nodes: NODES.to_vec(),
+        ..ClientConfig::default()
+    }
 }
 
 const fn session(client: u64, seq: u64, first_unacked: u64) -> wire::Session {
-    wire::Session { client, seq, first_unacked }
+    wire::Session {
+        client,
+        seq,
+        first_unacked,
+    }
 }
 
 /// A packet that the client sent.
@@ -64,7 +71,12 @@ impl Sent {
         let packet = Packet::new_checked(&bytes[..]).unwrap();
         let head = Header::parse(&packet).unwrap();
         let payload = Bytes::copy_from_slice(packet.payload());
-        Self { target, bytes, head, payload }
+        Self {
+            target,
+            bytes,
+            head,
+            payload,
+        }
     }
 
     fn session(&self) -> wire::Session {
@@ -77,13 +89,19 @@ fn reply(request: &Sent) -> MessageHead {
         kind: MessageType::Response,
         policy: request.head.policy,
         rid: request.head.rid,
-        extensions: Extensions { session: request.head.extensions.session, ..Extensions::default() },
+        extensions: Extensions {
+            session: request.head.extensions.session,
+            ..Extensions::default()
+        },
     }
 }
 
 fn open_reply(request: &Sent, client: u64) -> MessageHead {
     let mut head = reply(request);
-    head.extensions.session = Some(wire::Session { client, ..request.session() });
+    head.extensions.session = Some(wire::Session {
+        client,
+        ..request.session()
+    });
     head.extensions.entry_index = Some(client);
     head
 }
@@ -93,7 +111,12 @@ fn packets_of(head: &MessageHead, body: &[u8]) -> Vec<Bytes> {
 }
 
 fn control_packet(kind: MessageType, rid: u16, body: &[u8]) -> Bytes {
-    let head = MessageHead { kind, policy: Policy::LoadBalanced, rid, extensions: Extensions::default() };
+    let head = MessageHead {
+        kind,
+        policy: Policy::LoadBalanced,
+        rid,
+        extensions: Extensions::default(),
+    };
     packets_of(&head, body).remove(0)
 }
 
@@ -139,13 +162,18 @@ impl World {
     }
 
     fn submit(&mut self, body: &'static str) -> Ticket {
-        let ticket = self.client.submit(self.now, Class::Write, body.into()).unwrap();
+        let ticket = self
+            .client
+            .submit(self.now, Class::Write, body.into())
+            .unwrap();
         self.drain();
         ticket
     }
 
     fn read(&mut self, body: &'static str) {
-        self.client.submit(self.now, Class::Read, body.into()).unwrap();
+        self.client
+            .submit(self.now, Class::Read, body.into())
+            .unwrap();
         self.drain();
     }
 
@@ -200,11 +228,17 @@ impl World {
 
     fn client_has_reply(&mut self, request: &Sent, body: &'static [u8]) {
         self.answer(request, NODES[0], body);
-        assert_eq!(self.only_done().outcome, Outcome::Ok(Bytes::from_static(body)));
+        assert_eq!(
+            self.only_done().outcome,
+            Outcome::Ok(Bytes::from_static(body))
+        );
     }
 
     fn drop_packet(&mut self, request: &Sent) {
-        self.receive(NODES[0], &control_packet(MessageType::Drop, request.head.rid, b"DROP"));
+        self.receive(
+            NODES[0],
+            &control_packet(MessageType::Drop, request.head.rid, b"DROP"),
+        );
     }
 
     fn drain(&mut self) {
@@ -213,7 +247,9 @@ impl World {
         }
         loop {
             match self.client.poll_output(self.now) {
-                ClientOutput::Transmit { target, packet } => self.sent.push(Sent::new(target, packet)),
+                ClientOutput::Transmit { target, packet } => {
+                    self.sent.push(Sent::new(target, packet))
+                }
                 ClientOutput::Done(completion) => self.done.push(completion),
                 ClientOutput::Timeout(at, why) => break self.timeout = (at, why),
             }

@@ -21,15 +21,31 @@ fn operations_in_flight_are_resent_with_the_same_rid_and_seq() {
     let before = world.sent();
     set_nodes(&mut world, &NEW);
     let again = world.sent();
-    let names = |sent: &[Sent]| sent.iter().map(|sent| (sent.head.rid, sent.session())).collect::<Vec<_>>();
+    let names = |sent: &[Sent]| {
+        sent.iter()
+            .map(|sent| (sent.head.rid, sent.session()))
+            .collect::<Vec<_>>()
+    };
     assert_eq!(names(&again), names(&before), "oldest first");
     assert!(again.iter().all(|sent| sent.target == Target::Group));
     for sent in &again {
         world.answer(sent, NEW[1], b"");
     }
-    assert!(world.done().iter().all(|done| done.attempts == 2 && done.from == Some(NEW[1])));
+    assert!(
+        world
+            .done()
+            .iter()
+            .all(|done| done.attempts == 2 && done.from == Some(NEW[1]))
+    );
     let counters = world.client.counters();
-    assert_eq!((counters.nodes_changed, counters.redirected, counters.retransmissions), (1, 2, 2));
+    assert_eq!(
+        (
+            counters.nodes_changed,
+            counters.redirected,
+            counters.retransmissions
+        ),
+        (1, 2, 2)
+    );
     assert_eq!(counters.timeouts, 0, "a change of nodes is not a timeout");
 }
 
@@ -62,7 +78,12 @@ fn unicast_copies_go_to_the_new_nodes() {
     let mut nodes = Vec::new();
     for _ in 0..4 {
         world.fire("retransmit request");
-        nodes.extend(world.targets().into_iter().filter(|target| *target != Target::Group));
+        nodes.extend(
+            world
+                .targets()
+                .into_iter()
+                .filter(|target| *target != Target::Group),
+        );
     }
     nodes.sort_by_key(|target| format!("{target:?}"));
     assert_eq!(nodes, NEW.map(Target::Address));
@@ -70,17 +91,28 @@ fn unicast_copies_go_to_the_new_nodes() {
 
 #[test]
 fn a_removed_node_is_no_longer_sticky() {
-    let sticky = ClientConfig { fan_out: Route::Sticky, ..config() };
+    let sticky = ClientConfig {
+        fan_out: Route::Sticky,
+        ..config()
+    };
     let mut world = World::open(sticky);
     world.submit("a");
     assert_eq!(world.targets(), [Target::Address(NODES[0])]);
     set_nodes(&mut world, &[NODES[0], NODES[1], NEW[0]]);
-    assert_eq!(world.targets(), [Target::Address(NODES[0])], "the sticky node is still a member");
+    assert_eq!(
+        world.targets(),
+        [Target::Address(NODES[0])],
+        "the sticky node is still a member"
+    );
     set_nodes(&mut world, &[NODES[1], NEW[0], NEW[1]]);
     assert_eq!(world.targets(), [Target::Group]);
     world.submit("b");
     let sent = world.only_sent();
-    assert_eq!(sent.target, Target::Group, "the group is the target until a node answers");
+    assert_eq!(
+        sent.target,
+        Target::Group,
+        "the group is the target until a node answers"
+    );
     world.answer(&sent, NEW[0], b"");
     world.submit("c");
     assert_eq!(world.targets(), [Target::Address(NEW[0])]);
@@ -93,7 +125,10 @@ fn a_session_request_is_resent_and_held_operations_stay_held() {
     let before = world.only_sent();
     set_nodes(&mut world, &NEW);
     let again = world.only_sent();
-    assert_eq!((again.head.rid, again.session()), (before.head.rid, before.session()));
+    assert_eq!(
+        (again.head.rid, again.session()),
+        (before.head.rid, before.session())
+    );
     world.answer_with(&again, NEW[0], open_reply(&again, SESSION), b"");
     assert_eq!(world.only_sent().session(), session(SESSION, 1, 1));
 }
@@ -112,7 +147,10 @@ fn refused_operations_keep_their_retry_time() {
 
 #[test]
 fn requests_without_a_session_are_not_resent() {
-    let mut world = World::new(ClientConfig { sessions: false, ..config() });
+    let mut world = World::new(ClientConfig {
+        sessions: false,
+        ..config()
+    });
     world.submit("a");
     world.sent();
     set_nodes(&mut world, &NEW);
@@ -121,7 +159,10 @@ fn requests_without_a_session_are_not_resent() {
 
 #[test]
 fn resending_respects_the_limit_of_waiting_packets() {
-    let mut world = World::open(ClientConfig { transmits_max: 4, ..config() });
+    let mut world = World::open(ClientConfig {
+        transmits_max: 4,
+        ..config()
+    });
     for _ in 0..4 {
         world.submit("a");
     }
@@ -131,7 +172,10 @@ fn resending_respects_the_limit_of_waiting_packets() {
     assert_eq!(world.sent().len(), 4);
     assert_eq!(world.client.counters().retransmissions_skipped, 1);
     world.fire("retransmit request");
-    assert!(!world.sent().is_empty(), "the skipped operation is sent later");
+    assert!(
+        !world.sent().is_empty(),
+        "the skipped operation is sent later"
+    );
 }
 
 #[test]
@@ -144,12 +188,23 @@ fn newest_epoch_is_the_highest_in_any_answer() {
         let mut head = reply(&sent);
         head.extensions.epoch = epoch;
         world.answer_with(&sent, from, head, b"");
-        world.client.newest_epoch().map(|newest| (newest.epoch, newest.node))
+        world
+            .client
+            .newest_epoch()
+            .map(|newest| (newest.epoch, newest.node))
     };
     assert_eq!(answer(Some(3), NODES[1]), Some((3, NODES[1])));
-    assert_eq!(answer(Some(2), NODES[2]), Some((3, NODES[1])), "a lower epoch does not count");
+    assert_eq!(
+        answer(Some(2), NODES[2]),
+        Some((3, NODES[1])),
+        "a lower epoch does not count"
+    );
     assert_eq!(answer(None, NODES[2]), Some((3, NODES[1])));
-    assert_eq!(answer(Some(3), NODES[0]), Some((3, NODES[0])), "the last node that names it counts");
+    assert_eq!(
+        answer(Some(3), NODES[0]),
+        Some((3, NODES[0])),
+        "the last node that names it counts"
+    );
     assert_eq!(answer(Some(4), NODES[2]), Some((4, NODES[2])));
 }
 
@@ -170,8 +225,15 @@ fn silence_starts_with_an_operation_and_ends_with_a_reply() {
     let mut world = World::new(config());
     world.pass(ms(5));
     assert_eq!(world.client.silent_since(), None, "no request was sent");
-    world.client.submit_admin(world.now, NODES[0], "status".into()).unwrap();
-    assert_eq!(world.client.silent_since(), None, "admin requests do not count");
+    world
+        .client
+        .submit_admin(world.now, NODES[0], "status".into())
+        .unwrap();
+    assert_eq!(
+        world.client.silent_since(),
+        None,
+        "admin requests do not count"
+    );
     world.sent();
     let start = world.now;
     world.submit("a");
@@ -180,13 +242,21 @@ fn silence_starts_with_an_operation_and_ends_with_a_reply() {
     assert_eq!(world.client.silent_since(), Some(start));
     world.answer_with(&open, NODES[0], open_reply(&open, SESSION), b"");
     let answered = world.now;
-    assert_eq!(world.client.silent_since(), Some(answered), "the held operation is in flight now");
+    assert_eq!(
+        world.client.silent_since(),
+        Some(answered),
+        "the held operation is in flight now"
+    );
     let sent = world.only_sent();
     world.pass(ms(1));
     world.submit("b");
     assert_eq!(world.client.silent_since(), Some(answered));
     world.drop_packet(&sent);
-    assert_eq!(world.client.silent_since(), Some(world.now), "a DROP is a reply too");
+    assert_eq!(
+        world.client.silent_since(),
+        Some(world.now),
+        "a DROP is a reply too"
+    );
     world.answer(&sent, NODES[0], b"");
     let other = world.only_sent();
     world.answer(&other, NODES[0], b"");

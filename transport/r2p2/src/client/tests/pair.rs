@@ -18,11 +18,25 @@ pub(super) struct Faults {
 
 impl Faults {
     pub(super) const fn none() -> Self {
-        Self { loss: 0.0, duplication: 0.0, refusal: 0.0, expiry: 0.0, latency_min: ms(1), latency_max: ms(1) }
+        Self {
+            loss: 0.0,
+            duplication: 0.0,
+            refusal: 0.0,
+            expiry: 0.0,
+            latency_min: ms(1),
+            latency_max: ms(1),
+        }
     }
 
     pub(super) const fn bad() -> Self {
-        Self { loss: 0.3, duplication: 0.2, refusal: 0.1, expiry: 0.0, latency_min: ms(0), latency_max: ms(30) }
+        Self {
+            loss: 0.3,
+            duplication: 0.2,
+            refusal: 0.1,
+            expiry: 0.0,
+            latency_min: ms(0),
+            latency_max: ms(30),
+        }
     }
 }
 
@@ -82,7 +96,11 @@ impl Pair {
 
     /// Updates the group after a newer epoch, as a caller does after asking a node for the members.
     fn follow(&mut self) {
-        if self.client.newest_epoch().is_some_and(|newest| newest.epoch > self.group.0) {
+        if self
+            .client
+            .newest_epoch()
+            .is_some_and(|newest| newest.epoch > self.group.0)
+        {
             self.group = self.listening.clone();
             self.client.set_nodes(self.now, &self.group.1);
         }
@@ -90,7 +108,11 @@ impl Pair {
 
     fn reaches_a_node(&self, target: Target) -> bool {
         match target {
-            Target::Group => self.group.1.iter().any(|node| self.listening.1.contains(node)),
+            Target::Group => self
+                .group
+                .1
+                .iter()
+                .any(|node| self.listening.1.contains(node)),
             Target::Address(node) => self.listening.1.contains(&node),
         }
     }
@@ -103,7 +125,10 @@ impl Pair {
             body.resize(3000, b' ');
         }
         let body = Bytes::from(body);
-        let ticket = self.client.submit(self.now, Class::Write, body.clone()).unwrap();
+        let ticket = self
+            .client
+            .submit(self.now, Class::Write, body.clone())
+            .unwrap();
         self.submitted.push((ticket, body, self.done.len()));
     }
 
@@ -137,7 +162,10 @@ impl Pair {
                 ClientOutput::Timeout(at, _) => break at,
             }
         };
-        let arrival = self.network.first_key_value().map_or(Instant::FAR_FUTURE, |(&(at, _), _)| at);
+        let arrival = self
+            .network
+            .first_key_value()
+            .map_or(Instant::FAR_FUTURE, |(&(at, _), _)| at);
         let next = arrival.min(timeout);
         if next == Instant::FAR_FUTURE || next > end {
             return false;
@@ -174,19 +202,32 @@ impl Pair {
             if self.rng.random_bool(self.faults.loss) {
                 continue;
             }
-            let latency = self.rng.random_range(self.faults.latency_min..=self.faults.latency_max);
+            let latency = self
+                .rng
+                .random_range(self.faults.latency_min..=self.faults.latency_max);
             self.carried += 1;
-            self.network.insert((self.now + latency, self.carried), datagram());
+            self.network
+                .insert((self.now + latency, self.carried), datagram());
         }
     }
 
     pub(super) fn check(&self) {
         let mut ended: BTreeMap<Ticket, &Outcome> = BTreeMap::new();
         for completion in &self.done {
-            assert!(ended.insert(completion.ticket, &completion.outcome).is_none(), "ended twice: {completion:?}");
+            assert!(
+                ended
+                    .insert(completion.ticket, &completion.outcome)
+                    .is_none(),
+                "ended twice: {completion:?}"
+            );
         }
         for (ticket, body, _) in &self.submitted {
-            let executions = self.server.executed.iter().filter(|(_, executed)| executed == body).count();
+            let executions = self
+                .server
+                .executed
+                .iter()
+                .filter(|(_, executed)| executed == body)
+                .count();
             assert!(executions <= 1, "executed {executions} times: {body:?}");
             match ended.get(ticket) {
                 None => panic!("never ended: {body:?}"),
@@ -209,14 +250,25 @@ impl Pair {
         assert_eq!(self.done.len(), self.submitted.len());
         self.check_fencing();
         assert_eq!(
-            (self.client.outstanding(), self.client.sender.requests().in_flight(), self.client.held()),
+            (
+                self.client.outstanding(),
+                self.client.sender.requests().in_flight(),
+                self.client.held()
+            ),
             (0, 0, 0)
         );
         // Without operations, the invariants permit no timer and no session but the open one.
-        assert_eq!((self.client.sender.requests().len(), self.client.check()), (0, Ok(())));
+        assert_eq!(
+            (self.client.sender.requests().len(), self.client.check()),
+            (0, Ok(()))
+        );
         // Giving up advances first-unacknowledged like completing does. Without outstanding
         // operations it equals the next seq.
-        if let Some(session) = self.client.session().and_then(|client| self.client.sessions.table.get(client)) {
+        if let Some(session) = self
+            .client
+            .session()
+            .and_then(|client| self.client.sessions.table.get(client))
+        {
             assert!(session.has_room(1));
         }
     }
@@ -238,7 +290,9 @@ impl Pair {
             executions.get(body).copied()
         };
         for (ticket, _, ended_before) in &self.submitted {
-            let Some((order, client)) = execution(*ticket) else { continue };
+            let Some((order, client)) = execution(*ticket) else {
+                continue;
+            };
             for ended in &self.done[..*ended_before] {
                 if let Some((earlier, same)) = execution(ended.ticket)
                     && same == client
@@ -271,7 +325,10 @@ impl Server {
         let config = config();
         Self {
             seq_window,
-            endpoint: server::Server::new(ServerConfig { reassembly: config.reassembly, ..ServerConfig::default() }),
+            endpoint: server::Server::new(ServerConfig {
+                reassembly: config.reassembly,
+                ..ServerConfig::default()
+            }),
             next_index: 1,
             sessions: BTreeMap::new(),
             executed: Vec::new(),
@@ -281,10 +338,19 @@ impl Server {
     fn handle(&mut self, now: Instant, packet: &[u8], refuse: bool, epoch: u64) -> Vec<Bytes> {
         self.endpoint.handle_timeout(now);
         let mut datagram = server::Datagram::parse(packet);
-        let event =
-            self.endpoint.handle_datagram(now, Via::Group, Address::v4(Ipv4Addr::LOCALHOST, 5000), &mut datagram);
+        let event = self.endpoint.handle_datagram(
+            now,
+            Via::Group,
+            Address::v4(Ipv4Addr::LOCALHOST, 5000),
+            &mut datagram,
+        );
         let Some(ServerEvent::Request(request)) = event else {
-            return self.endpoint.poll_transmit().map(|(_, ack)| ack).into_iter().collect();
+            return self
+                .endpoint
+                .poll_transmit()
+                .map(|(_, ack)| ack)
+                .into_iter()
+                .collect();
         };
         // This server keeps no response for pulls, so its client has to retransmit the request.
         if request.extensions.entry_index.is_some() {
@@ -298,12 +364,25 @@ impl Server {
             kind: MessageType::Response,
             policy: request.policy,
             rid: request.rid,
-            extensions: Extensions { session: Some(asked), epoch: Some(epoch), ..Extensions::default() },
+            extensions: Extensions {
+                session: Some(asked),
+                epoch: Some(epoch),
+                ..Extensions::default()
+            },
         };
         if asked.client == 0 {
             let index = self.order();
-            self.sessions.insert(index, Table { first_unacked: 1, ..Table::default() });
-            head.extensions.session = Some(wire::Session { client: index, ..asked });
+            self.sessions.insert(
+                index,
+                Table {
+                    first_unacked: 1,
+                    ..Table::default()
+                },
+            );
+            head.extensions.session = Some(wire::Session {
+                client: index,
+                ..asked
+            });
             head.extensions.entry_index = Some(index);
             return packets_of(&head, b"");
         }
@@ -318,9 +397,13 @@ impl Server {
         if asked.seq < table.first_unacked {
             return Vec::new();
         }
-        assert!(asked.seq < asked.first_unacked + self.seq_window, "beyond the window: {asked:?}");
+        assert!(
+            asked.seq < asked.first_unacked + self.seq_window,
+            "beyond the window: {asked:?}"
+        );
         let (index, reply) = table.replies.entry(asked.seq).or_insert_with(|| {
-            self.executed.push(((asked.client, asked.seq), request.body.clone()));
+            self.executed
+                .push(((asked.client, asked.seq), request.body.clone()));
             (index, [b"did ", &request.body[..]].concat().into())
         });
         head.extensions.entry_index = Some(*index);

@@ -4,18 +4,27 @@ use super::*;
 use crate::wire::{ClientKey, write_ack_for, write_drop_for};
 
 fn sealed(nonce_seed: u64) -> ClientConfig {
-    ClientConfig { nonce_seed: Some(nonce_seed), ..config() }
+    ClientConfig {
+        nonce_seed: Some(nonce_seed),
+        ..config()
+    }
 }
 
 /// The extensions of a request as a server sees them.
 fn opened(request: &Sent) -> Extensions {
-    Extensions { key: ClientKey::of_reply(5), ..request.head.extensions }
+    Extensions {
+        key: ClientKey::of_reply(5),
+        ..request.head.extensions
+    }
 }
 
 /// The first packet of two clients with the same seed. The first client has ended.
 fn before_and_after_a_restart(sessions: bool, submit: impl Fn(&mut World)) -> (Sent, World, Sent) {
     let [(_, recorded), (world, request)] = [1 << 40, 2 << 40].map(|nonce_seed| {
-        let mut world = World::new(ClientConfig { sessions, ..sealed(nonce_seed) });
+        let mut world = World::new(ClientConfig {
+            sessions,
+            ..sealed(nonce_seed)
+        });
         submit(&mut world);
         let request = world.only_sent();
         (world, request)
@@ -27,13 +36,23 @@ fn before_and_after_a_restart(sessions: bool, submit: impl Fn(&mut World)) -> (S
 #[test]
 fn answers_to_an_earlier_client_with_the_same_seed_complete_nothing() {
     let plain: fn(&mut World) = |world| _ = world.submit("x");
-    let admin: fn(&mut World) = |world| _ = world.client.submit_admin(world.now, NODES[0], "status".into());
+    let admin: fn(&mut World) = |world| {
+        _ = world
+            .client
+            .submit_admin(world.now, NODES[0], "status".into())
+    };
     for submit in [plain, admin] {
         let (recorded, mut world, request) = before_and_after_a_restart(false, submit);
-        let answer = |to: &Sent| MessageHead { extensions: opened(to).echo(), ..reply(to) };
+        let answer = |to: &Sent| MessageHead {
+            extensions: opened(to).echo(),
+            ..reply(to)
+        };
         world.receive_message(NODES[0], &answer(&recorded), b"old");
         world.receive_message(NODES[0], &reply(&recorded), b"without a nonce");
-        world.receive(NODES[0], &write_drop_for(recorded.head.rid, &opened(&recorded)));
+        world.receive(
+            NODES[0],
+            &write_drop_for(recorded.head.rid, &opened(&recorded)),
+        );
         assert!(world.done().is_empty());
         world.receive_message(NODES[0], &answer(&request), b"new");
         assert_eq!(world.only_done().outcome, Outcome::Ok("new".into()));
@@ -45,13 +64,33 @@ fn answers_to_an_earlier_client_with_the_same_seed_complete_nothing() {
 
 #[test]
 fn a_recorded_ack_does_not_divert_a_long_request() {
-    let long = |world: &mut World| _ = world.client.submit(world.now, Class::Write, vec![7; 3000].into());
+    let long = |world: &mut World| {
+        _ = world
+            .client
+            .submit(world.now, Class::Write, vec![7; 3000].into())
+    };
     let (recorded, mut world, request) = before_and_after_a_restart(false, long);
-    world.receive(NODES[1], &write_ack_for(recorded.head.rid, &opened(&recorded)));
+    world.receive(
+        NODES[1],
+        &write_ack_for(recorded.head.rid, &opened(&recorded)),
+    );
     assert!(world.sent().is_empty());
-    world.receive(NODES[0], &write_ack_for(request.head.rid, &opened(&request)));
-    let names: Vec<_> = world.sent().iter().map(|sent| (sent.target, sent.head.extensions.entry_index)).collect();
-    assert_eq!(names, [(Target::Address(NODES[0]), request.head.extensions.entry_index); 3]);
+    world.receive(
+        NODES[0],
+        &write_ack_for(request.head.rid, &opened(&request)),
+    );
+    let names: Vec<_> = world
+        .sent()
+        .iter()
+        .map(|sent| (sent.target, sent.head.extensions.entry_index))
+        .collect();
+    assert_eq!(
+        names,
+        [(
+            Target::Address(NODES[0]),
+            request.head.extensions.entry_index
+        ); 3]
+    );
 }
 
 #[test]
@@ -74,11 +113,34 @@ fn answers_and_events_must_name_the_cluster() {
     world.submit("x");
     let request = world.only_sent();
     for (cluster, counts) in [(None, false), (Some(8), false), (Some(9), true)] {
-        let extensions = Extensions { session: Some(session(SESSION, 1, 1)), cluster, ..Extensions::default() };
-        let event = MessageHead { kind: MessageType::Event, policy: Policy::Fixed, rid: 0, extensions };
+        let extensions = Extensions {
+            session: Some(session(SESSION, 1, 1)),
+            cluster,
+            ..Extensions::default()
+        };
+        let event = MessageHead {
+            kind: MessageType::Event,
+            policy: Policy::Fixed,
+            rid: 0,
+            extensions,
+        };
         world.receive_message(NODES[0], &event, b"event");
-        let extensions = Extensions { cluster, ..reply(&request).extensions };
-        world.receive_message(NODES[0], &MessageHead { extensions, ..reply(&request) }, b"answer");
-        assert_eq!((world.client.has_event(), !world.done().is_empty()), (counts, counts), "{cluster:?}");
+        let extensions = Extensions {
+            cluster,
+            ..reply(&request).extensions
+        };
+        world.receive_message(
+            NODES[0],
+            &MessageHead {
+                extensions,
+                ..reply(&request)
+            },
+            b"answer",
+        );
+        assert_eq!(
+            (world.client.has_event(), !world.done().is_empty()),
+            (counts, counts),
+            "{cluster:?}"
+        );
     }
 }

@@ -30,7 +30,10 @@ fn stall(world: &mut World) -> (Vec<Sent>, Vec<u64>) {
 fn seqs_after(world: &mut World, time: Duration) -> Vec<u64> {
     world.pass(time);
     world.client.handle_timeout(world.now);
-    let to_group = world.sent().into_iter().filter(|sent| sent.target == Target::Group);
+    let to_group = world
+        .sent()
+        .into_iter()
+        .filter(|sent| sent.target == Target::Group);
     let mut seqs: Vec<_> = to_group.map(|sent| sent.session().seq).collect();
     seqs.sort_unstable();
     seqs
@@ -45,11 +48,17 @@ fn a_stall_costs_one_copy() {
     for request in &flight {
         // The node has held the first copy all the time.
         let mut head = reply(request);
-        head.extensions.timing = Some(Timing { micros: 7250, mark: Mark::NONE });
+        head.extensions.timing = Some(Timing {
+            micros: 7250,
+            mark: Mark::NONE,
+        });
         world.answer_with(request, NODES[0], head, b"");
         assert_eq!(seqs_after(&mut world, Duration::ZERO), []);
     }
-    assert_eq!((world.done().len(), world.client.counters().retransmissions), (4, 1));
+    assert_eq!(
+        (world.done().len(), world.client.counters().retransmissions),
+        (4, 1)
+    );
 }
 
 #[test]
@@ -59,7 +68,11 @@ fn the_reply_to_a_later_copy_releases_the_overtaken_requests_at_once() {
         let (flight, _) = stall(&mut world);
         world.answer(&flight[answered], NODES[0], b"");
         assert_eq!(seqs_after(&mut world, Duration::ZERO), released);
-        assert_eq!(world.client.counters().timeouts, 4, "a released copy is no second timeout");
+        assert_eq!(
+            world.client.counters().timeouts,
+            4,
+            "a released copy is no second timeout"
+        );
     }
 }
 
@@ -67,7 +80,10 @@ fn the_reply_to_a_later_copy_releases_the_overtaken_requests_at_once() {
 fn the_second_timeout_retransmits_all_requests_on_time() {
     let mut world = World::open(config());
     stall(&mut world);
-    assert_eq!(seqs_after(&mut world, config().retransmit_min * 5 / 2), [1, 2, 3, 4]);
+    assert_eq!(
+        seqs_after(&mut world, config().retransmit_min * 5 / 2),
+        [1, 2, 3, 4]
+    );
 }
 
 #[test]
@@ -92,12 +108,24 @@ fn a_reply_that_has_needed_a_single_node_sends_the_withheld_copies_to_single_nod
     let mut to_nodes = Vec::new();
     while !to_nodes.contains(&1) {
         world.fire("retransmit request");
-        to_nodes.extend(world.sent().iter().filter(|sent| sent.target != Target::Group).map(|sent| sent.session().seq));
+        to_nodes.extend(
+            world
+                .sent()
+                .iter()
+                .filter(|sent| sent.target != Target::Group)
+                .map(|sent| sent.session().seq),
+        );
     }
     assert!(to_nodes.len() < 4, "some copy is still withheld");
     world.answer(&flight[0], NODES[0], b"");
     world.client.handle_timeout(world.now);
-    to_nodes.extend(world.sent().iter().filter(|sent| sent.target != Target::Group).map(|sent| sent.session().seq));
+    to_nodes.extend(
+        world
+            .sent()
+            .iter()
+            .filter(|sent| sent.target != Target::Group)
+            .map(|sent| sent.session().seq),
+    );
     to_nodes.sort_unstable();
     assert_eq!(to_nodes, [1, 2, 3, 4]);
 }
@@ -109,7 +137,13 @@ fn a_keep_alive_is_retransmitted_at_its_first_timeout() {
     world.submit("a");
     world.client.renew(world.now);
     world.sent();
-    assert_eq!(seqs_after(&mut world, (config().retransmit_min + COLLECTED_FOR) * 5 / 4), [0, 1]);
+    assert_eq!(
+        seqs_after(
+            &mut world,
+            (config().retransmit_min + COLLECTED_FOR) * 5 / 4
+        ),
+        [0, 1]
+    );
 }
 
 #[test]
@@ -122,7 +156,10 @@ fn the_timeout_doubles_up_to_its_limit_plus_jitter() {
         let (at, why) = world.timeout();
         assert_eq!(why, "retransmit request");
         let waited = at.since(world.now);
-        assert!(waited >= expected && waited <= expected * 5 / 4, "{waited:?}, expected {expected:?}");
+        assert!(
+            waited >= expected && waited <= expected * 5 / 4,
+            "{waited:?}, expected {expected:?}"
+        );
         world.fire("retransmit request");
         world.sent();
         expected = (expected * 2).min(config().retransmit_max);
@@ -164,7 +201,9 @@ fn after_two_timeouts_copies_also_go_to_the_nodes_in_turn() {
         let targets = world.targets();
         assert_eq!(targets.len(), 2);
         assert_eq!(targets[0], Target::Group);
-        let Target::Address(node) = targets[1] else { panic!("{targets:?}") };
+        let Target::Address(node) = targets[1] else {
+            panic!("{targets:?}")
+        };
         nodes.push(node);
     }
     nodes.sort_unstable();
@@ -173,7 +212,10 @@ fn after_two_timeouts_copies_also_go_to_the_nodes_in_turn() {
 
 #[test]
 fn without_known_nodes_copies_go_to_the_group_only() {
-    let mut world = World::open(ClientConfig { nodes: Vec::new(), ..config() });
+    let mut world = World::open(ClientConfig {
+        nodes: Vec::new(),
+        ..config()
+    });
     world.submit("a");
     for _ in 0..5 {
         assert_eq!(world.targets(), [Target::Group]);
@@ -189,14 +231,30 @@ fn a_dropped_operation_is_retried_later_with_the_same_seq() {
     let before = world.client.retransmit_timeout();
     world.drop_packet(&first);
     world.drop_packet(&first);
-    assert_eq!((world.client.counters().drops, world.client.counters().drops_ignored), (1, 1));
+    assert_eq!(
+        (
+            world.client.counters().drops,
+            world.client.counters().drops_ignored
+        ),
+        (1, 1)
+    );
     let (at, why) = world.timeout();
     assert_eq!(why, "retry after refusal");
-    assert!(at >= world.now + before * 2, "the wait is twice the timeout");
+    assert!(
+        at >= world.now + before * 2,
+        "the wait is twice the timeout"
+    );
     world.fire("retry after refusal");
     let second = world.only_sent();
-    assert_eq!((second.head.rid, second.session()), (first.head.rid, first.session()));
-    assert_eq!(world.client.counters().timeouts, 0, "a DROP is not a timeout");
+    assert_eq!(
+        (second.head.rid, second.session()),
+        (first.head.rid, first.session())
+    );
+    assert_eq!(
+        world.client.counters().timeouts,
+        0,
+        "a DROP is not a timeout"
+    );
     world.answer(&second, NODES[0], b"A");
     assert_eq!(world.only_done().outcome, Outcome::Ok("A".into()));
 }
@@ -224,22 +282,40 @@ fn an_operation_that_is_always_dropped_ends_as_unknown() {
 fn multi_packet_requests_with_a_session_need_no_ack() {
     let mut world = World::open(config());
     let body: Vec<u8> = (0..4000u32).map(|i| i as u8).collect();
-    world.client.submit(world.now, Class::Read, body.clone().into()).unwrap();
+    world
+        .client
+        .submit(world.now, Class::Read, body.clone().into())
+        .unwrap();
     let sent = world.sent();
     assert_eq!(sent.len(), 3);
     let expected = digest(&crate::DigestKey::default(), Some((SESSION, 1)), &body);
     assert!(sent[0].head.extensions.no_handshake);
     assert_eq!(sent[0].head.extensions.digest, Some(expected));
     assert_eq!(sent[1].head.extensions.digest, None::<Digest>);
-    assert!(sent.iter().all(|packet| packet.session() == session(SESSION, 1, 1)));
-    assert!(sent.iter().all(|packet| packet.head.policy == Policy::ReplicatedNoSideEffects));
-    assert!(sent.iter().all(|packet| packet.bytes.len() <= config().packet_max));
-    let joined: Vec<u8> = sent.iter().flat_map(|packet| packet.payload.to_vec()).collect();
+    assert!(
+        sent.iter()
+            .all(|packet| packet.session() == session(SESSION, 1, 1))
+    );
+    assert!(
+        sent.iter()
+            .all(|packet| packet.head.policy == Policy::ReplicatedNoSideEffects)
+    );
+    assert!(
+        sent.iter()
+            .all(|packet| packet.bytes.len() <= config().packet_max)
+    );
+    let joined: Vec<u8> = sent
+        .iter()
+        .flat_map(|packet| packet.payload.to_vec())
+        .collect();
     assert_eq!(joined, body);
 
     // The ACK of a handshake has no effect here, and a timeout causes only an inquiry.
     world.receive(NODES[0], &ack_of(&sent[0]));
     assert_eq!(world.sent().len(), 0);
     world.fire("retransmit request");
-    assert_eq!(Vec::from_iter(world.sent().iter().map(|packet| packet.payload.to_vec())), [[0, 3]]);
+    assert_eq!(
+        Vec::from_iter(world.sent().iter().map(|packet| packet.payload.to_vec())),
+        [[0, 3]]
+    );
 }

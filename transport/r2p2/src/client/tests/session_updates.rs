@@ -3,12 +3,27 @@
 use super::*;
 
 fn event(client: u64, number: u64, first: u64, body: &'static [u8]) -> Bytes {
-    let extensions = Extensions { session: Some(session(client, number, first)), ..Extensions::default() };
-    packets_of(&MessageHead { kind: MessageType::Event, policy: Policy::Fixed, rid: 0, extensions }, body).remove(0)
+    let extensions = Extensions {
+        session: Some(session(client, number, first)),
+        ..Extensions::default()
+    };
+    packets_of(
+        &MessageHead {
+            kind: MessageType::Event,
+            policy: Policy::Fixed,
+            rid: 0,
+            extensions,
+        },
+        body,
+    )
+    .remove(0)
 }
 
 fn message(number: u64, body: &'static str) -> Event {
-    Event::Message { number, body: body.into() }
+    Event::Message {
+        number,
+        body: body.into(),
+    }
 }
 
 /// Number of the last message taken in an update, and whether the session ends.
@@ -20,7 +35,10 @@ fn update(sent: &Sent) -> (u64, u8) {
 
 #[test]
 fn a_session_is_kept_alive_acknowledged_and_closed_by_updates() {
-    let mut world = World::open(ClientConfig { session_expiry: Some(ms(2000)), ..config() });
+    let mut world = World::open(ClientConfig {
+        session_expiry: Some(ms(2000)),
+        ..config()
+    });
     assert_eq!(world.client.session_until(), Some(world.now + ms(1996)));
     let opened = world.now;
     world.fire("keep the session alive");
@@ -29,19 +47,33 @@ fn a_session_is_kept_alive_acknowledged_and_closed_by_updates() {
     assert_eq!((update(&alive), world.client.outstanding()), ((0, 0), 0));
     world.pass(ms(12));
     world.answer(&alive, NODES[1], b"");
-    assert_eq!(world.client.session_until(), Some(opened + ms(2496)), "since the update was sent");
+    assert_eq!(
+        world.client.session_until(),
+        Some(opened + ms(2496)),
+        "since the update was sent"
+    );
 
     world.receive(NODES[2], &event(SESSION, 2, 1, b"b"));
     assert_eq!(world.client.poll_event(), None);
     world.receive(NODES[0], &event(SESSION, 1, 1, b"a"));
-    assert!(world.sent().is_empty(), "nothing is acknowledged before the application takes it");
-    assert_eq!((world.client.poll_event(), world.client.poll_event()), (Some(message(1, "a")), Some(message(2, "b"))));
+    assert!(
+        world.sent().is_empty(),
+        "nothing is acknowledged before the application takes it"
+    );
+    assert_eq!(
+        (world.client.poll_event(), world.client.poll_event()),
+        (Some(message(1, "a")), Some(message(2, "b")))
+    );
     let taken = world.only_sent();
     assert_eq!(update(&taken), (2, 0));
     world.receive(NODES[2], &event(SESSION, 0, 2, &[0, 0, 0, 0, 0, 0, 0, 2]));
     world.answer(&taken, NODES[0], b"");
     let again = world.only_sent();
-    assert_eq!((update(&again), world.client.poll_event()), ((2, 0), None), "a probe is acknowledged again");
+    assert_eq!(
+        (update(&again), world.client.poll_event()),
+        ((2, 0), None),
+        "a probe is acknowledged again"
+    );
     world.answer(&again, NODES[0], b"");
 
     world.client.close(world.now);
@@ -49,13 +81,19 @@ fn a_session_is_kept_alive_acknowledged_and_closed_by_updates() {
     assert_eq!((update(&close), world.client.session()), ((2, 1), None));
     assert_eq!(world.client.poll_event(), None);
     world.answer(&close, NODES[0], b"");
-    assert_eq!((world.client.poll_event(), world.done().len()), (Some(Event::SessionEnded), 0));
+    assert_eq!(
+        (world.client.poll_event(), world.done().len()),
+        (Some(Event::SessionEnded), 0)
+    );
     assert_eq!(world.timeout().0, Instant::FAR_FUTURE);
 }
 
 #[test]
 fn the_application_learns_that_its_session_has_expired() {
-    let mut world = World::open(ClientConfig { session_expiry: Some(ms(2000)), ..config() });
+    let mut world = World::open(ClientConfig {
+        session_expiry: Some(ms(2000)),
+        ..config()
+    });
     world.receive(NODES[0], &event(SESSION, 1, 1, b"a"));
     world.fire("keep the session alive");
     let alive = world.only_sent();
@@ -64,15 +102,25 @@ fn the_application_learns_that_its_session_has_expired() {
         (world.client.poll_event(), world.client.poll_event()),
         (Some(message(1, "a")), Some(Event::SessionEnded))
     );
-    assert_eq!((world.client.session(), world.client.session_until()), (None, None));
+    assert_eq!(
+        (world.client.session(), world.client.session_until()),
+        (None, None)
+    );
     // Messages of the next session begin with 1 again.
     world.submit("x");
     let open = world.only_sent();
-    assert_eq!(open.session().first_unacked, 2_000_000_000, "the request states the expiry time");
+    assert_eq!(
+        open.session().first_unacked,
+        2_000_000_000,
+        "the request states the expiry time"
+    );
     world.receive(NODES[0], &event(SESSION, 2, 1, b"late"));
     world.answer_with(&open, NODES[0], open_reply(&open, 200), b"");
     world.receive(NODES[0], &event(200, 1, 1, b"new"));
-    assert_eq!((world.client.poll_event(), world.client.poll_event()), (Some(message(1, "new")), None));
+    assert_eq!(
+        (world.client.poll_event(), world.client.poll_event()),
+        (Some(message(1, "new")), None)
+    );
 }
 
 #[test]
@@ -103,51 +151,92 @@ fn wait_for_event(world: &mut World) -> Duration {
         world.sent();
         let (_, why) = world.timeout();
         world.fire(why);
-        assert!(world.now < start + ms(60_000), "the client waits in silence");
+        assert!(
+            world.now < start + ms(60_000),
+            "the client waits in silence"
+        );
     }
     world.now.since(start)
 }
 
 #[test]
 fn a_client_without_answers_says_so_once_for_each_expiry_time() {
-    let mut world = World::open(ClientConfig { session_expiry: Some(ms(2000)), ..config() });
+    let mut world = World::open(ClientConfig {
+        session_expiry: Some(ms(2000)),
+        ..config()
+    });
     for silence in [2000, 4000] {
         assert_eq!(wait_for_event(&mut world), ms(2000));
-        assert_eq!(world.client.poll_event(), Some(Event::ContactLost { silence: ms(silence) }));
+        assert_eq!(
+            world.client.poll_event(),
+            Some(Event::ContactLost {
+                silence: ms(silence)
+            })
+        );
         assert_eq!(world.client.poll_event(), None);
     }
-    assert_eq!(world.client.session(), Some(SESSION), "the session may have survived an outage");
+    assert_eq!(
+        world.client.session(),
+        Some(SESSION),
+        "the session may have survived an outage"
+    );
 }
 
 #[test]
 fn a_paused_client_asks_before_it_says_that_the_servers_are_lost() {
-    let mut world = World::open(ClientConfig { session_expiry: Some(ms(2000)), ..config() });
+    let mut world = World::open(ClientConfig {
+        session_expiry: Some(ms(2000)),
+        ..config()
+    });
     world.pass(ms(9000));
     world.client.handle_timeout(world.now);
     let alive = world.only_sent();
     assert_eq!(wait_for_event(&mut world), ms(1500));
     let alive = world.sent().pop().unwrap_or(alive);
     world.answer(&alive, NODES[0], b"");
-    assert_eq!(world.client.poll_event(), None, "a reply withdraws the report");
+    assert_eq!(
+        world.client.poll_event(),
+        None,
+        "a reply withdraws the report"
+    );
 }
 
 #[test]
 fn a_refused_key_ends_the_session_and_only_unsent_operations_for_certain() {
-    let mut world = World::open(ClientConfig { session_expiry: Some(ms(2000)), outstanding_max: 1, ..config() });
-    let (sent, held) = (world.submit("a"), world.submit("b"));
+    let mut world = World::open(ClientConfig {
+        session_expiry: Some(ms(2000)),
+        outstanding_max: 1,
+        ..config()
+    });
+    let sent = world.submit("a");
+    let held = world.submit("b");
     world.sent();
     world.client.refuse_key(KeyRefusal::Revoked);
-    let outcomes: Vec<_> = world.done().into_iter().map(|done| (done.ticket, done.outcome)).collect();
+    let outcomes: Vec<_> = world
+        .done()
+        .into_iter()
+        .map(|done| (done.ticket, done.outcome))
+        .collect();
     assert_eq!(
         outcomes,
-        [(held, Outcome::NotExecuted(NotExecuted::Key(KeyRefusal::Revoked))), (sent, Outcome::Unknown)]
+        [
+            (
+                held,
+                Outcome::NotExecuted(NotExecuted::Key(KeyRefusal::Revoked))
+            ),
+            (sent, Outcome::Unknown)
+        ]
     );
     assert_eq!(world.client.poll_event(), Some(Event::SessionEnded));
     world.submit("c");
     let open = world.only_sent();
     assert_eq!(world.client.key_refusal(), Some(KeyRefusal::Revoked));
     world.answer_with(&open, NODES[0], open_reply(&open, 200), b"");
-    assert_eq!(world.client.key_refusal(), None, "the revocation was undone");
+    assert_eq!(
+        world.client.key_refusal(),
+        None,
+        "the revocation was undone"
+    );
 }
 
 #[test]
@@ -161,7 +250,10 @@ fn operations_wait_while_the_key_changes_and_then_get_another_session() {
     world.answer(&first, NODES[0], b"");
     assert!(world.client.begin_key_change());
     world.client.end_key_change(false);
-    assert_eq!((world.only_sent().session().client, world.done().len()), (0, 1));
+    assert_eq!(
+        (world.only_sent().session().client, world.done().len()),
+        (0, 1)
+    );
 }
 
 #[test]
@@ -169,7 +261,8 @@ fn a_renewal_counts_when_the_servers_have_answered_a_later_update() {
     let mut world = World::open(config());
     world.pass(ms(5));
     world.client.renew(world.now);
-    let (first, asked) = (world.only_sent(), world.now);
+    let first = world.only_sent();
+    let asked = world.now;
     world.pass(ms(1));
     world.client.renew(world.now);
     assert!(world.sent().is_empty() && world.client.session_used() < Some(asked));
@@ -177,18 +270,27 @@ fn a_renewal_counts_when_the_servers_have_answered_a_later_update() {
     assert_eq!(world.client.session_used(), Some(asked));
     let second = world.only_sent();
     world.answer(&second, NODES[0], b"");
-    assert_eq!((update(&second), world.client.session_used()), ((0, 0), Some(asked + ms(1))));
+    assert_eq!(
+        (update(&second), world.client.session_used()),
+        ((0, 0), Some(asked + ms(1)))
+    );
     assert!(world.sent().is_empty());
 }
 
 #[test]
 fn a_client_for_one_caller_opens_no_second_session() {
-    let mut world = World::open(ClientConfig { acts_for: ActsFor::OneCaller, ..config() });
+    let mut world = World::open(ClientConfig {
+        acts_for: ActsFor::OneCaller,
+        ..config()
+    });
     world.client.abandon(world.now);
     let last = world.only_sent();
     assert_eq!(update(&last), (0, 2));
     world.answer(&last, NODES[0], b"");
-    world.client.submit(world.now, Class::Write, "late".into()).unwrap();
+    world
+        .client
+        .submit(world.now, Class::Write, "late".into())
+        .unwrap();
     world.client.renew(world.now);
     assert!(world.sent().is_empty());
 }

@@ -12,7 +12,10 @@ fn the_first_submission_opens_a_session_for_held_operations() {
 
     let request = world.only_sent();
     let asked = request.head.extensions.session.unwrap();
-    assert_eq!((request.target, asked.client, asked.first_unacked), (Target::Group, 0, 0));
+    assert_eq!(
+        (request.target, asked.client, asked.first_unacked),
+        (Target::Group, 0, 0)
+    );
     assert_eq!(request.head.kind, MessageType::Request);
 
     world.pass(ms(1));
@@ -22,7 +25,10 @@ fn the_first_submission_opens_a_session_for_held_operations() {
     assert_eq!(sent.len(), 2);
     assert_eq!(sent[0].session(), session(77, 1, 1));
     assert_eq!(sent[1].session(), session(77, 2, 1));
-    assert_eq!((&sent[0].payload[..], &sent[1].payload[..]), (&b"a"[..], &b"b"[..]));
+    assert_eq!(
+        (&sent[0].payload[..], &sent[1].payload[..]),
+        (&b"a"[..], &b"b"[..])
+    );
     assert_eq!(sent[0].head.policy, Policy::Replicated);
 
     world.answer(&sent[1], NODES[2], b"B");
@@ -30,24 +36,40 @@ fn the_first_submission_opens_a_session_for_held_operations() {
     let done = world.done();
     assert_eq!(done[0].ticket, second);
     assert_eq!(done[0].outcome, Outcome::Ok("B".into()));
-    assert_eq!((done[0].from, done[0].attempts, done[0].submitted), (Some(NODES[2]), 1, Instant::ZERO));
+    assert_eq!(
+        (done[0].from, done[0].attempts, done[0].submitted),
+        (Some(NODES[2]), 1, Instant::ZERO)
+    );
     assert_eq!(done[1].ticket, first);
     assert_eq!(world.client.outstanding(), 0);
 }
 
 #[test]
 fn the_reply_to_a_client_hello_completes_the_reason_of_a_refusal() {
-    let mut world = World::new(ClientConfig { client_hello: "I am kv".into(), request_max: 1, ..config() });
+    let mut world = World::new(ClientConfig {
+        client_hello: "I am kv".into(),
+        request_max: 1,
+        ..config()
+    });
     world.submit("a");
     world.submit("b");
     let request = world.only_sent();
     assert_eq!(&request.payload[..], b"I am kv");
-    world.answer_with(&request, NODES[0], open_reply(&request, 77), b"wrong service: this is counter");
-    for (request, (stated, reported)) in
-        world.sent().iter().zip([("wrong service", "wrong service: this is counter"), ("read only", "read only")])
-    {
+    world.answer_with(
+        &request,
+        NODES[0],
+        open_reply(&request, 77),
+        b"wrong service: this is counter",
+    );
+    for (request, (stated, reported)) in world.sent().iter().zip([
+        ("wrong service", "wrong service: this is counter"),
+        ("read only", "read only"),
+    ]) {
         world.answer_status(request, NODES[0], ReplyStatus::Refused, stated.as_bytes());
-        assert_eq!(world.only_done().outcome, Outcome::NotExecuted(NotExecuted::Refused(reported.into())));
+        assert_eq!(
+            world.only_done().outcome,
+            Outcome::NotExecuted(NotExecuted::Refused(reported.into()))
+        );
     }
 }
 
@@ -75,8 +97,14 @@ fn the_session_request_ends_with_the_last_held_operation() {
     let ticket = world.submit("a");
     let first = world.only_sent();
     assert!(world.client.cancel(world.now, ticket));
-    assert_eq!(world.only_done().outcome, Outcome::NotExecuted(NotExecuted::NeverSent));
-    assert_eq!(world.timeout(), (Instant::FAR_FUTURE, "nothing outstanding"));
+    assert_eq!(
+        world.only_done().outcome,
+        Outcome::NotExecuted(NotExecuted::NeverSent)
+    );
+    assert_eq!(
+        world.timeout(),
+        (Instant::FAR_FUTURE, "nothing outstanding")
+    );
     world.answer_with(&first, NODES[0], open_reply(&first, 5), b"");
     assert_eq!(world.client.session(), None);
 
@@ -97,7 +125,10 @@ fn held_operations_end_as_never_sent() {
 
 #[test]
 fn held_operations_are_bounded() {
-    let mut world = World::new(ClientConfig { held_max: 3, ..config() });
+    let mut world = World::new(ClientConfig {
+        held_max: 3,
+        ..config()
+    });
     for _ in 0..3 {
         world.submit("x");
     }
@@ -130,12 +161,18 @@ fn an_unused_session_is_replaced_before_the_next_operation() {
 
 #[test]
 fn a_session_with_outstanding_operations_is_not_idle() {
-    let mut world = World::open(ClientConfig { timeout: ms(600_000), ..config() });
+    let mut world = World::open(ClientConfig {
+        timeout: ms(600_000),
+        ..config()
+    });
     world.submit("slow");
     world.sent();
     world.pass(config().session_idle * 2);
     world.submit("next");
-    assert_eq!(world.sent().last().unwrap().session(), session(SESSION, 2, 1));
+    assert_eq!(
+        world.sent().last().unwrap().session(),
+        session(SESSION, 2, 1)
+    );
 }
 
 #[test]

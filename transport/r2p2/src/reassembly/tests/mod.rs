@@ -31,7 +31,11 @@ fn single_packet_messages_take_no_slot() {
 fn packets_in_order() {
     for len in [11, 20, 21, 995] {
         let mut world = World::default();
-        world.complete_all(&plain(1), &numbered(len), &cut(&plain(1), &numbered(len), PACKET_MAX));
+        world.complete_all(
+            &plain(1),
+            &numbered(len),
+            &cut(&plain(1), &numbered(len), PACKET_MAX),
+        );
         world.assert_empty();
     }
 }
@@ -47,7 +51,10 @@ fn packets_in_reverse_order() {
 
 #[test]
 fn requests_after_a_handshake() {
-    let head = MessageHead { kind: MessageType::Request, ..plain(1) };
+    let head = MessageHead {
+        kind: MessageType::Request,
+        ..plain(1)
+    };
     let body = numbered(14 + 3 * 20 + 1);
     let packets = cut(&head, &body, 28);
     assert_eq!(packets.len(), 5);
@@ -56,7 +63,10 @@ fn requests_after_a_handshake() {
 
 #[test]
 fn messages_with_the_most_packets() {
-    let mut world = World::new(ReassemblyLimits { bytes_max: 1 << 30, ..ReassemblyLimits::default() });
+    let mut world = World::new(ReassemblyLimits {
+        bytes_max: 1 << 30,
+        ..ReassemblyLimits::default()
+    });
     let body = numbered(2 * 65_535);
     for reversed in [false, true] {
         let mut packets = cut(&plain(1), &body, 10);
@@ -73,7 +83,10 @@ fn messages_with_the_most_packets() {
 fn repeated_packets_are_ignored() {
     let mut world = World::default();
     let packets = cut(&session(1, 1), &numbered(30), 46);
-    let packets: Vec<_> = [0, 0, 2, 2, 0].into_iter().map(|at: usize| packets[at].clone()).collect();
+    let packets: Vec<_> = [0, 0, 2, 2, 0]
+        .into_iter()
+        .map(|at: usize| packets[at].clone())
+        .collect();
     for packet in &packets {
         assert_eq!(world.accept(packet), Ok(None));
     }
@@ -116,8 +129,11 @@ fn packets_of_different_messages_do_not_mix() {
     ];
     let mut world = World::default();
     let bodies: Vec<_> = (0..all.len()).map(|at| vec![at as u8; 30]).collect();
-    let packets: Vec<_> =
-        all.iter().zip(&bodies).map(|((_, head), body)| cut(head, body, head.extensions.header_len() + 8)).collect();
+    let packets: Vec<_> = all
+        .iter()
+        .zip(&bodies)
+        .map(|((_, head), body)| cut(head, body, head.extensions.header_len() + 8))
+        .collect();
     let rounds = packets.iter().map(Vec::len).max().unwrap();
     let mut messages = vec![None; all.len()];
     for round in 0..rounds {
@@ -140,7 +156,8 @@ fn first_unacked_is_not_part_of_the_key_and_the_highest_counts() {
     let mut again = session(1, 9);
     again.extensions.session.as_mut().unwrap().first_unacked = 7;
     let body = numbered(90);
-    let (packets, copies) = (cut(&session(1, 9), &body, 58), cut(&again, &body, 58));
+    let packets = cut(&session(1, 9), &body, 58);
+    let copies = cut(&again, &body, 58);
     assert_eq!(packets.len(), 4);
     assert_eq!(world.accept(&packets[0]), Ok(None));
     assert_eq!(world.accept(&copies[0]), Ok(None));
@@ -154,7 +171,11 @@ fn messages_with_a_wrong_digest_are_refused() {
     for session in [None, Some((3, 4))] {
         for body in [&b"short"[..], &numbered(100)] {
             let mut head = plain(1);
-            head.extensions.session = session.map(|(client, seq)| Session { client, seq, first_unacked: 1 });
+            head.extensions.session = session.map(|(client, seq)| Session {
+                client,
+                seq,
+                first_unacked: 1,
+            });
             head.extensions.digest = Some(digest(&DigestKey::default(), session, body));
             let mut world = World::default();
             world.complete_all(&head, body, &cut(&head, body, 80));
@@ -186,23 +207,105 @@ fn contradicting_packets_are_refused_without_effect() {
     let full = packets[1].len();
     let cases: &[(&[usize], Vec<u8>, Reject)] = &[
         // More packets than announced: stated by another first packet, an index, and a last packet.
-        (&[0], with(0, 5, 0x80, full), Reject::TotalMismatch { stated: 5, known: 4 }),
-        (&[0], with(1, 4, 0, full), Reject::IndexBeyondTotal { index: 4, total: 4 }),
-        (&[0], with(3, 4, 0x40, full), Reject::TotalMismatch { stated: 5, known: 4 }),
+        (
+            &[0],
+            with(0, 5, 0x80, full),
+            Reject::TotalMismatch {
+                stated: 5,
+                known: 4,
+            },
+        ),
+        (
+            &[0],
+            with(1, 4, 0, full),
+            Reject::IndexBeyondTotal { index: 4, total: 4 },
+        ),
+        (
+            &[0],
+            with(3, 4, 0x40, full),
+            Reject::TotalMismatch {
+                stated: 5,
+                known: 4,
+            },
+        ),
         // The last packet without its flag, and the flag on an earlier packet.
-        (&[0], with(1, 3, 0, full), Reject::TotalMismatch { stated: 5, known: 4 }),
-        (&[0], with(1, 2, 0x40, full), Reject::TotalMismatch { stated: 3, known: 4 }),
+        (
+            &[0],
+            with(1, 3, 0, full),
+            Reject::TotalMismatch {
+                stated: 5,
+                known: 4,
+            },
+        ),
+        (
+            &[0],
+            with(1, 2, 0x40, full),
+            Reject::TotalMismatch {
+                stated: 3,
+                known: 4,
+            },
+        ),
         // The same contradictions without the first packet.
-        (&[2], with(0, 2, 0x80, full), Reject::TotalMismatch { stated: 2, known: 4 }),
-        (&[2], with(0, 3, 0x80, full), Reject::TotalMismatch { stated: 3, known: 4 }),
-        (&[2], with(1, 1, 0x40, full), Reject::TotalMismatch { stated: 2, known: 4 }),
-        (&[3], with(1, 3, 0, full), Reject::TotalMismatch { stated: 5, known: 4 }),
+        (
+            &[2],
+            with(0, 2, 0x80, full),
+            Reject::TotalMismatch {
+                stated: 2,
+                known: 4,
+            },
+        ),
+        (
+            &[2],
+            with(0, 3, 0x80, full),
+            Reject::TotalMismatch {
+                stated: 3,
+                known: 4,
+            },
+        ),
+        (
+            &[2],
+            with(1, 1, 0x40, full),
+            Reject::TotalMismatch {
+                stated: 2,
+                known: 4,
+            },
+        ),
+        (
+            &[3],
+            with(1, 3, 0, full),
+            Reject::TotalMismatch {
+                stated: 5,
+                known: 4,
+            },
+        ),
         // An index beyond what a first packet can announce.
-        (&[0], with(1, u16::MAX, 0x40, full), Reject::TotalMismatch { stated: 65_536, known: 4 }),
+        (
+            &[0],
+            with(1, u16::MAX, 0x40, full),
+            Reject::TotalMismatch {
+                stated: 65_536,
+                known: 4,
+            },
+        ),
         // All packets between first and last have the same length, and the last is not longer.
-        (&[1], with(2, 2, 0, full - 1), Reject::LengthMismatch { len: 9, others: 10 }),
-        (&[1], with(3, 3, 0x40, full + 1), Reject::LengthMismatch { len: 11, others: 10 }),
-        (&[3], with(1, 1, 0, full - 6), Reject::LengthMismatch { len: 4, others: 5 }),
+        (
+            &[1],
+            with(2, 2, 0, full - 1),
+            Reject::LengthMismatch { len: 9, others: 10 },
+        ),
+        (
+            &[1],
+            with(3, 3, 0x40, full + 1),
+            Reject::LengthMismatch {
+                len: 11,
+                others: 10,
+            },
+        ),
+        (
+            &[3],
+            with(1, 1, 0, full - 6),
+            Reject::LengthMismatch { len: 4, others: 5 },
+        ),
     ];
     for (earlier, packet, reject) in cases {
         let mut world = World::default();
@@ -210,10 +313,17 @@ fn contradicting_packets_are_refused_without_effect() {
             assert_eq!(world.accept(&packets[at]), Ok(None));
         }
         let bytes = world.0.held_bytes();
-        assert_eq!(world.accept(packet), Err(*reject), "{packet:x?} after {earlier:?}");
+        assert_eq!(
+            world.accept(packet),
+            Err(*reject),
+            "{packet:x?} after {earlier:?}"
+        );
         assert_eq!(world.0.held_bytes(), bytes);
         // The message can still be completed.
-        let rest: Vec<_> = (0..4).filter(|at| !earlier.contains(at)).map(|at| packets[at].clone()).collect();
+        let rest: Vec<_> = (0..4)
+            .filter(|at| !earlier.contains(at))
+            .map(|at| packets[at].clone())
+            .collect();
         world.complete_all(&session(1, 1), &numbered(33), &rest);
     }
 }
@@ -221,10 +331,23 @@ fn contradicting_packets_are_refused_without_effect() {
 #[test]
 fn malformed_packets_are_refused_with_a_reason() {
     let mut world = World::default();
-    assert_eq!(world.accept(b""), Err(Reject::Parse(ParseError::Truncated { len: 0 })));
-    assert_eq!(world.accept(b"\xcc\x08\x00\xc0\0\0\0\x02"), Err(ParseError::BadOrder { flags: 0xc0, order: 2 }.into()));
+    assert_eq!(
+        world.accept(b""),
+        Err(Reject::Parse(ParseError::Truncated { len: 0 }))
+    );
+    assert_eq!(
+        world.accept(b"\xcc\x08\x00\xc0\0\0\0\x02"),
+        Err(ParseError::BadOrder {
+            flags: 0xc0,
+            order: 2
+        }
+        .into())
+    );
     let unknown_status = b"\xcc\x0b\x11\xc0\0\0\0\x01\x03\x01\x09";
-    assert_eq!(world.accept(unknown_status), Err(ParseError::UnknownStatus(9).into()));
+    assert_eq!(
+        world.accept(unknown_status),
+        Err(ParseError::UnknownStatus(9).into())
+    );
 }
 
 #[test]
@@ -232,7 +355,8 @@ fn a_reused_plain_rid_replaces_the_incomplete_message() {
     let body = numbered(30);
     let mut other = body.clone();
     other[0] ^= 1;
-    let (packets, others) = (cut(&plain(1), &body, PACKET_MAX), cut(&plain(1), &other, PACKET_MAX));
+    let packets = cut(&plain(1), &body, PACKET_MAX);
+    let others = cut(&plain(1), &other, PACKET_MAX);
     let mut world = World::default();
     world.accept(&packets[0]).unwrap();
     world.accept(&packets[1]).unwrap();
@@ -250,7 +374,8 @@ fn a_reused_plain_rid_replaces_the_incomplete_message() {
 /// first packet of the new message must not complete the old one.
 #[test]
 fn a_plain_first_packet_does_not_complete_an_old_message() {
-    let (packets, others) = (cut(&plain(1), &[1; 30], PACKET_MAX), cut(&plain(1), &[2; 30], PACKET_MAX));
+    let packets = cut(&plain(1), &[1; 30], PACKET_MAX);
+    let others = cut(&plain(1), &[2; 30], PACKET_MAX);
     let past = NOW + COPY_AGE_MAX + Duration::from_nanos(1);
     for (now, mixed) in [(NOW + COPY_AGE_MAX, true), (past, false)] {
         let mut world = World::default();
@@ -261,9 +386,11 @@ fn a_plain_first_packet_does_not_complete_an_old_message() {
         assert_eq!(world.0.counters().restarted, u64::from(!mixed));
     }
     // The same for two messages with equal first packets.
-    let (mut body, mut other) = (numbered(30), numbered(30));
+    let mut body = numbered(30);
+    let mut other = numbered(30);
     (body[15], other[15]) = (1, 2);
-    let (packets, others) = (cut(&plain(1), &body, PACKET_MAX), cut(&plain(1), &other, PACKET_MAX));
+    let packets = cut(&plain(1), &body, PACKET_MAX);
+    let others = cut(&plain(1), &other, PACKET_MAX);
     let mut world = World::default();
     world.accept(&packets[0]).unwrap();
     world.accept(&packets[1]).unwrap();
@@ -283,7 +410,11 @@ fn retransmissions_with_a_session_fill_the_gaps() {
         world.accept(&packets[at]).unwrap();
     }
     let later = NOW + COPY_AGE_MAX * 3;
-    for (at, expected) in [(0, None), (1, None), (2, Some(whole(&session(1, 1), &body)))] {
+    for (at, expected) in [
+        (0, None),
+        (1, None),
+        (2, Some(whole(&session(1, 1), &body))),
+    ] {
         assert_eq!(world.0.accept(later, PEER, &packets[at]), Ok(expected));
     }
 }
@@ -320,12 +451,29 @@ impl World {
 
     /// Checks that the tables agree with each other and are within their limits.
     fn check(&self) {
-        let Reassembler { limits, slots, by_key, by_peer, bytes, .. } = &self.0;
-        assert_eq!(bytes.total(), slots.values().map(Slot::charge).sum::<usize>());
+        let Reassembler {
+            limits,
+            slots,
+            by_key,
+            by_peer,
+            bytes,
+            ..
+        } = &self.0;
+        assert_eq!(
+            bytes.total(),
+            slots.values().map(Slot::charge).sum::<usize>()
+        );
         assert!(bytes.total() <= limits.bytes_max);
         assert!(slots.len() <= limits.slots_max);
-        assert!(by_peer.values().all(|serials| !serials.is_empty() && serials.len() <= limits.slots_per_peer));
-        assert_eq!(by_peer.values().map(BTreeSet::len).sum::<usize>(), slots.len());
+        assert!(
+            by_peer
+                .values()
+                .all(|serials| !serials.is_empty() && serials.len() <= limits.slots_per_peer)
+        );
+        assert_eq!(
+            by_peer.values().map(BTreeSet::len).sum::<usize>(),
+            slots.len()
+        );
         assert_eq!(by_key.len(), slots.len());
         for (serial, slot) in slots {
             assert_eq!(by_key.get(&slot.key), Some(serial));
@@ -342,18 +490,47 @@ impl World {
 
 /// Returns the head of a message that is sent without a handshake.
 fn plain(rid: u16) -> MessageHead {
-    MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid, extensions: Extensions::default() }
+    MessageHead {
+        kind: MessageType::RaftMessage,
+        policy: Policy::Fixed,
+        rid,
+        extensions: Extensions::default(),
+    }
 }
 
 fn session(client: u64, seq: u64) -> MessageHead {
-    let session = Some(Session { client, seq, first_unacked: 1 });
-    let extensions = Extensions { session, no_handshake: true, ..Extensions::default() };
-    MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: 1, extensions }
+    let session = Some(Session {
+        client,
+        seq,
+        first_unacked: 1,
+    });
+    let extensions = Extensions {
+        session,
+        no_handshake: true,
+        ..Extensions::default()
+    };
+    MessageHead {
+        kind: MessageType::Request,
+        policy: Policy::Replicated,
+        rid: 1,
+        extensions,
+    }
 }
 
 fn whole(head: &MessageHead, body: &[u8]) -> Message {
-    let MessageHead { kind, policy, rid, extensions } = *head;
-    Message { kind, policy, rid, extensions, body: Bytes::copy_from_slice(body) }
+    let MessageHead {
+        kind,
+        policy,
+        rid,
+        extensions,
+    } = *head;
+    Message {
+        kind,
+        policy,
+        rid,
+        extensions,
+        body: Bytes::copy_from_slice(body),
+    }
 }
 
 fn cut(head: &MessageHead, body: &[u8], packet_max: usize) -> Vec<Bytes> {

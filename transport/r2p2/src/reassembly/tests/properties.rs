@@ -113,12 +113,27 @@ proptest! {
 }
 
 fn any_message() -> impl Strategy<Value = (MessageHead, Vec<u8>, usize)> {
-    let kind = prop::sample::select(vec![MessageType::Request, MessageType::Response, MessageType::RaftRequest]);
+    let kind = prop::sample::select(vec![
+        MessageType::Request,
+        MessageType::Response,
+        MessageType::RaftRequest,
+    ]);
     let body = prop::collection::vec(any::<u8>(), 0..300);
-    (kind, any_extensions(), any::<u16>(), body, 10..60usize).prop_map(|(kind, extensions, rid, body, room)| {
-        let mut head = MessageHead { kind, policy: Policy::Fixed, rid, extensions };
-        let session = extensions.session.map(|session| (session.client, session.seq));
-        head.extensions.digest = extensions.digest.map(|_| digest(&DigestKey::default(), session, &body));
-        (head, body, head.extensions.header_len() + SEAL_LEN + room)
-    })
+    (kind, any_extensions(), any::<u16>(), body, 10..60usize).prop_map(
+        |(kind, extensions, rid, body, room)| {
+            let mut head = MessageHead {
+                kind,
+                policy: Policy::Fixed,
+                rid,
+                extensions,
+            };
+            let session = extensions
+                .session
+                .map(|session| (session.client, session.seq));
+            head.extensions.digest = extensions
+                .digest
+                .map(|_| digest(&DigestKey::default(), session, &body));
+            (head, body, head.extensions.header_len() + SEAL_LEN + room)
+        },
+    )
 }

@@ -22,13 +22,13 @@ use crate::reports::{UPGRADE_FAILED, version};
 /// what the change waits for.
 #[derive(clap::Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
-#[command(after_help = "Exit code 1 if no node answers, or there is no leader.\n\n\
-    Examples:\n  \
-        hovercraft cluster upgrade\n  \
-        hovercraft cluster upgrade check                  with the new program, before the first restart\n  \
-        hovercraft cluster upgrade hold                   keep the way back open for a trial\n  \
-        hovercraft cluster upgrade release\n  \
-        hovercraft cluster upgrade release --without 3    n3 is down")]
+#[command(
+    after_help = "Exit code 1 if no node answers, or there is no leader.\n\nExamples:\n  \
+                  hovercraft cluster upgrade\n  hovercraft cluster upgrade check                  \
+                  with the new program, before the first restart\n  hovercraft cluster upgrade \
+                  hold                   keep the way back open for a trial\n  hovercraft cluster \
+                  upgrade release\n  hovercraft cluster upgrade release --without 3    n3 is down"
+)]
 pub(super) struct Args {
     #[command(subcommand)]
     command: Option<Command>,
@@ -55,9 +55,10 @@ enum Command {
 ///
 /// After the change no node can go back to the old program.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  \
-        hovercraft cluster upgrade release\n  \
-        hovercraft cluster upgrade release --without 3")]
+#[command(
+    after_help = "Examples:\n  hovercraft cluster upgrade release\n  hovercraft cluster upgrade \
+                  release --without 3"
+)]
 struct Release {
     /// Change the version now, although this node is down. All other members must run the same
     /// newer program, and be a majority. The node stays a member, and needs the new program when it
@@ -71,19 +72,26 @@ struct Release {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let options = match &args.command {
         None => &args.options,
-        Some(Command::Show(options) | Command::Hold(options) | Command::Release(Release { options, .. })) => options,
+        Some(
+            Command::Show(options)
+            | Command::Hold(options)
+            | Command::Release(Release { options, .. }),
+        ) => options,
         Some(Command::Check(args)) => return check::run(args),
     };
     let mut contact = Contact::new(options)?;
     match &args.command {
         Some(Command::Hold(_)) => contact.operator.hold_upgrade(contact.timeout)?,
-        Some(Command::Release(release)) => contact.operator.release_upgrade(&release.without, contact.timeout)?,
+        Some(Command::Release(release)) => contact
+            .operator
+            .release_upgrade(&release.without, contact.timeout)?,
         _ => {}
     }
 
     let overview = contact.operator.overview(contact.timeout)?;
     options.print(to_json(&overview), to_text(&overview));
-    if matches!(args.command, None | Some(Command::Show(_))) && overview.members().leader.is_none() {
+    if matches!(args.command, None | Some(Command::Show(_))) && overview.members().leader.is_none()
+    {
         return Err(no_leader());
     }
     Ok(ExitCode::SUCCESS)
@@ -93,32 +101,41 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 /// or `None` if it did not reply.
 fn nodes(overview: &Overview) -> impl Iterator<Item = (NodeId, Option<&StatusReport>)> {
     let membership = &overview.members().membership;
-    let nodes = membership.members.keys().map(|id| id.node()).chain(membership.awaited.iter().copied());
+    let nodes = membership
+        .members
+        .keys()
+        .map(|id| id.node())
+        .chain(membership.awaited.iter().copied());
     nodes.map(|node| (node, overview.status(node)))
 }
 
 /// The report of the leader, or else of the member that has committed most.
 fn newest(overview: &Overview) -> Option<&StatusReport> {
-    overview
-        .leader()
-        .ok()
-        .or_else(|| nodes(overview).filter_map(|(_, status)| status).max_by_key(|status| status.commit))
+    overview.leader().ok().or_else(|| {
+        nodes(overview)
+            .filter_map(|(_, status)| status)
+            .max_by_key(|status| status.commit)
+    })
 }
 
 /// Whether the member with this `status` no longer needs the previous version of the service, not
 /// even after a restart. `false` if the member did not reply.
 fn has_left_previous(overview: &Overview, status: Option<&StatusReport>) -> bool {
-    status.zip(newest(overview)).is_some_and(|(status, newest)| {
-        (status.version_in_force, status.format_in_force) == (newest.version_in_force, newest.format_in_force)
-            && !status.needs_previous_version
-    })
+    status
+        .zip(newest(overview))
+        .is_some_and(|(status, newest)| {
+            (status.version_in_force, status.format_in_force)
+                == (newest.version_in_force, newest.format_in_force)
+                && !status.needs_previous_version
+        })
 }
 
 fn to_text(overview: &Overview) -> String {
     let mut table = Table::new(&["node", "program", "fingerprint", "in force", "knows format"]);
     for (node, status) in nodes(overview) {
         let cells = status.map_or(vec!["unreachable".to_owned()], |status| {
-            let (program, in_force) = (status.program_version, status.version_in_force);
+            let program = status.program_version;
+            let in_force = status.version_in_force;
             vec![
                 format!("v{program}"),
                 format!("#{:016x}", status.program_fingerprint),
@@ -130,15 +147,21 @@ fn to_text(overview: &Overview) -> String {
     }
     let mut lines = Vec::from_iter(version(newest(overview)));
     lines.push(table.to_string());
-    let failed = nodes(overview).filter(|(_, status)| status.is_some_and(StatusReport::has_upgrade_failed));
+    let failed =
+        nodes(overview).filter(|(_, status)| status.is_some_and(StatusReport::has_upgrade_failed));
     lines.extend(failed.map(|(node, _)| format!("{node} {UPGRADE_FAILED}")));
     if newest(overview).is_some_and(|newest| newest.version_since > 0) {
         let behind = nodes(overview).filter(|(_, status)| !has_left_previous(overview, *status));
         let behind: Vec<String> = behind.map(|(node, _)| node.to_string()).collect();
         lines.push(if behind.is_empty() {
-            "all members restart from a snapshot of this version, so the next program can drop the previous one".into()
+            "all members restart from a snapshot of this version, so the next program can drop the \
+             previous one"
+                .into()
         } else {
-            format!("the next program must keep the previous version, which {} may still need", behind.join(", "))
+            format!(
+                "the next program must keep the previous version, which {} may still need",
+                behind.join(", ")
+            )
         });
     }
     lines.join("\n")

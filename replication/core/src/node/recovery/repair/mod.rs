@@ -81,14 +81,19 @@ impl Repair {
         restoration: Restoration,
         out: &mut Outbox,
     ) -> Result<Self, StorageError> {
-        let what = restoration.needed().map(Needed::describe).unwrap_or_default();
+        let what = restoration
+            .needed()
+            .map(Needed::describe)
+            .unwrap_or_default();
         if !restoration.has_others() {
-            return Err(StorageError::Damaged(format!("{what} cannot be read, and the group has no other member")));
+            return Err(StorageError::Damaged(format!(
+                "{what} cannot be read, and the group has no other member"
+            )));
         }
         tracing::warn!(
             node = %config.me.node(),
-            "{what} cannot be read from the disk. The node asks the other members for it, and does not vote until \
-             then. Unless you have deleted or replaced a file, check its disk"
+            "{what} cannot be read from the disk. The node asks the other members for it, and does \
+             not vote until then. Unless you have deleted or replaced a file, check its disk"
         );
         match restoration.needed() {
             // Those are counted when they are replaced.
@@ -131,7 +136,10 @@ impl Repair {
 
     /// Returns what the repair needs next, for the status report.
     pub(crate) fn damage(&self) -> Damage {
-        Damage { index: self.position(), is_state: matches!(self.restoration.needed(), Some(Needed::Snapshot(..))) }
+        Damage {
+            index: self.position(),
+            is_state: matches!(self.restoration.needed(), Some(Needed::Snapshot(..))),
+        }
     }
 
     /// Time at which [`Self::advance`] asks the members again.
@@ -162,7 +170,9 @@ impl Repair {
                 self.search = Some(Search::new(now, &self.config, needed, None));
                 transfer.repair(now, self.position(), peers.sources());
             }
-            (None, Needed::Entry(first, _)) if self.reading.is_none() && unsafe_batches < BATCHES_MAX => {
+            (None, Needed::Entry(first, _))
+                if self.reading.is_none() && unsafe_batches < BATCHES_MAX =>
+            {
                 self.reading = Some(first);
                 let bytes_max = read_cache::run_bytes(&self.config.limits.retention);
                 out.snapshot_store(SnapshotStoreWork::ReadJournal { first, bytes_max });
@@ -184,10 +194,16 @@ impl Repair {
     ) {
         self.reading = None;
         // A snapshot may have arrived meanwhile.
-        let needed = self.restoration.needed().filter(|needed| matches!(needed, Needed::Entry(at, _) if *at == first));
+        let needed = self
+            .restoration
+            .needed()
+            .filter(|needed| matches!(needed, Needed::Entry(at, _) if *at == first));
         let Some(needed) = needed else { return };
         let last_source = self.last_source.take();
-        match self.restoration.append(now, &self.restoration.readable(first, read)) {
+        match self
+            .restoration
+            .append(now, &self.restoration.readable(first, read))
+        {
             Ok(0) => self.search = Some(Search::new(now, &self.config, needed, last_source)),
             Ok(_) => {}
             Err(error) => out.stop(error.into()),
@@ -206,7 +222,10 @@ impl Repair {
     ) {
         let is_outdated = self.is_outdated_by(&reply.holding);
         let membership = self.restoration.log().membership();
-        let outcome = self.search.as_mut().and_then(|search| search.handle_reply(now, from, reply, membership));
+        let outcome = self
+            .search
+            .as_mut()
+            .and_then(|search| search.handle_reply(now, from, reply, membership));
         let first = self.position();
         match outcome {
             None => return out.counters_mut().repair_replies_ignored += 1,
@@ -217,7 +236,14 @@ impl Repair {
                 if count == 0 {
                     return out.counters_mut().repair_replies_ignored += 1;
                 }
-                self.last_source = Some((from, if count == records.len() { rest } else { Vec::new() }));
+                self.last_source = Some((
+                    from,
+                    if count == records.len() {
+                        rest
+                    } else {
+                        Vec::new()
+                    },
+                ));
                 records.truncate(count);
                 out.counters_mut().entries_repaired += count as u64;
                 if !mutated!(RepairNotStored) {
@@ -235,8 +261,13 @@ impl Repair {
 
     /// Drops the damaged entry that is next in line for repair, and all later entries, in memory.
     fn truncate(&mut self, out: &mut Outbox) {
-        let (node, first, last) = (self.config.me.node(), self.position(), self.stored().log.last());
-        verify!(first > self.stored().snapshot_index(), "the entries of a snapshot are never dropped");
+        let node = self.config.me.node();
+        let first = self.position();
+        let last = self.stored().log.last();
+        verify!(
+            first > self.stored().snapshot_index(),
+            "the entries of a snapshot are never dropped"
+        );
         tracing::warn!(%node, first, last, "dropping the entries from a damaged one on");
         out.counters_mut().entries_replaced += last + 1 - first;
         self.restoration.truncate();
@@ -254,7 +285,12 @@ impl Repair {
     /// not make this node a member. `CommandError::Reading` if the node is still reading its WAL,
     /// which may have more intact entries.
     pub(crate) fn give_up(&mut self) -> Result<(), CommandError> {
-        let is_member = self.restoration.log().membership().get(self.config.me).is_some();
+        let is_member = self
+            .restoration
+            .log()
+            .membership()
+            .get(self.config.me)
+            .is_some();
         match self.restoration.needed() {
             _ if self.is_given_up => {}
             Some(Needed::Snapshot(index, _)) => return Err(CommandError::Damaged(index)),
@@ -286,14 +322,24 @@ impl Repair {
     /// entry. The lost entry was then not committed before that leader's term. In addition, this
     /// node has acknowledged nothing to a later leader.
     fn is_outdated_by(&self, holding: &Holding) -> bool {
-        let Holding::Absent { last_term, .. } = *holding else { return false };
+        let Holding::Absent { last_term, .. } = *holding else {
+            return false;
+        };
         last_term > self.stored().log.last_term()
-            && !guard!("damaged-tail-outdated-by-old-term", last_term < self.stored().hard_state.term)
+            && !guard!(
+                "damaged-tail-outdated-by-old-term",
+                last_term < self.stored().hard_state.term
+            )
     }
 
     fn may_drop(&self) -> bool {
-        let Some(Needed::Entry(index, _)) = self.restoration.needed() else { return false };
-        !guard!("drop-of-confirmed-entry", index <= self.restoration.confirmed())
+        let Some(Needed::Entry(index, _)) = self.restoration.needed() else {
+            return false;
+        };
+        !guard!(
+            "drop-of-confirmed-entry",
+            index <= self.restoration.confirmed()
+        )
     }
 
     /// Restarts the repair of this node's damaged storage from a snapshot that it has received.
@@ -308,7 +354,10 @@ impl Repair {
         meta: Bytes,
     ) -> Result<(), StorageError> {
         if info.index > self.stored().snapshot_index() {
-            let stored = Stored { snapshot: Some((info, meta)), ..self.stored().clone() };
+            let stored = Stored {
+                snapshot: Some((info, meta)),
+                ..self.stored().clone()
+            };
             self.restoration = Restoration::new(now, &self.config, stored)?;
             self.search = None;
             self.last_source = None;
@@ -324,7 +373,10 @@ impl Repair {
         if self.is_given_up {
             self.truncate(out);
         }
-        assert!(self.restoration.needed().is_none(), "a repair ends only with a complete log");
+        assert!(
+            self.restoration.needed().is_none(),
+            "a repair ends only with a complete log"
+        );
         tracing::info!(node = %self.config.me.node(), last = self.restoration.log().last(), "the log is complete again");
         self.restoration.finish()
     }
@@ -333,7 +385,10 @@ impl Repair {
     /// the repair needs next.
     pub(crate) fn check(&self) -> Result<(), String> {
         let searched = self.search.as_ref().map(Search::index);
-        invariant!(searched.is_none_or(|index| index == self.position()), "entry {searched:?} is searched in vain");
+        invariant!(
+            searched.is_none_or(|index| index == self.position()),
+            "entry {searched:?} is searched in vain"
+        );
         Ok(())
     }
 }
@@ -349,7 +404,10 @@ mod tests {
     #[test]
     fn an_entry_is_dropped_only_after_all_members_have_denied_it_twice() {
         let mut node = Damaged::new(group(), stored(1));
-        assert_eq!([START, START].map(|now| node.drops_after_poll(now, 0)), [false, true]);
+        assert_eq!(
+            [START, START].map(|now| node.drops_after_poll(now, 0)),
+            [false, true]
+        );
     }
 
     #[test]
@@ -359,7 +417,10 @@ mod tests {
             learner.role = MemberRole::Learner { promote: false };
         }
         let mut node = Damaged::new(membership, stored(1));
-        assert_eq!([0, 100, 200].map(|millis| node.drops_after_poll(at(millis), 0)), [false; 3]);
+        assert_eq!(
+            [0, 100, 200].map(|millis| node.drops_after_poll(at(millis), 0)),
+            [false; 3]
+        );
     }
 
     /// The node may have acknowledged the entry to the leader of its own term.
@@ -374,8 +435,20 @@ mod tests {
     #[test]
     fn an_entry_that_a_stored_hash_covers_is_never_dropped() {
         for (confirmed, is_dropped) in [(None, true), (Some(1), false)] {
-            let hashes = confirmed.into_iter().map(|index| StateHash { index, ..StateHash::default() }).collect();
-            let mut node = Damaged::new(group(), Stored { hashes, ..stored(1) });
+            let hashes = confirmed
+                .into_iter()
+                .map(|index| StateHash {
+                    index,
+                    ..StateHash::default()
+                })
+                .collect();
+            let mut node = Damaged::new(
+                group(),
+                Stored {
+                    hashes,
+                    ..stored(1)
+                },
+            );
             assert_eq!(node.drops_after_poll(START, 2), is_dropped);
         }
     }
@@ -398,7 +471,10 @@ mod tests {
         fn new(membership: Membership, stored: Stored) -> Self {
             let mut parts = Parts::following(|config| config.durable = true);
             parts.outputs();
-            let config = Arc::new(NodeConfig { durable: true, ..NodeConfig::new(member(1), membership) });
+            let config = Arc::new(NodeConfig {
+                durable: true,
+                ..NodeConfig::new(member(1), membership)
+            });
             let restoration = Restoration::new(START, &config, stored).unwrap();
             let mut repair = Repair::new(&config, restoration, &mut parts.out).unwrap();
             repair.handle_read(START, 1, Ok(Vec::new()), &mut parts.out);
@@ -409,13 +485,27 @@ mod tests {
         /// without the entry. Returns whether the node has dropped it.
         fn drops_after_poll(&mut self, now: Instant, last_term: Term) -> bool {
             let Self { parts, repair } = self;
-            repair.advance(now, &parts.peers, &parts.replica, &mut Transfer::new(&parts.config), &mut parts.out);
+            repair.advance(
+                now,
+                &parts.peers,
+                &parts.replica,
+                &mut Transfer::new(&parts.config),
+                &mut parts.out,
+            );
             let sent = parts.sent();
             assert_eq!(sent.len(), 2, "both members are asked");
 
             for message in sent {
-                let (To::Member(id), Message::RepairFetch(fetch)) = message else { panic!("{message:?}") };
-                let reply = RepairReply { fetch, holding: Holding::Absent { last_term, has_leader: false } };
+                let (To::Member(id), Message::RepairFetch(fetch)) = message else {
+                    panic!("{message:?}")
+                };
+                let reply = RepairReply {
+                    fetch,
+                    holding: Holding::Absent {
+                        last_term,
+                        has_leader: false,
+                    },
+                };
                 repair.handle_reply(now, member(id), reply, &mut parts.replica, &mut parts.out);
             }
             repair.stored().log.last() == 0

@@ -82,14 +82,23 @@ impl Search {
         last_source: Option<(MemberId, Vec<u8>)>,
     ) -> Self {
         let (Needed::Snapshot(index, term) | Needed::Entry(index, term)) = needed;
-        let (poll, ends_snapshot) = (u64::from(config.process()) << 32, matches!(needed, Needed::Snapshot(..)));
+        let poll = u64::from(config.process()) << 32;
+        let ends_snapshot = matches!(needed, Needed::Snapshot(..));
         let (source, partial) = last_source.unzip();
         Self {
             me: config.me,
             needed,
-            fetch: RepairFetch { poll, index, term, offset: 0, ends_snapshot },
+            fetch: RepairFetch {
+                poll,
+                index,
+                term,
+                offset: 0,
+                ends_snapshot,
+            },
             // The bytes may be those of another term's entry.
-            partial: partial.filter(|bytes| bytes.starts_with(&term.to_be_bytes())).unwrap_or_default(),
+            partial: partial
+                .filter(|bytes| bytes.starts_with(&term.to_be_bytes()))
+                .unwrap_or_default(),
             source,
             ask_at: now,
             asked: 0,
@@ -114,17 +123,30 @@ impl Search {
     /// Asks the other members again for the log entry or snapshot that this node has lost, if a
     /// request is due. Returns whether this node should fetch a snapshot: it has lost one, or a
     /// member has the entry only in a snapshot.
-    pub(super) fn ask_if_due(&mut self, now: Instant, members: &[MemberId], term: Term, out: &mut Outbox) -> bool {
+    pub(super) fn ask_if_due(
+        &mut self,
+        now: Instant,
+        members: &[MemberId],
+        term: Term,
+        out: &mut Outbox,
+    ) -> bool {
         if now < self.ask_at {
             return false;
         }
         self.ask_at = now + ASK_EVERY;
-        let (source, fetch) = (self.source.take(), Message::RepairFetch(self.next_fetch()));
-        for member in members.iter().filter(|member| source.is_none_or(|source| source == **member)) {
+        let source = self.source.take();
+        let fetch = Message::RepairFetch(self.next_fetch());
+        for member in members
+            .iter()
+            .filter(|member| source.is_none_or(|source| source == **member))
+        {
             out.counters_mut().repair_fetches += 1;
             out.send(member.node(), term, &fetch);
         }
-        let is_compacted = self.answers.values().any(|holding| *holding == Holding::Compacted);
+        let is_compacted = self
+            .answers
+            .values()
+            .any(|holding| *holding == Holding::Compacted);
         self.asked += 1;
         if self.asked % REPORT_EVERY == REPORT_AFTER {
             self.report(members);
@@ -133,7 +155,10 @@ impl Search {
     }
 
     fn next_fetch(&self) -> RepairFetch {
-        RepairFetch { offset: self.partial.len() as u32, ..self.fetch }
+        RepairFetch {
+            offset: self.partial.len() as u32,
+            ..self.fetch
+        }
     }
 
     /// Handles a member's reply about the entry or snapshot that this node has lost, and returns
@@ -154,28 +179,50 @@ impl Search {
         if let Holding::Records(bytes) = holding {
             return Some(self.take_bytes(now, from, &bytes));
         }
-        if matches!(holding, Holding::Absent { has_leader: false, .. }) {
+        if matches!(
+            holding,
+            Holding::Absent {
+                has_leader: false,
+                ..
+            }
+        ) {
             self.lacking.insert(from);
         } else {
-            guard!("damaged-entry-absent-under-leader", matches!(holding, Holding::Absent { .. }));
+            guard!(
+                "damaged-entry-absent-under-leader",
+                matches!(holding, Holding::Absent { .. })
+            );
             self.lacking.remove(&from);
             self.polls = 0;
         }
         self.answers.insert(from.node(), holding);
         // Learners count, because a lost entry may have made one of them a voter. All others commit
         // only together with a voter from before, unless this node was a quorum alone.
-        let mut others = membership.members.keys().filter(|member| **member != self.me);
+        let mut others = membership
+            .members
+            .keys()
+            .filter(|member| **member != self.me);
         if others.all(|member| self.lacking.contains(member))
-            && !guard!("damaged-entry-of-sole-voter", membership.is_quorum(|member| member == self.me))
+            && !guard!(
+                "damaged-entry-of-sole-voter",
+                membership.is_quorum(|member| member == self.me)
+            )
         {
             self.lacking.clear();
-            (self.fetch.poll, self.polls) = (self.fetch.poll.wrapping_add(1), self.polls.saturating_add(1));
+            (self.fetch.poll, self.polls) = (
+                self.fetch.poll.wrapping_add(1),
+                self.polls.saturating_add(1),
+            );
             if self.polls < POLLS {
                 guard!("damaged-entry-polled-once");
                 self.ask_at = now;
             }
         }
-        Some(if self.polls >= POLLS { Outcome::Nowhere } else { Outcome::Open })
+        Some(if self.polls >= POLLS {
+            Outcome::Nowhere
+        } else {
+            Outcome::Open
+        })
     }
 
     fn take_bytes(&mut self, now: Instant, from: MemberId, bytes: &[u8]) -> Outcome {
@@ -185,7 +232,8 @@ impl Search {
             return Outcome::Open;
         }
         self.partial.extend_from_slice(bytes);
-        let (mut rest, mut records) = (&self.partial[..], Vec::new());
+        let mut rest = &self.partial[..];
+        let mut records = Vec::new();
         while let Some(record) = StoredRecord::parse(&mut rest) {
             records.push(record);
         }
@@ -202,35 +250,45 @@ impl Search {
         let reply = |member: &MemberId| {
             let reply = match self.answers.get(&member.node()) {
                 None => "does not answer",
-                Some(Holding::Compacted | Holding::Records(_)) => "has it in a snapshot, or can take one",
+                Some(Holding::Compacted | Holding::Records(_)) => {
+                    "has it in a snapshot, or can take one"
+                }
                 Some(Holding::Unreadable) => "cannot read it either",
                 Some(Holding::Absent { .. }) => "does not have it",
             };
             format!("{} {reply}", member.node())
         };
-        let (node, what) = (self.me.node(), self.needed.describe());
+        let node = self.me.node();
+        let what = self.needed.describe();
         let replies = members.iter().map(reply).collect::<Vec<_>>().join(", ");
-        let holdings = || members.iter().map(|member| self.answers.get(&member.node()));
+        let holdings = || {
+            members
+                .iter()
+                .map(|member| self.answers.get(&member.node()))
+        };
         if holdings().any(|holding| holding == Some(&Holding::Compacted)) {
             tracing::info!(%node, replies, "{what} is damaged on this node, which waits for a snapshot");
         } else if members.is_empty() || holdings().any(|holding| holding.is_none()) {
             tracing::warn!(
                 %node, replies,
-                "{what} is damaged on this node, which does not vote without it. Start the members that do not answer"
+                "{what} is damaged on this node, which does not vote without it. Start the members \
+                 that do not answer"
             );
         } else if self.fetch.ends_snapshot {
             tracing::error!(
                 %node, replies,
-                "{what} is damaged on this node, and no other member has all of it. The node does not vote without it, \
-                 keeps its files, and keeps asking. If the cluster gets no leader, a backup is needed, or `hovercraft \
-                 cluster recover` on a member with intact data. Both lose the writes that they do not contain"
+                "{what} is damaged on this node, and no other member has all of it. The node does \
+                 not vote without it, keeps its files, and keeps asking. If the cluster gets no \
+                 leader, a backup is needed, or `hovercraft cluster recover` on a member with \
+                 intact data. Both lose the writes that they do not contain"
             );
         } else {
             tracing::error!(
                 %node, replies,
-                "{what} is damaged on this node, and no other member has it. It may have been committed, so the node \
-                 does not vote without it. If the cluster has no leader, restore a backup, or let the node with the highest \
-                 `last` in `hovercraft status` continue alone (`hovercraft cluster recover`)"
+                "{what} is damaged on this node, and no other member has it. It may have been \
+                 committed, so the node does not vote without it. If the cluster has no leader, \
+                 restore a backup, or let the node with the highest `last` in `hovercraft status` \
+                 continue alone (`hovercraft cluster recover`)"
             );
         }
     }

@@ -31,7 +31,11 @@ pub(crate) struct RepairSource {
 
 impl RepairSource {
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
-        Self { config: Arc::clone(config), waiting: None, run: None }
+        Self {
+            config: Arc::clone(config),
+            waiting: None,
+            run: None,
+        }
     }
 
     /// Answers a member that asks for log entries to repair its storage, or starts to read those
@@ -44,14 +48,23 @@ impl RepairSource {
         damaged: Option<&Stored>,
         cx: &mut Context<'_>,
     ) {
-        let (log, index) = (cx.raft.log(), fetch.index);
+        let log = cx.raft.log();
+        let index = fetch.index;
         let (base, term, last_term) = match damaged {
-            Some(stored) => (stored.log.base().0, stored.log.term_at(index), stored.log.last_term()),
+            Some(stored) => (
+                stored.log.base().0,
+                stored.log.term_at(index),
+                stored.log.last_term(),
+            ),
             None => (log.oldest() - 1, log.term_at(index), log.last_term()),
         };
         let snapshot = damaged.map_or(base, Stored::snapshot_index);
         // An entry that has left the memory is executed, so a snapshot can replace it.
-        let without_entry = if damaged.is_none() { Holding::Compacted } else { Holding::Unreadable };
+        let without_entry = if damaged.is_none() {
+            Holding::Compacted
+        } else {
+            Holding::Unreadable
+        };
         let holding = if index <= snapshot {
             Holding::Compacted
         } else if index <= base {
@@ -59,25 +72,41 @@ impl RepairSource {
         } else if fetch.ends_snapshot && term == Some(fetch.term) {
             without_entry
         } else if term != Some(fetch.term) {
-            Holding::Absent { last_term, has_leader: cx.raft.leader().is_some() }
+            Holding::Absent {
+                last_term,
+                has_leader: cx.raft.leader().is_some(),
+            }
         } else if log.get(index).is_some() {
-            piece(&fetch, (index..).map_while(|index| log.get(index)).map(StoredRecord::from))
+            piece(
+                &fetch,
+                (index..)
+                    .map_while(|index| log.get(index))
+                    .map(StoredRecord::from),
+            )
         } else if let Some(holding) = self.piece_of_run(cx.now, &fetch) {
             holding
         } else {
             if self.waiting.is_none() {
                 self.waiting = Some((from, fetch, without_entry));
                 let bytes_max = read_cache::run_bytes(&self.config.limits.retention);
-                cx.out.snapshot_store(SnapshotStoreWork::ReadJournal { first: index, bytes_max });
+                cx.out.snapshot_store(SnapshotStoreWork::ReadJournal {
+                    first: index,
+                    bytes_max,
+                });
             }
             return;
         };
-        cx.send(from.node(), &Message::RepairReply(RepairReply { fetch, holding }));
+        cx.send(
+            from.node(),
+            &Message::RepairReply(RepairReply { fetch, holding }),
+        );
     }
 
     /// Whether a member's repair request waits for a read of the journal from the index `first` on.
     pub(crate) fn awaits(&self, first: LogIndex) -> bool {
-        self.waiting.as_ref().is_some_and(|(_, fetch, _)| fetch.index == first)
+        self.waiting
+            .as_ref()
+            .is_some_and(|(_, fetch, _)| fetch.index == first)
     }
 
     /// Handles the result of a journal read, and answers the member that has requested a log entry
@@ -90,17 +119,23 @@ impl RepairSource {
         read: Result<Vec<StoredRecord>, StorageError>,
         cx: &mut Context<'_>,
     ) -> Result<(), StorageError> {
-        let Some((to, fetch, without_entry)) = self.waiting.take() else { return Ok(()) };
+        let Some((to, fetch, without_entry)) = self.waiting.take() else {
+            return Ok(());
+        };
         let result = read.map(|records| self.run = Some((records, fetch.index, cx.now)));
         let holding = self.piece_of_run(cx.now, &fetch).unwrap_or(without_entry);
-        cx.send(to.node(), &Message::RepairReply(RepairReply { fetch, holding }));
+        cx.send(
+            to.node(),
+            &Message::RepairReply(RepairReply { fetch, holding }),
+        );
         result
     }
 
     /// Frees the log records that were cached for another member that repairs its storage, if they
     /// have not been used for a while. Called at every tick.
     pub(crate) fn tick(&mut self, now: Instant) {
-        self.run.take_if(|(.., used)| now.since(*used) >= IDLE_AFTER);
+        self.run
+            .take_if(|(.., used)| now.since(*used) >= IDLE_AFTER);
     }
 
     fn piece_of_run(&mut self, now: Instant, fetch: &RepairFetch) -> Option<Holding> {

@@ -114,7 +114,10 @@ impl Bodies {
     pub(crate) fn is_old_operation(&self, now: Instant, head: &RequestHead, log: &Log) -> bool {
         let record = log.find(&head.identity).and_then(|index| log.get(index));
         let is_old = record.is_some_and(|record| self.is_old(now, record.at));
-        is_old && head.session.is_some() && !head.opens_session() && !self.unordered.contains(&head.identity)
+        is_old
+            && head.session.is_some()
+            && !head.opens_session()
+            && !self.unordered.contains(&head.identity)
     }
 
     /// Determines whether an arriving request is a duplicate, and counts it if so.
@@ -133,9 +136,16 @@ impl Bodies {
         // While a sessionless write is remembered, the same bytes are a copy of it. After that they
         // are a new request, even if the log still has the old one.
         let known = if head.session.is_some() {
-            cx.raft.log().find(&head.identity).map_or(Known::No, Known::Logged)
+            cx.raft
+                .log()
+                .find(&head.identity)
+                .map_or(Known::No, Known::Logged)
         } else if guard!("sessionless-copy-was-ordered", self.was_ordered(now, head))
-            || !cx.raft.is_leader() && guard!("late-copy-of-read", self.sessionless.take_expected(now, &head.identity))
+            || !cx.raft.is_leader()
+                && guard!(
+                    "late-copy-of-read",
+                    self.sessionless.take_expected(now, &head.identity)
+                )
         {
             Known::Copy
         } else {
@@ -153,10 +163,24 @@ impl Bodies {
 
     /// Adds a request to the set of received requests that have no log entry yet. Returns `None` if
     /// the set is full.
-    pub(crate) fn insert(&mut self, now: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Option<Queued> {
-        let size = Size { len: body.len(), operations: head.operations() };
+    pub(crate) fn insert(
+        &mut self,
+        now: Instant,
+        arrival: Arrival,
+        head: &RequestHead,
+        body: Bytes,
+    ) -> Option<Queued> {
+        let size = Size {
+            len: body.len(),
+            operations: head.operations(),
+        };
         let stay = self.unordered.insert(now, arrival, head, body).ok()?;
-        Some(Queued { key: head.key, identity: head.identity, stay, size })
+        Some(Queued {
+            key: head.key,
+            identity: head.identity,
+            stay,
+            size,
+        })
     }
 
     /// Stores a request body that a log entry is waiting for. It goes into the buffer of requests
@@ -172,7 +196,8 @@ impl Bodies {
 
     /// Removes all received requests that have no log entry yet.
     pub(crate) fn discard_all(&mut self, now: Instant, out: &mut Outbox) {
-        out.counters_mut().unordered_requests_expired += self.unordered.expire_older(now, Duration::ZERO) as u64;
+        out.counters_mut().unordered_requests_expired +=
+            self.unordered.expire_older(now, Duration::ZERO) as u64;
     }
 
     /// Removes the client requests that have waited too long for a log entry.
@@ -181,7 +206,11 @@ impl Bodies {
     /// age, and they would take up room that new requests need.
     pub(crate) fn expire(&mut self, now: Instant, is_leader: bool, out: &mut Outbox) {
         let age_max = self.config.timing.order_age_max;
-        let expired = if is_leader { self.unordered.expire_older(now, age_max) } else { self.unordered.expire(now) };
+        let expired = if is_leader {
+            self.unordered.expire_older(now, age_max)
+        } else {
+            self.unordered.expire(now)
+        };
         out.counters_mut().unordered_requests_expired += expired as u64;
     }
 
@@ -199,15 +228,22 @@ impl Bodies {
     /// Length of the body of a request, if this node has it. An entry that states a different
     /// length refers to a different request.
     pub(crate) fn len_of(&self, identity: &Digest, log: &Log) -> Option<usize> {
-        let waiting = self.unordered.get(identity).map(|waiting| waiting.body.len());
+        let waiting = self
+            .unordered
+            .get(identity)
+            .map(|waiting| waiting.body.len());
         waiting.or_else(|| log.body_of(identity).map(Bytes::len))
     }
 
     /// Computes the identity of a request: the keyed hash by which log entries refer to it.
     pub(crate) fn identity_of(&self, head: &RequestHead, body: &[u8]) -> Digest {
-        let (key, session) = (&self.config.digest_key, head.session.as_ref());
+        let key = &self.config.digest_key;
+        let session = head.session.as_ref();
         // A bundle and a single operation with the same bytes are different requests.
-        Digest(identity(key, head.client, head.number(), session, head.key, body).0 ^ u128::from(head.operations() - 1))
+        Digest(
+            identity(key, head.client, head.number(), session, head.key, body).0
+                ^ u128::from(head.operations() - 1),
+        )
     }
 }
 
@@ -226,12 +262,22 @@ impl Bodies {
         log: &Log,
     ) -> LogRecord {
         if !entry.is_request() {
-            return LogRecord { term, entry, body: body.unwrap_or_default(), at: now };
+            return LogRecord {
+                term,
+                entry,
+                body: body.unwrap_or_default(),
+                at: now,
+            };
         }
         let identity = entry.request.identity;
         if entry.request.session.is_none() {
             self.sessionless.ordered(now, &entry);
-            if entry.read_only && self.unordered.get(&identity).is_none_or(|waiting| waiting.is_ordered) {
+            if entry.read_only
+                && self
+                    .unordered
+                    .get(&identity)
+                    .is_none_or(|waiting| waiting.is_ordered)
+            {
                 self.sessionless.expect_copy(now, identity);
             }
         }
@@ -239,8 +285,12 @@ impl Bodies {
         let waiting = self.unordered.take(&identity);
         // Behind a NAT this node's copy of a request for a session has another identity. The node
         // has then fetched the leader's copy too, unless the body is empty.
-        let own = if entry.request.opens_session() && waiting.as_ref().is_none_or(|waiting| waiting.is_ordered) {
-            self.return_paths.own_copy(&entry.request).and_then(|copy| self.unordered.settle(&copy))
+        let own = if entry.request.opens_session()
+            && waiting.as_ref().is_none_or(|waiting| waiting.is_ordered)
+        {
+            self.return_paths
+                .own_copy(&entry.request)
+                .and_then(|copy| self.unordered.settle(&copy))
         } else {
             None
         };
@@ -249,10 +299,13 @@ impl Bodies {
             && let Some(seen) = own.as_ref().map(client).or(waiting.as_ref().map(client))
             && seen != entry.request.client
         {
-            self.return_paths.insert(log.last() + 1, &entry.request, seen);
+            self.return_paths
+                .insert(log.last() + 1, &entry.request, seen);
         }
         let kept = |waiting: Waiting| (waiting.body, waiting.arrival.began);
-        let waiting = waiting.map(kept).or(own.map(kept).filter(|_| !entry.needs_body()));
+        let waiting = waiting
+            .map(kept)
+            .or(own.map(kept).filter(|_| !entry.needs_body()));
         // If a read is ordered again, or two leaders have ordered the same write, the log already
         // has the body.
         let body = waiting.or_else(|| log.body_of(&identity).map(|body| (body.clone(), now)));
@@ -260,11 +313,19 @@ impl Bodies {
             Some(found) if entry.needs_body() => found,
             Some((_, at)) => (Bytes::new(), at),
             None => {
-                assert!(!entry.needs_body(), "Raft gets an entry only when this node has its body");
+                assert!(
+                    !entry.needs_body(),
+                    "Raft gets an entry only when this node has its body"
+                );
                 (Bytes::new(), now)
             }
         };
-        LogRecord { term, entry, body, at }
+        LogRecord {
+            term,
+            entry,
+            body,
+            at,
+        }
     }
 
     /// Puts the request of `record` back among the requests without a log entry, because another
@@ -273,7 +334,8 @@ impl Bodies {
         if record.entry.is_request() {
             self.sessionless.withdraw(&record.entry.request.identity);
             if !mutated!(ReplacedBodyLost) {
-                self.unordered.put_back(record.at, record.entry.request, record.body);
+                self.unordered
+                    .put_back(record.at, record.entry.request, record.body);
             }
         }
     }
@@ -295,13 +357,18 @@ impl Bodies {
         self.fetcher.clear();
         // The snapshot does not say which of these requests it contains. As the next leader this
         // node would order them again, and until then they would take the room of new ones.
-        out.counters_mut().unordered_requests_expired += self.unordered.expire_older(now, Duration::ZERO) as u64;
+        out.counters_mut().unordered_requests_expired +=
+            self.unordered.expire_older(now, Duration::ZERO) as u64;
         self.sessionless = sessionless;
         for record in replaced {
             if record.entry.is_request()
-                && !guard!("put-back-in-snapshot", self.was_ordered(now, &record.entry.request))
+                && !guard!(
+                    "put-back-in-snapshot",
+                    self.was_ordered(now, &record.entry.request)
+                )
             {
-                self.unordered.put_back(record.at, record.entry.request, record.body);
+                self.unordered
+                    .put_back(record.at, record.entry.request, record.body);
             }
         }
     }
@@ -309,7 +376,11 @@ impl Bodies {
     /// Returns the source address from which this node received the request of the committed entry
     /// at `index`. `None` unless it differs from the address in the entry, as it can behind NAT
     /// (docs/internals/protocol/networks.md#clients-behind-nat).
-    pub(crate) fn take_return_path(&mut self, index: LogIndex, request: &RequestHead) -> Option<Address> {
+    pub(crate) fn take_return_path(
+        &mut self,
+        index: LogIndex,
+        request: &RequestHead,
+    ) -> Option<Address> {
         self.return_paths.take(index, request)
     }
 }
@@ -334,13 +405,30 @@ impl Bodies {
 
     /// Handles a fragment of a request body that this node has fetched from the member `from`.
     /// Returns the whole body if the node was missing it and now has all fragments.
-    pub(crate) fn take_piece(&mut self, now: Instant, from: MemberId, piece: Piece, out: &mut Outbox) -> Option<Bytes> {
-        let (head, is_whole) = (piece.head, piece.is_whole());
+    pub(crate) fn take_piece(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        piece: Piece,
+        out: &mut Outbox,
+    ) -> Option<Bytes> {
+        let head = piece.head;
+        let is_whole = piece.is_whole();
         // A short body is checked first, so that a damaged reply does not end the questions for it.
-        let is_damaged = is_whole && guard!("short-body-not-genuine", !self.is_genuine(&head, &piece.bytes));
-        match if is_damaged { Fetched::Unwanted } else { self.fetcher.received(now, from, piece) } {
+        let is_damaged = is_whole
+            && guard!(
+                "short-body-not-genuine",
+                !self.is_genuine(&head, &piece.bytes)
+            );
+        match if is_damaged {
+            Fetched::Unwanted
+        } else {
+            self.fetcher.received(now, from, piece)
+        } {
             Fetched::Part => {}
-            Fetched::Whole(body) if is_whole || !guard!("long-body-not-genuine", !self.is_genuine(&head, &body)) => {
+            Fetched::Whole(body)
+                if is_whole || !guard!("long-body-not-genuine", !self.is_genuine(&head, &body)) =>
+            {
                 out.counters_mut().bodies_fetched += 1;
                 return Some(body);
             }
@@ -386,11 +474,16 @@ impl Bodies {
     pub(crate) fn handle_fetch(&mut self, to: MemberId, fetch: &Fetch, cx: &mut Context<'_>) {
         let raft = cx.raft;
         let budget = cx.out.packet_max().saturating_sub(128);
-        let mut reply = message::Bodies { found: Vec::new(), missing: Vec::new() };
+        let mut reply = message::Bodies {
+            found: Vec::new(),
+            missing: Vec::new(),
+        };
         let mut len = 0;
         for item in &fetch.items {
             let Some(piece) = self.find(item, raft.log()) else {
-                if raft.log().is_only_in_journal(item.index) && raft.log().read(item.index).is_none() {
+                if raft.log().is_only_in_journal(item.index)
+                    && raft.log().read(item.index).is_none()
+                {
                     self.defer(to, *item);
                     continue;
                 }
@@ -403,12 +496,19 @@ impl Bodies {
             };
             cx.counters().bodies_sent += u64::from(piece.number == 0);
             if raft.leader() == Some(to)
-                && Piece::range(piece.head.body_len as usize, piece.number.saturating_add(1)).is_empty()
+                && Piece::range(piece.head.body_len as usize, piece.number.saturating_add(1))
+                    .is_empty()
             {
                 self.unordered.note_sent(&item.identity, raft.term());
             }
             if len > 0 && len + piece.encoded_len() > budget {
-                let full = std::mem::replace(&mut reply, message::Bodies { found: Vec::new(), missing: Vec::new() });
+                let full = std::mem::replace(
+                    &mut reply,
+                    message::Bodies {
+                        found: Vec::new(),
+                        missing: Vec::new(),
+                    },
+                );
                 cx.send(to.node(), &Message::Bodies(full));
                 len = 0;
             }
@@ -422,7 +522,10 @@ impl Bodies {
 
     fn defer(&mut self, to: MemberId, item: FetchItem) {
         if self.deferred_len() < self.config.limits.deferred_pieces_max
-            && !self.deferred.get(&to).is_some_and(|items| items.contains(&item))
+            && !self
+                .deferred
+                .get(&to)
+                .is_some_and(|items| items.contains(&item))
         {
             self.deferred.entry(to).or_default().push(item);
         }
@@ -441,9 +544,16 @@ impl Bodies {
     }
 
     /// Records that the member `from` lacks these bodies, so that this node asks another member.
-    pub(crate) fn note_unavailable(&mut self, now: Instant, from: MemberId, identities: &[Digest], out: &mut Outbox) {
+    pub(crate) fn note_unavailable(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        identities: &[Digest],
+        out: &mut Outbox,
+    ) {
         for identity in identities {
-            out.counters_mut().bodies_of_forward_ids_given_up += u64::from(self.fetcher.not_there(now, from, identity));
+            out.counters_mut().bodies_of_forward_ids_given_up +=
+                u64::from(self.fetcher.not_there(now, from, identity));
         }
     }
 
@@ -457,7 +567,10 @@ impl Bodies {
     /// Looks for the piece of a request body that another member asks for: first in the log, then
     /// among the requests without a log entry.
     fn find(&self, item: &FetchItem, log: &Log) -> Option<Piece> {
-        let in_log = |index| log.read(index).filter(|record| record.entry.request.identity == item.identity);
+        let in_log = |index| {
+            log.read(index)
+                .filter(|record| record.entry.request.identity == item.identity)
+        };
         if let Some(record) = in_log(item.index).or_else(|| in_log(log.find(&item.identity)?)) {
             return Some(Piece::of(record.entry.request, &record.body, item.piece));
         }
@@ -470,10 +583,26 @@ impl Bodies {
     pub(crate) fn queues(&self) -> [Queue; 4] {
         let limits = &self.config.limits;
         [
-            Queue::new("missing bodies", self.fetcher.len(), limits.fetch.wanted_max),
-            Queue::new("pieces of bodies asked for", self.fetcher.in_flight(), limits.fetch.in_flight_max),
-            Queue::new("pieces that wait for the journal", self.deferred_len(), limits.deferred_pieces_max),
-            Queue::new("remembered sessionless requests", self.sessionless.len(), limits.plain.count_max),
+            Queue::new(
+                "missing bodies",
+                self.fetcher.len(),
+                limits.fetch.wanted_max,
+            ),
+            Queue::new(
+                "pieces of bodies asked for",
+                self.fetcher.in_flight(),
+                limits.fetch.in_flight_max,
+            ),
+            Queue::new(
+                "pieces that wait for the journal",
+                self.deferred_len(),
+                limits.deferred_pieces_max,
+            ),
+            Queue::new(
+                "remembered sessionless requests",
+                self.sessionless.len(),
+                limits.plain.count_max,
+            ),
         ]
     }
 
@@ -482,9 +611,15 @@ impl Bodies {
     /// that this node still lacks.
     pub(crate) fn check(&self) -> Result<(), String> {
         let waiting = || self.unordered.in_arrival_order();
-        let found = (waiting().count(), waiting().map(|waiting| waiting.body.len()).sum::<usize>());
+        let found = (
+            waiting().count(),
+            waiting().map(|waiting| waiting.body.len()).sum::<usize>(),
+        );
         let counted = (self.unordered.len(), self.unordered.bytes());
-        invariant!(found == counted, "the unordered set has {found:?} requests and bytes, but counts {counted:?}");
+        invariant!(
+            found == counted,
+            "the unordered set has {found:?} requests and bytes, but counts {counted:?}"
+        );
         self.fetcher.check()
     }
 }
@@ -503,7 +638,11 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         parts.log_request(1, 2);
         parts.insert_request(2);
-        let recognise = |(seq, millis)| parts.bodies.recognise(&request(seq).0, context!(parts, at(millis)));
+        let recognise = |(seq, millis)| {
+            parts
+                .bodies
+                .recognise(&request(seq).0, context!(parts, at(millis)))
+        };
         assert_eq!(
             [(1, 0), (3, 0), (2, 999), (2, 1000)].map(recognise),
             [Known::Logged(1), Known::No, Known::Copy, Known::No]
@@ -514,28 +653,56 @@ mod tests {
     fn a_request_is_no_copy_of_an_entry_of_an_earlier_cluster() {
         let mut parts = Parts::following(|_| {});
         parts.log_request(1, 2);
-        let body = Settings { cluster: ClusterId(2 << 32 | 1), ..settings() }.emit();
-        parts.extend(vec![AppendEntry { entry: Entry::settings(body.len(), START), body: Some(body) }]);
-        assert_eq!(parts.bodies.recognise(&request(1).0, context!(parts, START)), Known::No);
+        let body = Settings {
+            cluster: ClusterId(2 << 32 | 1),
+            ..settings()
+        }
+        .emit();
+        parts.extend(vec![AppendEntry {
+            entry: Entry::settings(body.len(), START),
+            body: Some(body),
+        }]);
+        assert_eq!(
+            parts
+                .bodies
+                .recognise(&request(1).0, context!(parts, START)),
+            Known::No
+        );
         parts.log_request(1, 2);
-        assert_eq!(parts.bodies.recognise(&request(1).0, context!(parts, START)), Known::Logged(3));
+        assert_eq!(
+            parts
+                .bodies
+                .recognise(&request(1).0, context!(parts, START)),
+            Known::Logged(3)
+        );
     }
 
     #[test]
     fn a_replaced_sessionless_write_waits_for_a_new_entry_unless_the_snapshot_contains_it() {
         let mut parts = Parts::following(|_| {});
-        let heads = [1, 2].map(|seq| RequestHead { session: None, ..request(seq).0 });
+        let heads = [1, 2].map(|seq| RequestHead {
+            session: None,
+            ..request(seq).0
+        });
         let replaced = heads.map(|head| LogRecord {
             term: 1,
-            entry: Entry { request: head, ..entry(1, 2).entry },
+            entry: Entry {
+                request: head,
+                ..entry(1, 2).entry
+            },
             body: request(1).1,
             at: START,
         });
         let mut in_snapshot = SessionlessDedup::new(parts.config.limits.plain);
         in_snapshot.remember(START, CLIENT, heads[0].identity);
 
-        parts.bodies.restore(START, in_snapshot, replaced.into_iter(), &mut parts.out);
-        assert_eq!(heads.map(|head| parts.bodies.unordered().contains(&head.identity)), [false, true]);
+        parts
+            .bodies
+            .restore(START, in_snapshot, replaced.into_iter(), &mut parts.out);
+        assert_eq!(
+            heads.map(|head| parts.bodies.unordered().contains(&head.identity)),
+            [false, true]
+        );
     }
 
     #[test]
@@ -543,9 +710,17 @@ mod tests {
         let mut parts = Parts::following(|config| config.limits.unordered.count_max = 1);
         parts.insert_request(1);
         let (head, body) = request(2);
-        assert_eq!(parts.bodies.insert(START, Arrival::at(START), &head, body.clone()), None);
+        assert_eq!(
+            parts
+                .bodies
+                .insert(START, Arrival::at(START), &head, body.clone()),
+            None
+        );
         parts.bodies.insert_needed(START, head, body);
-        assert_eq!((parts.bodies.unordered().len(), parts.bodies.check()), (2, Ok(())));
+        assert_eq!(
+            (parts.bodies.unordered().len(), parts.bodies.check()),
+            (2, Ok(()))
+        );
     }
 
     #[test]
@@ -563,34 +738,65 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         parts.log_request(1, 2);
         parts.insert_request(2);
-        let items = [1, 2, 3].map(|seq| FetchItem { index: 0, identity: request(seq).0.identity, piece: 0 });
-        parts.bodies.handle_fetch(member(3), &Fetch { items: items.into() }, context!(parts, START));
-        let found = [1, 2].map(request).map(|(head, body)| Piece::of(head, &body, 0)).into();
-        let reply = message::Bodies { found, missing: vec![items[2].identity] };
+        let items = [1, 2, 3].map(|seq| FetchItem {
+            index: 0,
+            identity: request(seq).0.identity,
+            piece: 0,
+        });
+        parts.bodies.handle_fetch(
+            member(3),
+            &Fetch {
+                items: items.into(),
+            },
+            context!(parts, START),
+        );
+        let found = [1, 2]
+            .map(request)
+            .map(|(head, body)| Piece::of(head, &body, 0))
+            .into();
+        let reply = message::Bodies {
+            found,
+            missing: vec![items[2].identity],
+        };
         assert_eq!(parts.sent(), [(To::Member(3), Message::Bodies(reply))]);
     }
 
     #[test]
     fn a_long_body_with_a_damaged_piece_is_dropped_when_it_is_complete() {
         for (last, is_taken) in [(7, true), (8, false)] {
-            let (mut parts, mut body) = (Parts::new(|_| {}), vec![7; message::PIECE_LEN + 1]);
-            let mut head = RequestHead { body_len: body.len() as u32, ..request(1).0 };
+            let mut parts = Parts::new(|_| {});
+            let mut body = vec![7; message::PIECE_LEN + 1];
+            let mut head = RequestHead {
+                body_len: body.len() as u32,
+                ..request(1).0
+            };
             head.identity = parts.bodies.identity_of(&head, &body);
             body[message::PIECE_LEN] = last;
-            parts.bodies.note_missing(START, Missing::of_entry(&head, 1), &mut parts.out);
+            parts
+                .bodies
+                .note_missing(START, Missing::of_entry(&head, 1), &mut parts.out);
             parts.bodies.fetch(&[member(2)], context!(parts, at(9)));
             let pieces = [0, 1].map(|number| Piece::of(head, &body.clone().into(), number));
-            let taken = pieces.map(|piece| parts.bodies.take_piece(at(9), member(2), piece, &mut parts.out).is_some());
+            let taken = pieces.map(|piece| {
+                parts
+                    .bodies
+                    .take_piece(at(9), member(2), piece, &mut parts.out)
+                    .is_some()
+            });
             assert_eq!((taken, parts.bodies.missing()), ([false, is_taken], 0));
         }
     }
 
     #[test]
     fn a_fetched_body_must_match_its_identity_and_its_length() {
-        let (bodies, (head, _)) = (Parts::new(|_| {}).bodies, request(1));
+        let bodies = Parts::new(|_| {}).bodies;
+        let (head, _) = request(1);
         let is_taken = |(body_len, body): (u32, &'static str)| {
             bodies.is_genuine(&RequestHead { body_len, ..head }, body.as_bytes())
         };
-        assert_eq!([(5, "write"), (5, "wrong"), (6, "write")].map(is_taken), [true, false, false]);
+        assert_eq!(
+            [(5, "write"), (5, "wrong"), (6, "write")].map(is_taken),
+            [true, false, false]
+        );
     }
 }

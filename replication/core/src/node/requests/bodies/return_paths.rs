@@ -46,7 +46,10 @@ impl ReturnPaths {
     /// the leader and this node different client addresses.
     pub(super) fn own_copy(&self, ordered: &RequestHead) -> Option<Digest> {
         let name = |head: &RequestHead| (head.session, head.rid, head.key, head.client.ip());
-        self.openings.iter().rfind(|head| name(head) == name(ordered)).map(|head| head.identity)
+        self.openings
+            .iter()
+            .rfind(|head| name(head) == name(ordered))
+            .map(|head| head.identity)
     }
 
     /// Records `seen`, the source address from which this node received the request of the entry at
@@ -60,7 +63,11 @@ impl ReturnPaths {
     /// replaced the entry meanwhile.
     pub(super) fn take(&mut self, index: LogIndex, request: &RequestHead) -> Option<Address> {
         loop {
-            let (at, (identity, seen)) = self.seen.first_entry().filter(|first| *first.key() <= index)?.remove_entry();
+            let (at, (identity, seen)) = self
+                .seen
+                .first_entry()
+                .filter(|first| *first.key() <= index)?
+                .remove_entry();
             if (at, identity) == (index, request.identity) {
                 return Some(seen);
             }
@@ -75,7 +82,11 @@ mod tests {
     use super::*;
 
     fn opening(nonce: u64, port: u16) -> RequestHead {
-        let session = Some(Session { client: 0, seq: nonce, first_unacked: 0 });
+        let session = Some(Session {
+            client: 0,
+            seq: nonce,
+            first_unacked: 0,
+        });
         RequestHead {
             session,
             client: Address::new([10, 0, 0, 1], port),
@@ -86,7 +97,8 @@ mod tests {
 
     #[test]
     fn the_reply_of_a_replaced_entry_does_not_go_to_the_former_client() {
-        let (mut paths, seen) = (ReturnPaths::default(), opening(1, 9).client);
+        let mut paths = ReturnPaths::default();
+        let seen = opening(1, 9).client;
         (4..7).for_each(|index| paths.insert(index, &opening(1, 1), seen));
         assert_eq!(paths.take(5, &opening(2, 2)), None);
         assert_eq!(paths.take(6, &opening(1, 1)), Some(seen));

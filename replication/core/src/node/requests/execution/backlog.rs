@@ -144,11 +144,22 @@ impl Backlog {
             Some(index) if self.last_entry() < Some(index) => End::Entry(index),
             _ => return,
         };
-        self.rounds.push_back(Round { at: now, end, before, until: self.requests });
+        self.rounds.push_back(Round {
+            at: now,
+            end,
+            before,
+            until: self.requests,
+        });
     }
 
     fn last_entry(&self) -> Option<LogIndex> {
-        self.rounds.iter().rev().find_map(|round| if let End::Entry(index) = round.end { Some(index) } else { None })
+        self.rounds.iter().rev().find_map(|round| {
+            if let End::Entry(index) = round.end {
+                Some(index)
+            } else {
+                None
+            }
+        })
     }
 
     /// Records that the applier has executed the entries up to `index`.
@@ -175,8 +186,14 @@ impl Backlog {
         let mut complete = 0;
         for (position, round) in self.rounds.iter().enumerate() {
             match (round.end, reached) {
-                (End::Entry(end), End::Entry(done)) | (End::Read(end), End::Read(done)) if end > done => break,
-                (End::Entry(_), End::Entry(_)) | (End::Read(_), End::Read(_)) => complete = position + 1,
+                (End::Entry(end), End::Entry(done)) | (End::Read(end), End::Read(done))
+                    if end > done =>
+                {
+                    break;
+                }
+                (End::Entry(_), End::Entry(_)) | (End::Read(_), End::Read(_)) => {
+                    complete = position + 1
+                }
                 _ => {}
             }
         }
@@ -191,7 +208,8 @@ impl Backlog {
             self.rounds.pop_front();
         }
         self.has_caught_up |= self.rounds.is_empty();
-        let (count, took) = (self.executed.1 - before, now.as_nanos().saturating_sub(began.as_nanos()));
+        let count = self.executed.1 - before;
+        let took = now.as_nanos().saturating_sub(began.as_nanos());
         let mean = (self.pace * PACE_OVER.saturating_sub(count) + took) / count.max(PACE_OVER);
         if count > 0 {
             self.pace = mean.min(4 * self.pace + PACE_STEP);
@@ -223,7 +241,10 @@ impl Backlog {
     pub(crate) fn wait(&self, now: Instant) -> Duration {
         let busy = || self.busy + if self.is_cold { BUSY_WHILE_COLD } else { 0 };
         let is_queue = |round: &&Round| self.requests - round.before >= busy();
-        self.rounds.front().filter(is_queue).map_or(Duration::ZERO, |round| now.since(round.at))
+        self.rounds
+            .front()
+            .filter(is_queue)
+            .map_or(Duration::ZERO, |round| now.since(round.at))
     }
 
     /// Returns the congestion signal for the reply to `request`, which has waited in this node
@@ -233,17 +254,30 @@ impl Backlog {
     /// `has_passed` says that the request may have overtaken others that have waited longer. A
     /// short wait then does not show that the queue has drained.
     #[inline]
-    pub(crate) fn mark(&mut self, now: Instant, request: &RequestHead, queued: Instant, has_passed: bool) -> Mark {
+    pub(crate) fn mark(
+        &mut self,
+        now: Instant,
+        request: &RequestHead,
+        queued: Instant,
+        has_passed: bool,
+    ) -> Mark {
         // As in CoDel, a queue that has been empty does not stand, even if no request has met it
         // so.
-        if std::mem::take(&mut self.has_caught_up) && now.since(queued) <= TARGET_DELAY && !has_passed {
+        if std::mem::take(&mut self.has_caught_up)
+            && now.since(queued) <= TARGET_DELAY
+            && !has_passed
+        {
             self.queue = StandingQueue::default();
         }
         let wait = now.since(queued) + self.wait(now);
         if has_passed && wait <= TARGET_DELAY {
             return Mark::NONE;
         }
-        Mark::of(self.queue.observe(now, wait).filter(|_| self.has_its_share(request.key, request.operations().into())))
+        Mark::of(
+            self.queue
+                .observe(now, wait)
+                .filter(|_| self.has_its_share(request.key, request.operations().into())),
+        )
     }
 
     /// Returns whether the requests of the client credential `key` should get congestion marks,
@@ -261,7 +295,10 @@ impl Backlog {
             *total = counts.values().sum();
         }
         *total += operations;
-        let count = *counts.entry(key).and_modify(|count| *count += operations).or_insert(operations);
+        let count = *counts
+            .entry(key)
+            .and_modify(|count| *count += operations)
+            .or_insert(operations);
         2 * count * counts.len() as u32 >= *total
     }
 
@@ -324,7 +361,8 @@ mod tests {
 
     #[test]
     fn the_capacity_follows_a_slow_service_and_not_one_pause() {
-        let (mut backlog, mut now) = (Backlog::new(&Parts::new(|_| {}).config), 0);
+        let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
+        let mut now = 0;
         let mut capacity_after = |(index, millis)| {
             backlog.add(50);
             backlog.end_round(at(now), Some(index), 0);
@@ -332,9 +370,14 @@ mod tests {
             backlog.applied(at(now), index);
             backlog.capacity(Duration::from_millis(50))
         };
-        let capacities: Vec<_> =
-            (1..).zip([1000, 1, 100, 100, 100, 100, 1000, 1000]).map(&mut capacity_after).collect();
-        assert_eq!(capacities, [1000, 2500, 384, 87, 25, 25, 6, CAPACITY_MIN as usize]);
+        let capacities: Vec<_> = (1..)
+            .zip([1000, 1, 100, 100, 100, 100, 1000, 1000])
+            .map(&mut capacity_after)
+            .collect();
+        assert_eq!(
+            capacities,
+            [1000, 2500, 384, 87, 25, 25, 6, CAPACITY_MIN as usize]
+        );
     }
 
     #[test]
@@ -342,8 +385,17 @@ mod tests {
         for (period, marked) in [(10, 0), (3, 1000)] {
             let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
             backlog.queue.observe(START, Duration::MAX);
-            let mut is_marked =
-                |key| backlog.mark(at(100), &RequestHead { key, ..RequestHead::NONE }, START, false) != Mark::NONE;
+            let mut is_marked = |key| {
+                backlog.mark(
+                    at(100),
+                    &RequestHead {
+                        key,
+                        ..RequestHead::NONE
+                    },
+                    START,
+                    false,
+                ) != Mark::NONE
+            };
             let rounds = (0..1000).filter(|_| (1..period).all(|_| is_marked(1)) && is_marked(2));
             assert_eq!(rounds.count(), marked);
         }
@@ -367,8 +419,9 @@ mod tests {
     #[test]
     fn a_request_that_has_passed_the_queue_is_not_marked_and_does_not_end_the_marks() {
         let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
-        let mut is_marked =
-            |now, wait, has_passed| backlog.mark(at(now), &RequestHead::NONE, at(now - wait), has_passed) != Mark::NONE;
+        let mut is_marked = |now, wait, has_passed| {
+            backlog.mark(at(now), &RequestHead::NONE, at(now - wait), has_passed) != Mark::NONE
+        };
         assert!(!is_marked(10, 5, false) && is_marked(30, 5, false));
         assert!(!is_marked(31, 0, true) && is_marked(32, 5, true));
         assert!(!is_marked(33, 0, false) && !is_marked(34, 5, false));

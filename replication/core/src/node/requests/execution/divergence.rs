@@ -187,7 +187,8 @@ impl Divergence {
         let begins = time >= self.period_end;
         if begins {
             let period = PERIOD.as_nanos() as u64;
-            self.period_end = Instant::from_nanos((time.as_nanos() / period + 1).saturating_mul(period));
+            self.period_end =
+                Instant::from_nanos((time.as_nanos() / period + 1).saturating_mul(period));
         }
         begins
     }
@@ -202,7 +203,12 @@ impl Divergence {
     /// Ensures that this replica hashes its state at or after the log entry `index`. `dispatched`
     /// is the last entry handed over for execution. If `dispatched` has reached `index` and no such
     /// hash was requested yet, requests a hash at `dispatched`.
-    pub(super) fn request_digest_from(&mut self, index: LogIndex, dispatched: LogIndex, out: &mut Outbox) {
+    pub(super) fn request_digest_from(
+        &mut self,
+        index: LogIndex,
+        dispatched: LogIndex,
+        out: &mut Outbox,
+    ) {
         if self.requested < index && index <= dispatched {
             self.request_digest(dispatched, out);
         }
@@ -242,7 +248,11 @@ impl Divergence {
         // The applier of a diverged replica gets no work, so it would never deliver the hash.
         let is_unhashed = |of: &Self| dispatched > of.requested && of.diverged_at.is_none();
         // A member that stops waits for this hash.
-        let is_awaited = |member: &MemberId| self.digests.newest(*member).is_some_and(|of| of.index == dispatched);
+        let is_awaited = |member: &MemberId| {
+            self.digests
+                .newest(*member)
+                .is_some_and(|of| of.index == dispatched)
+        };
         if is_unhashed(self) && members.iter().any(is_awaited) {
             self.request_digest(dispatched, out);
         }
@@ -255,7 +265,8 @@ impl Divergence {
             self.request_digest(dispatched, out);
         }
         self.send_hash(now, dispatched, members, term, out);
-        self.digests.retain(|member| member == self.config.me || members.contains(&member));
+        self.digests
+            .retain(|member| member == self.config.me || members.contains(&member));
     }
 
     /// Sends this replica's newest state hash to each of `members`, so that they can detect
@@ -269,7 +280,9 @@ impl Divergence {
         out: &mut Outbox,
     ) {
         self.round = (now + PERIOD, dispatched);
-        let Some(message) = self.digests.newest(self.config.me).map(Message::StateHash) else { return };
+        let Some(message) = self.digests.newest(self.config.me).map(Message::StateHash) else {
+            return;
+        };
         for peer in members {
             out.send(peer.node(), term, &message);
         }
@@ -281,11 +294,21 @@ impl Divergence {
     ///
     /// Returns this replica's hash and the outcome of the comparison, if the caller should persist
     /// them. After the next restart, the node checks its replay of the log against that hash.
-    pub(super) fn judge(&mut self, untouched: LogIndex, cx: &mut Context<'_>) -> Option<(StateHash, Outcome)> {
-        let (me, members) = (self.config.me, cx.raft.membership());
+    pub(super) fn judge(
+        &mut self,
+        untouched: LogIndex,
+        cx: &mut Context<'_>,
+    ) -> Option<(StateHash, Outcome)> {
+        let me = self.config.me;
+        let members = cx.raft.membership();
         if self.is_repair_held {
-            let has_my_program = |of| self.digests.newest(of).is_some_and(|of| of.program == self.config.program());
-            self.is_repair_held = !members.is_quorum(|member| member != me && has_my_program(member));
+            let has_my_program = |of| {
+                self.digests
+                    .newest(of)
+                    .is_some_and(|of| of.program == self.config.program())
+            };
+            self.is_repair_held =
+                !members.is_quorum(|member| member != me && has_my_program(member));
         }
         if self.diverged_at.is_some() || mutated!(HashesIgnored) {
             return None;
@@ -314,12 +337,16 @@ impl Divergence {
                 };
                 tracing::error!(
                     %node, index, equal_at = self.confirmed,
-                    "the state of this replica differs from that of the majority; it answers no client {until}. \
-                     {difference}"
+                    "the state of this replica differs from that of the majority; it answers no \
+                     client {until}. {difference}"
                 );
                 self.difference = Some(difference);
                 self.quarantine(index, untouched, cx.out);
-                return self.digests.at(me, index).filter(|_| self.is_repair_held).map(|own| (*own, Outcome::Held));
+                return self
+                    .digests
+                    .at(me, index)
+                    .filter(|_| self.is_repair_held)
+                    .map(|own| (*own, Outcome::Held));
             }
             (newest, Verdict::Disputed) => {
                 let (since, index) = *self.dispute.get_or_insert((cx.now, newest));
@@ -330,8 +357,9 @@ impl Divergence {
                     let difference = self.explain(self.digests.other_program(me, newest, members));
                     tracing::error!(
                         %node, index, equal_at = self.confirmed,
-                        "the states of the replicas differ, and no majority agrees, so clients may get contradictory \
-                         answers; start missing nodes, or choose a state with `cluster accept-state NODE`. {difference}"
+                        "the states of the replicas differ, and no majority agrees, so clients may \
+                         get contradictory answers; start missing nodes, or choose a state with \
+                         `cluster accept-state NODE`. {difference}"
                     );
                     self.difference = Some(difference);
                 }
@@ -344,7 +372,8 @@ impl Divergence {
     /// Describes how this replica differs from the others. `other` is a member that runs a
     /// different program, if there is one.
     fn explain(&self, other: Option<(MemberId, Program)>) -> Difference {
-        let (me, own) = (self.config.me, self.config.program());
+        let me = self.config.me;
+        let own = self.config.program();
         match other {
             // This program has executed no entry before its snapshot.
             Some((other, program)) => {
@@ -371,12 +400,22 @@ impl Divergence {
     /// Does so only if an operator has declared the leader's state to be the right one.
     fn follow_leader(&mut self, untouched: LogIndex, cx: &mut Context<'_>) {
         let raft = cx.raft;
-        let Some(leader) = raft.other_leader().filter(|_| self.defers) else { return };
+        let Some(leader) = raft.other_leader().filter(|_| self.defers) else {
+            return;
+        };
         // A leader that has given up its own state has no hash from its term. So two replicas never
         // wait for each other's state.
-        let is_current =
-            |index: &LogIndex| !guard!("leader-hash-of-earlier-term", raft.log().term_at(*index) != Some(raft.term()));
-        if let Some(index) = self.digests.newest_difference(self.config.me, leader).filter(is_current) {
+        let is_current = |index: &LogIndex| {
+            !guard!(
+                "leader-hash-of-earlier-term",
+                raft.log().term_at(*index) != Some(raft.term())
+            )
+        };
+        if let Some(index) = self
+            .digests
+            .newest_difference(self.config.me, leader)
+            .filter(is_current)
+        {
             tracing::warn!(
                 node = %self.config.me.node(), leader = %leader.node(), index,
                 "this replica fetches the state of the leader, as commanded"
@@ -402,7 +441,8 @@ impl Divergence {
         let difference = Difference::before_restart(self.confirmed.max(self.installed) + 1);
         tracing::error!(
             node = %self.config.me.node(), index,
-            "this replica answers no client, and keeps its state, which may be the right one. {difference}"
+            "this replica answers no client, and keeps its state, which may be the right one. \
+             {difference}"
         );
         (self.difference, self.is_repair_held) = (Some(difference), true);
         self.quarantine(index, untouched, out);
@@ -434,7 +474,9 @@ impl Divergence {
     pub(super) fn stop_without_source(&self, now: Instant, members: &[MemberId], out: &mut Outbox) {
         if let Some((changed, at)) = self.changed
             && (now >= at || members.is_empty())
-            && members.iter().all(|member| self.digests.newest(*member).is_none())
+            && members
+                .iter()
+                .all(|member| self.digests.newest(*member).is_none())
         {
             out.stop(StopReason::ChangedReplies(changed));
         }
@@ -443,7 +485,10 @@ impl Divergence {
     /// Stops all use of this replica's state, which has diverged at log index `index`. From now on,
     /// only a snapshot at the index `untouched` or later is trusted to replace the state.
     fn quarantine(&mut self, index: LogIndex, untouched: LogIndex, out: &mut Outbox) {
-        verify!(untouched >= index, "a snapshot from before the difference repairs nothing");
+        verify!(
+            untouched >= index,
+            "a snapshot from before the difference repairs nothing"
+        );
         out.counters_mut().states_diverged += 1;
         (self.diverged_at, self.dispute, self.disputed_at) = (Some(index), None, None);
         self.trusted_from = untouched;
@@ -497,12 +542,20 @@ mod tests {
 
     /// The hashes of entry 5 from the build with this number.
     fn hash((replies, state, build): (u64, Option<u64>, u64)) -> StateHash {
-        StateHash { index: 5, replies, state, is_of_tables: false, program: Program { version: 1, build } }
+        StateHash {
+            index: 5,
+            replies,
+            state,
+            is_of_tables: false,
+            program: Program { version: 1, build },
+        }
     }
 
     /// Judges this replica of build 0, whose hashes at entry 5 are both 1. Members 2 and 3 have
     /// sent the `others`. Member 2 leads.
-    fn judged(others: [(u64, Option<u64>, u64); 2]) -> (Parts, Divergence, Option<(StateHash, Outcome)>) {
+    fn judged(
+        others: [(u64, Option<u64>, u64); 2],
+    ) -> (Parts, Divergence, Option<(StateHash, Outcome)>) {
         let mut parts = Parts::following(|_| {});
         parts.extend(blanks(5));
         let mut divergence = Divergence::new(&parts.config);
@@ -525,15 +578,27 @@ mod tests {
         ] {
             let (_, divergence, hash) = judged(others);
             assert_eq!(hash.map(|(hash, _)| hash.state), confirmed, "{others:?}");
-            assert_eq!(divergence.diverged_at(), is_diverged.then_some(5), "{others:?}");
+            assert_eq!(
+                divergence.diverged_at(),
+                is_diverged.then_some(5),
+                "{others:?}"
+            );
         }
     }
 
     #[test]
     fn the_upgrade_is_blamed_only_if_all_replicas_that_differ_run_another_program() {
         for (builds, is_blamed) in [([0, 0], false), ([0, 7], false), ([7, 7], true)] {
-            let text = judged(builds.map(|build| (2, None, build))).1.difference().unwrap().to_string();
-            assert_eq!(text.contains("n2 runs version 1 (build 0000000000000007)"), is_blamed, "{text}");
+            let text = judged(builds.map(|build| (2, None, build)))
+                .1
+                .difference()
+                .unwrap()
+                .to_string();
+            assert_eq!(
+                text.contains("n2 runs version 1 (build 0000000000000007)"),
+                is_blamed,
+                "{text}"
+            );
             assert!(text.contains("from entry 1 on"), "{text}");
         }
     }
@@ -552,10 +617,14 @@ mod tests {
     #[test]
     fn a_diverged_applier_gets_no_work_until_a_snapshot_replaces_its_state() {
         let (mut parts, mut divergence, _) = judged([(2, None, 0); 2]);
-        parts.out.apply(Work::RetransmitReply { request: request(1).0 });
+        parts.out.apply(Work::RetransmitReply {
+            request: request(1).0,
+        });
         assert_eq!((parts.work().len(), divergence.trusted_from()), (0, 6));
         divergence.note_state_replaced(6, &mut parts.out);
-        parts.out.apply(Work::RetransmitReply { request: request(1).0 });
+        parts.out.apply(Work::RetransmitReply {
+            request: request(1).0,
+        });
         assert_eq!((parts.work().len(), divergence.diverged_at()), (1, None));
     }
 
@@ -578,7 +647,10 @@ mod tests {
 
         divergence.defer();
         divergence.judge(6, context!(parts, START + DISPUTE_TIMEOUT));
-        assert_eq!((divergence.disputed_at(), divergence.diverged_at()), (Some(5), None));
+        assert_eq!(
+            (divergence.disputed_at(), divergence.diverged_at()),
+            (Some(5), None)
+        );
     }
 
     #[test]
@@ -586,10 +658,16 @@ mod tests {
         let (mut parts, mut divergence, _) = judged([(2, None, 0), (3, None, 0)]);
         for (millis, disputed_at) in [(1999, None), (2000, Some(5))] {
             divergence.judge(6, context!(parts, at(millis)));
-            assert_eq!((divergence.disputed_at(), divergence.diverged_at()), (disputed_at, None));
+            assert_eq!(
+                (divergence.disputed_at(), divergence.diverged_at()),
+                (disputed_at, None)
+            );
         }
         divergence.defer();
         divergence.judge(6, context!(parts, at(2001)));
-        assert_eq!((divergence.disputed_at(), divergence.diverged_at()), (None, Some(5)));
+        assert_eq!(
+            (divergence.disputed_at(), divergence.diverged_at()),
+            (None, Some(5))
+        );
     }
 }

@@ -57,6 +57,10 @@ mod tests {
         lag.note(at(4), 15, 13);
         assert_eq!(lag.reached(14), Some(at(3)));
         lag.note(at(5), 16, 16);
-        assert_eq!(lag.reached(16), Some(at(5)), "an idle node is up to date at every heartbeat");
+        assert_eq!(
+            lag.reached(16),
+            Some(at(5)),
+            "an idle node is up to date at every heartbeat"
+        );
     }
 }

@@ -141,7 +141,9 @@ impl Execution {
     /// Iterates over the log entries whose clients this node has yet to answer, and yields the
     /// number of operations in each.
     pub(crate) fn owed(&self) -> impl Iterator<Item = usize> {
-        self.owed.iter().map(|(_, operations)| usize::from(*operations))
+        self.owed
+            .iter()
+            .map(|(_, operations)| usize::from(*operations))
     }
 
     /// Whether the applier has reached its limit of unexecuted operations (`window_entries_max`).
@@ -151,7 +153,10 @@ impl Execution {
 
     /// Whether the applier would probably execute one more request before its client's `deadline`.
     pub(crate) fn is_in_time(&self, now: Instant, deadline: Instant) -> bool {
-        now + self.backlog.time_needed(self.operations_until(self.dispatched)) < deadline
+        now + self
+            .backlog
+            .time_needed(self.operations_until(self.dispatched))
+            < deadline
     }
 
     /// Whether a duplicate of the read request `head` is already waiting to be executed. Used only
@@ -168,7 +173,8 @@ impl Execution {
 
     /// Ends one batch of work for the applier, which had this number of direct `reads`.
     pub(crate) fn end_round(&mut self, now: Instant, reads: u64) {
-        self.backlog.end_round(now, self.owed.back().map(|(index, _)| *index), reads);
+        self.backlog
+            .end_round(now, self.owed.back().map(|(index, _)| *index), reads);
     }
 
     /// Notes that the applier has executed the direct reads up to the number `last`.
@@ -243,11 +249,17 @@ impl Execution {
         // Earlier reads may have seen any entry that was stored before the start, or dispatched
         // before a reset. A node that has lost its log learns from the leader how far they may have
         // come.
-        let is_current = self.dispatched >= self.restored.max(self.reached) && self.up_to_date_at().is_some();
+        let is_current =
+            self.dispatched >= self.restored.max(self.reached) && self.up_to_date_at().is_some();
         // Before its first settings, the state has no active version or is that of a replaced
         // cluster.
-        let is_of_cluster = cluster.is_complete() && log.settings_at(self.dispatched).cluster == cluster;
-        if is_current && is_of_cluster { Ok(()) } else { Err(Unavailable::CatchingUp) }
+        let is_of_cluster =
+            cluster.is_complete() && log.settings_at(self.dispatched).cluster == cluster;
+        if is_current && is_of_cluster {
+            Ok(())
+        } else {
+            Err(Unavailable::CatchingUp)
+        }
     }
 
     /// Whether this node, while replaying its log after a restart, has yet to re-execute the entry
@@ -266,14 +278,23 @@ impl Execution {
     /// Notes that the applier has executed the entries up to `index`. Returns how many of their
     /// operations this node has answered.
     pub(crate) fn handle_applied(&mut self, now: Instant, index: LogIndex) -> usize {
-        assert!(index <= self.dispatched, "the applier executes only entries that it was given");
+        assert!(
+            index <= self.dispatched,
+            "the applier executes only entries that it was given"
+        );
         self.applied = index;
         // A repair may queue the snapshot of an index behind the entry of that index.
         self.installing.take_if(|installing| *installing < index);
         self.backlog.applied(now, index);
         self.reads_alone.applied(index);
         self.bundles.applied(index);
-        while let Some((_, len)) = self.from_journal.0.front().copied().filter(|(at, _)| *at <= index) {
+        while let Some((_, len)) = self
+            .from_journal
+            .0
+            .front()
+            .copied()
+            .filter(|(at, _)| *at <= index)
+        {
             self.from_journal.0.pop_front();
             self.from_journal.1 -= len;
         }
@@ -308,7 +329,12 @@ impl Execution {
     /// The index is ignored until an entry of the current term is committed, because before that it
     /// may be too low. After a restart of all nodes, for example, it starts far below the last
     /// stored entry.
-    pub(crate) fn note_commit_of_leader(&mut self, now: Instant, commit: LogIndex, raft: &Consensus) {
+    pub(crate) fn note_commit_of_leader(
+        &mut self,
+        now: Instant,
+        commit: LogIndex,
+        raft: &Consensus,
+    ) {
         if raft.commit_is_current() {
             self.lag.note(now, commit.max(raft.commit()), self.applied);
         }
@@ -318,14 +344,19 @@ impl Execution {
     /// T. Returns `None` if there is no such time, or if the node has not yet verified its state
     /// after a restart.
     pub(crate) fn up_to_date_at(&self) -> Option<Instant> {
-        self.lag.reached(self.applied).filter(|_| self.is_verified())
+        self.lag
+            .reached(self.applied)
+            .filter(|_| self.is_verified())
     }
 
     /// Records that a new leader has overwritten the log from index `first` onward. A node sends no
     /// client replies for entries that it loaded from disk at startup. This call ends that range
     /// before `first`, so that replies to the new entries are not suppressed.
     pub(crate) fn replace_from(&mut self, first: LogIndex) {
-        assert!(first > self.dispatched, "a committed entry is never replaced");
+        assert!(
+            first > self.dispatched,
+            "a committed entry is never replaced"
+        );
         self.restored = self.restored.min(first - 1);
     }
 
@@ -345,13 +376,31 @@ impl Execution {
     /// node owes replies to clients only for entries that it has not executed yet. The error
     /// describes the violated invariant.
     pub(crate) fn check(&self, raft: &Consensus) -> Result<(), String> {
-        let Self { applied, dispatched, .. } = *self;
-        invariant!(applied <= dispatched, "entry {applied} is applied, but the applier has only {dispatched}");
+        let Self {
+            applied,
+            dispatched,
+            ..
+        } = *self;
+        invariant!(
+            applied <= dispatched,
+            "entry {applied} is applied, but the applier has only {dispatched}"
+        );
         let is_committed = dispatched <= raft.commit() || self.config.mode == Mode::Unreplicated;
-        invariant!(is_committed, "the applier has entry {dispatched}, which is not committed");
-        invariant!(self.installing <= Some(dispatched), "the applier has a later snapshot than entry {dispatched}");
-        let is_ordered = self.owed.iter().is_sorted() && self.owed.front().is_none_or(|(owed, _)| *owed > applied);
-        invariant!(is_ordered, "replies are owed for {:?}, and entry {applied} is applied", self.owed);
+        invariant!(
+            is_committed,
+            "the applier has entry {dispatched}, which is not committed"
+        );
+        invariant!(
+            self.installing <= Some(dispatched),
+            "the applier has a later snapshot than entry {dispatched}"
+        );
+        let is_ordered = self.owed.iter().is_sorted()
+            && self.owed.front().is_none_or(|(owed, _)| *owed > applied);
+        invariant!(
+            is_ordered,
+            "replies are owed for {:?}, and entry {applied} is applied",
+            self.owed
+        );
         let rounds = self.backlog.len() as u64;
         invariant!(
             rounds <= self.reached.max(dispatched) - applied + self.backlog.reads_left(),
@@ -380,13 +429,23 @@ impl Execution {
         }
         let ahead_max = self.config.limits.window_entries_max as u64;
         let compared = self.replay.next().unwrap_or(LogIndex::MAX);
-        guard!("replay-past-stored-hash", compared < raft.applicable().min(self.applied + ahead_max).min(limit));
-        let applicable = raft.applicable().min(self.applied + ahead_max).min(compared).min(limit);
+        guard!(
+            "replay-past-stored-hash",
+            compared < raft.applicable().min(self.applied + ahead_max).min(limit)
+        );
+        let applicable = raft
+            .applicable()
+            .min(self.applied + ahead_max)
+            .min(compared)
+            .min(limit);
         while self.dispatched < applicable && !self.is_window_full() {
             let index = self.dispatched + 1;
             let log = raft.log();
             let Some(record) = log.read(index) else {
-                return assert!(log.is_only_in_journal(index), "the log keeps entries until they are applied");
+                return assert!(
+                    log.is_only_in_journal(index),
+                    "the log keeps entries until they are applied"
+                );
             };
             if index < log.first() && self.from_journal.1 >= self.config.limits.window_bytes_max {
                 return;
@@ -402,9 +461,11 @@ impl Execution {
             let is_of_predecessor = is_mine && !log.membership_at(index).is_voter(self.config.me);
             let replayed = index <= self.restored
                 || is_inherited && !mutated!(RecoveredTailAnswered)
-                || guard!("reply-to-predecessors-entry", is_of_predecessor) && !mutated!(EarlierIncarnationAnswered);
+                || guard!("reply-to-predecessors-entry", is_of_predecessor)
+                    && !mutated!(EarlierIncarnationAnswered);
             if record.entry.kind == EntryKind::Settings
-                && !(self.can_change_at(index, log, cx.out) && self.agrees_with_skips(index, log, cx.out))
+                && !(self.can_change_at(index, log, cx.out)
+                    && self.agrees_with_skips(index, log, cx.out))
             {
                 return;
             }
@@ -419,20 +480,35 @@ impl Execution {
                     cx.out.apply(Work::Skip(index, parts));
                 }
             }
-            verify!(index <= raft.commit().min(raft.persisted()), "only committed and persisted entries are executed");
-            verify!(self.replay.next().is_none_or(|next| index <= next), "a replay waits at each stored hash");
+            verify!(
+                index <= raft.commit().min(raft.persisted()),
+                "only committed and persisted entries are executed"
+            );
+            verify!(
+                self.replay.next().is_none_or(|next| index <= next),
+                "a replay waits at each stored hash"
+            );
             let body = record.body.clone();
             if index < log.first() {
                 self.from_journal.0.push_back((index, body.len()));
                 self.from_journal.1 += body.len();
             }
-            let committed =
-                Committed { index, entry: record.entry, body, received: record.at, replayed, part: Part::WHOLE };
+            let committed = Committed {
+                index,
+                entry: record.entry,
+                body,
+                received: record.at,
+                replayed,
+                part: Part::WHOLE,
+            };
             self.dispatched = index;
             let is_new = index > self.reached;
             self.reached = self.reached.max(index);
             let operations = committed.entry.request.operations();
-            guard!("reply-to-recovered-entry", is_mine && is_inherited && index > self.restored);
+            guard!(
+                "reply-to-recovered-entry",
+                is_mine && is_inherited && index > self.restored
+            );
             if is_mine && !replayed && is_new {
                 self.owed.push_back((index, operations));
                 if let Some(seen) = bodies.take_return_path(index, &committed.entry.request) {
@@ -462,13 +538,26 @@ impl Execution {
     ) {
         self.dispatched += 1;
         if entry.is_request() {
-            entry.mark = self.backlog.mark(now, &entry.request, arrival.queued, false);
+            entry.mark = self
+                .backlog
+                .mark(now, &entry.request, arrival.queued, false);
             out.counters_mut().requests_marked += u64::from(entry.mark != Mark::NONE);
             self.reads_alone.add(self.dispatched, &entry);
         }
-        let (index, received) = (self.dispatched, arrival.began);
+        let index = self.dispatched;
+        let received = arrival.began;
 
-        self.hand_over(Committed { index, entry, body, received, replayed: false, part: Part::WHOLE }, out);
+        self.hand_over(
+            Committed {
+                index,
+                entry,
+                body,
+                received,
+                replayed: false,
+                part: Part::WHOLE,
+            },
+            out,
+        );
         if entry.is_request() {
             self.backlog.end_round(now, Some(index), 0);
         }
@@ -483,7 +572,8 @@ impl Execution {
             self.bundles.add(committed.index, committed.count());
         }
         // Hundreds of requests for sessions would make a slow service look fast.
-        self.backlog.add(committed.count_for(self.config.me.node()).into());
+        self.backlog
+            .add(committed.count_for(self.config.me.node()).into());
         out.apply(Work::Apply(committed));
     }
 
@@ -493,12 +583,19 @@ impl Execution {
     /// Once that is decided, this call schedules a reset of the service and returns `true`.
     /// Execution then restarts from one of the `kept` snapshots or from the start of the log. If
     /// neither is possible, it stops the node and returns `false`.
-    fn may_execute(&mut self, kept: impl Iterator<Item = SnapshotInfo>, cx: &mut Context<'_>) -> bool {
+    fn may_execute(
+        &mut self,
+        kept: impl Iterator<Item = SnapshotInfo>,
+        cx: &mut Context<'_>,
+    ) -> bool {
         let raft = cx.raft;
         let log = raft.log();
         // If the log begins after the entry, a snapshot from behind it has replaced the state.
-        let is_open = |at: &LogIndex| *at >= log.oldest() && self.revived != Some(skip_decision(*at, raft));
-        let Some(at) = self.halted().filter(is_open) else { return true };
+        let is_open =
+            |at: &LogIndex| *at >= log.oldest() && self.revived != Some(skip_decision(*at, raft));
+        let Some(at) = self.halted().filter(is_open) else {
+            return true;
+        };
         // A panic in spite of the decision comes from another operation of the bundle.
         let (_, decided) = skip_decision(at, raft);
         if !raft.committed_settings().skips(at) || self.skipped.get(&at) == Some(&decided) {
@@ -506,7 +603,10 @@ impl Execution {
         }
         // The applier reports no progress below the entries that it had reached, so no window could
         // limit a replay from the journal.
-        let snapshot = self.trusted(kept).filter(|info| info.index < at && info.index + 1 >= log.first()).last();
+        let snapshot = self
+            .trusted(kept)
+            .filter(|info| info.index < at && info.index + 1 >= log.first())
+            .last();
         if snapshot.is_none() && log.first() > 1 {
             guard!("skip-without-earlier-state");
             cx.out.stop(StopReason::CannotSkip { index: at });
@@ -530,9 +630,19 @@ impl Execution {
     /// other replicas'.
     fn agrees_with_skips(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
         let before = log.settings_at(index - 1);
-        let was_skipped = |at: &LogIndex| before.skip(*at).and(self.skipped.get(at).copied().unwrap_or_default());
-        let begins = log.settings_at(index).skipped.iter().find(|(at, parts)| !was_skipped(at).covers(**parts));
-        let Some((&executed, _)) = begins else { return true };
+        let was_skipped = |at: &LogIndex| {
+            before
+                .skip(*at)
+                .and(self.skipped.get(at).copied().unwrap_or_default())
+        };
+        let begins = log
+            .settings_at(index)
+            .skipped
+            .iter()
+            .find(|(at, parts)| !was_skipped(at).covers(**parts));
+        let Some((&executed, _)) = begins else {
+            return true;
+        };
         if executed > self.applied {
             // The applier has the entry, and has not reported yet whether the service panics on it.
             guard!("skip-of-entry-in-flight");
@@ -554,18 +664,34 @@ impl Execution {
     /// does not, this method tells the node through `out` to stop.
     fn can_change_at(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
         let from = log.settings_at(index - 1).service_version();
-        stop_unless(self.config.service.check_change(from, &log.settings_at(index).service), out)
+        stop_unless(
+            self.config
+                .service
+                .check_change(from, &log.settings_at(index).service),
+            out,
+        )
     }
 
     /// Tells the applier to replace its state with the snapshot `info`, and to continue from there.
     pub(crate) fn install(&mut self, info: SnapshotInfo, log: &Log, out: &mut Outbox) {
-        verify!(info.index >= self.divergence.trusted_from(), "no snapshot of a diverged state is installed");
-        verify!(!self.divergence.is_repair_held(), "no snapshot replaces a state whose repair is held");
-        verify!(log.term_at(info.index).is_none_or(|term| term == info.term), "the log continues the snapshot");
+        verify!(
+            info.index >= self.divergence.trusted_from(),
+            "no snapshot of a diverged state is installed"
+        );
+        verify!(
+            !self.divergence.is_repair_held(),
+            "no snapshot replaces a state whose repair is held"
+        );
+        verify!(
+            log.term_at(info.index).is_none_or(|term| term == info.term),
+            "the log continues the snapshot"
+        );
         self.divergence.note_state_replaced(info.index, out);
         self.replay.pass(info.index, out);
         self.dispatched = info.index;
-        let (oldest, newest) = self.installs().map_or((info.index, info.index), RangeInclusive::into_inner);
+        let (oldest, newest) = self
+            .installs()
+            .map_or((info.index, info.index), RangeInclusive::into_inner);
         self.installs = oldest.min(info.index)..=newest.max(info.index);
         self.installing = Some(info.index);
         self.bundles = Bundles::default();
@@ -604,7 +730,12 @@ impl Execution {
 
     /// Registers the state hashes that were `stored` before a restart, so that replaying `log` can
     /// be checked against them.
-    pub(crate) fn expect_hashes(&mut self, mut stored: ConfirmedHashes, log: &Log, out: &mut Outbox) {
+    pub(crate) fn expect_hashes(
+        &mut self,
+        mut stored: ConfirmedHashes,
+        log: &Log,
+        out: &mut Outbox,
+    ) {
         stored.remove_from(log.last() + 1);
         self.replay.expect(stored, out);
     }
@@ -623,19 +754,28 @@ impl Execution {
         newest_snapshot: LogIndex,
         out: &mut Outbox,
     ) -> Option<LogIndex> {
-        match self.replay.compare(digest.comparable(self.config.program()), out) {
+        match self
+            .replay
+            .compare(digest.comparable(self.config.program()), out)
+        {
             Comparison::None => {}
             Comparison::Equal => self.divergence.note_replayed(digest.index),
-            Comparison::Held => self.divergence.note_held(digest.index, self.untouched(newest_snapshot), out),
+            Comparison::Held => {
+                self.divergence
+                    .note_held(digest.index, self.untouched(newest_snapshot), out)
+            }
             Comparison::Accepted(last) => {
                 // The nodes replay from different snapshots, so all their states may differ now.
                 self.divergence.defer();
                 return Some(last);
             }
             // A fresh state would only hide that this program executes requests differently.
-            Comparison::Changed(changed) if changed.is_by_upgrade() => out.stop(StopReason::ChangedReplies(changed)),
+            Comparison::Changed(changed) if changed.is_by_upgrade() => {
+                out.stop(StopReason::ChangedReplies(changed))
+            }
             Comparison::Changed(changed) => {
-                self.divergence.note_changed(now, changed, self.untouched(newest_snapshot), out);
+                self.divergence
+                    .note_changed(now, changed, self.untouched(newest_snapshot), out);
             }
         }
         None
@@ -650,16 +790,26 @@ impl Execution {
         if !is_sound || self.dispatched == 0 || self.divergence.confirmed() >= last {
             return true;
         }
-        self.divergence.request_digest_from(last, self.dispatched, cx.out);
+        self.divergence
+            .request_digest_from(last, self.dispatched, cx.out);
         false
     }
 
     /// Records a state hash of this replica, and sends it to the other members. Returns whether the
     /// hash is usable, in which case the caller should run [`Self::judge_state`].
-    pub(crate) fn share_digest(&mut self, digest: StateDigest, members: &[MemberId], cx: &mut Context<'_>) -> bool {
-        let counts = self.is_verified() && self.divergence.add_own(digest.comparable(self.config.program()));
+    pub(crate) fn share_digest(
+        &mut self,
+        digest: StateDigest,
+        members: &[MemberId],
+        cx: &mut Context<'_>,
+    ) -> bool {
+        let counts = self.is_verified()
+            && self
+                .divergence
+                .add_own(digest.comparable(self.config.program()));
         if counts {
-            self.divergence.send_hash(cx.now, self.dispatched, members, cx.raft.term(), cx.out);
+            self.divergence
+                .send_hash(cx.now, self.dispatched, members, cx.raft.term(), cx.out);
         }
         counts
     }
@@ -697,7 +847,13 @@ impl Execution {
     /// member can supply a state, it stops the node instead.
     pub(crate) fn retransmit_state_hash(&mut self, members: &[MemberId], cx: &mut Context<'_>) {
         if self.is_verified() {
-            self.divergence.retransmit_hash(cx.now, self.dispatched, members, cx.raft.term(), cx.out);
+            self.divergence.retransmit_hash(
+                cx.now,
+                self.dispatched,
+                members,
+                cx.raft.term(),
+                cx.out,
+            );
         } else {
             self.divergence.stop_without_source(cx.now, members, cx.out);
         }
@@ -757,7 +913,9 @@ impl Execution {
         self.lag = Lag::default();
         let diverged_at = self.divergence.diverged_at();
         self.divergence.accept(out);
-        diverged_at.inspect(|index| self.replay.accept(*index, out)).is_some()
+        diverged_at
+            .inspect(|index| self.replay.accept(*index, out))
+            .is_some()
     }
 }
 
@@ -770,7 +928,8 @@ fn skip_decision(at: LogIndex, raft: &Consensus) -> (LogIndex, Skip) {
 
 /// Stops the node if `fits` is an incompatibility error. Returns whether the program is compatible.
 fn stop_unless(fits: Result<(), Incompatibility>, out: &mut Outbox) -> bool {
-    fits.map_err(|incompatibility| out.stop(StopReason::Incompatible(incompatibility))).is_ok()
+    fits.map_err(|incompatibility| out.stop(StopReason::Incompatible(incompatibility)))
+        .is_ok()
 }
 
 #[cfg(test)]
@@ -784,7 +943,13 @@ mod tests {
 
     /// Index of each entry in this work, and whether it is executed without a reply.
     fn entries(work: Vec<Work>) -> Vec<(LogIndex, bool)> {
-        let entry = |work| if let Work::Apply(entry) = work { Some((entry.index, entry.replayed)) } else { None };
+        let entry = |work| {
+            if let Work::Apply(entry) = work {
+                Some((entry.index, entry.replayed))
+            } else {
+                None
+            }
+        };
         work.into_iter().filter_map(entry).collect()
     }
 
@@ -804,7 +969,16 @@ mod tests {
         parts.extend(blanks(1));
         assert_eq!(entries(parts.commit()), [(1, false)]);
         let log = parts.replica.raft().log();
-        parts.execution.install(SnapshotInfo { id: 1, index: 1, term: log.last_term(), len: 1 }, log, &mut parts.out);
+        parts.execution.install(
+            SnapshotInfo {
+                id: 1,
+                index: 1,
+                term: log.last_term(),
+                len: 1,
+            },
+            log,
+            &mut parts.out,
+        );
         parts.execution.handle_applied(START, 1);
         assert_eq!(parts.execution.installs(), Some(1..=1));
         parts.execution.handle_installed(1);
@@ -815,7 +989,10 @@ mod tests {
     fn the_applier_gets_at_most_a_window_of_bytes_from_the_journal() {
         let mut parts = Parts::following(|config| {
             config.durable = true;
-            (config.limits.retention.entries_max, config.limits.window_bytes_max) = (0, 1);
+            (
+                config.limits.retention.entries_max,
+                config.limits.window_bytes_max,
+            ) = (0, 1);
         });
         (1..=2).for_each(|number| parts.log_request(number, 2));
         parts.persist();
@@ -825,10 +1002,17 @@ mod tests {
             entry: record.entry.to_bytes(),
             body: record.body.clone(),
         };
-        let records = (1..=2).filter_map(|index| log.get(index)).map(stored).collect();
+        let records = (1..=2)
+            .filter_map(|index| log.get(index))
+            .map(stored)
+            .collect();
         parts.replica.compact(2, None);
         assert_eq!(entries(parts.commit()), []);
-        parts.replica.journaled_log().put_in_read_cache(START, 1, records).unwrap();
+        parts
+            .replica
+            .journaled_log()
+            .put_in_read_cache(START, 1, records)
+            .unwrap();
         assert_eq!(entries(parts.commit()), [(1, false)]);
         parts.execution.handle_applied(START, 1);
         assert_eq!(entries(parts.commit()), [(2, false)]);
@@ -850,7 +1034,11 @@ mod tests {
         parts.execution = Execution::new(&parts.config, Some(parts.replica.raft().log()));
         parts.log_request(2, 1);
         assert_eq!(entries(parts.commit()), [(1, true), (2, false)]);
-        assert_eq!(parts.execution.handle_applied(START, 2), 1, "the number of replies");
+        assert_eq!(
+            parts.execution.handle_applied(START, 2),
+            1,
+            "the number of replies"
+        );
     }
 
     #[test]
@@ -860,13 +1048,33 @@ mod tests {
             parts.extend(blanks(3));
             let log = parts.replica.raft().log();
             parts.execution = Execution::new(&parts.config, Some(log));
-            let stored = StateHash { index: 2, replies: 7, ..StateHash::default() };
-            parts.execution.expect_hashes([stored].into_iter().collect(), log, &mut parts.out);
-            assert!(matches!(parts.commit()[..], [Work::Apply(_), Work::Apply(_), Work::Digest]));
+            let stored = StateHash {
+                index: 2,
+                replies: 7,
+                ..StateHash::default()
+            };
+            parts
+                .execution
+                .expect_hashes([stored].into_iter().collect(), log, &mut parts.out);
+            assert!(matches!(
+                parts.commit()[..],
+                [Work::Apply(_), Work::Apply(_), Work::Digest]
+            ));
             assert!(parts.commit().is_empty() && !parts.execution.is_verified());
-            let digest = StateDigest { index: 2, version: 1, replies, state: None, is_of_tables: false };
-            parts.execution.check_replay(START, digest, 0, &mut parts.out);
-            assert_eq!((parts.out.is_stopped(), entries(parts.commit())), (rest.is_empty(), rest));
+            let digest = StateDigest {
+                index: 2,
+                version: 1,
+                replies,
+                state: None,
+                is_of_tables: false,
+            };
+            parts
+                .execution
+                .check_replay(START, digest, 0, &mut parts.out);
+            assert_eq!(
+                (parts.out.is_stopped(), entries(parts.commit())),
+                (rest.is_empty(), rest)
+            );
         }
     }
 
@@ -875,11 +1083,23 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         parts.log_request(1, 2);
         parts.commit();
-        parts.execution.handle_halted(Some(Halt { index: 1, position: 0, is_in_timer: false }), &mut parts.out);
+        parts.execution.handle_halted(
+            Some(Halt {
+                index: 1,
+                position: 0,
+                is_in_timer: false,
+            }),
+            &mut parts.out,
+        );
         parts.log_request(2, 2);
         assert!(parts.commit().is_empty());
-        parts.extend(vec![settings_entry(&settings().skipping(1, Skip::FIRST).unwrap())]);
-        assert!(matches!(parts.commit()[..], [Work::Reset, Work::Skip(1, Skip::FIRST), ..]));
+        parts.extend(vec![settings_entry(
+            &settings().skipping(1, Skip::FIRST).unwrap(),
+        )]);
+        assert!(matches!(
+            parts.commit()[..],
+            [Work::Reset, Work::Skip(1, Skip::FIRST), ..]
+        ));
     }
 
     #[test]
@@ -889,8 +1109,17 @@ mod tests {
         parts.commit();
         parts.execution.handle_applied(START, 1);
         parts.replica.compact(1, None);
-        parts.execution.handle_halted(Some(Halt { index: 2, position: 0, is_in_timer: false }), &mut parts.out);
-        parts.extend(vec![settings_entry(&settings().skipping(2, Skip::FIRST).unwrap())]);
+        parts.execution.handle_halted(
+            Some(Halt {
+                index: 2,
+                position: 0,
+                is_in_timer: false,
+            }),
+            &mut parts.out,
+        );
+        parts.extend(vec![settings_entry(
+            &settings().skipping(2, Skip::FIRST).unwrap(),
+        )]);
         assert!(parts.commit().is_empty() && parts.out.is_stopped());
     }
 
@@ -900,16 +1129,25 @@ mod tests {
         parts.log_request(1, 2);
         parts.commit();
         parts.execution.handle_applied(START, 1);
-        parts.extend(vec![settings_entry(&settings().skipping(1, Skip::FIRST).unwrap())]);
+        parts.extend(vec![settings_entry(
+            &settings().skipping(1, Skip::FIRST).unwrap(),
+        )]);
         assert!(parts.commit().is_empty() && parts.out.is_stopped());
     }
 
     #[test]
     fn a_node_stops_before_a_version_of_the_service_that_it_does_not_have() {
         for (service_version, stops) in [(2, false), (3, true)] {
-            let mut parts = Parts::following(|config| config.service = Arc::new(config.service.with_version(2)));
-            parts.extend(vec![settings_entry(&settings().with_service_version(service_version))]);
-            assert_eq!((parts.commit().is_empty(), parts.out.is_stopped()), (stops, stops));
+            let mut parts = Parts::following(|config| {
+                config.service = Arc::new(config.service.with_version(2))
+            });
+            parts.extend(vec![settings_entry(
+                &settings().with_service_version(service_version),
+            )]);
+            assert_eq!(
+                (parts.commit().is_empty(), parts.out.is_stopped()),
+                (stops, stops)
+            );
         }
     }
 
@@ -921,8 +1159,20 @@ mod tests {
         parts.commit();
         parts.execution.handle_applied(START, 1);
 
-        let own = StateHash { index: 1, replies: 1, program: parts.config.program(), ..StateHash::default() };
-        let other = StateHash { replies: 2, program: Program { build, ..own.program }, ..own };
+        let own = StateHash {
+            index: 1,
+            replies: 1,
+            program: parts.config.program(),
+            ..StateHash::default()
+        };
+        let other = StateHash {
+            replies: 2,
+            program: Program {
+                build,
+                ..own.program
+            },
+            ..own
+        };
         parts.execution.divergence.add_own(own);
         for from in [2, 3] {
             parts.execution.note_state_hash(member(from), other);
@@ -934,8 +1184,15 @@ mod tests {
 
     /// Offers a snapshot of entry `index` for the repair, and returns whether it is installed.
     fn repairs_from(parts: &mut Parts, index: LogIndex) -> bool {
-        let snapshot = SnapshotInfo { id: 1, index, term: 1, len: 1 };
-        parts.execution.repair_state(std::iter::once(snapshot), context!(parts, START));
+        let snapshot = SnapshotInfo {
+            id: 1,
+            index,
+            term: 1,
+            len: 1,
+        };
+        parts
+            .execution
+            .repair_state(std::iter::once(snapshot), context!(parts, START));
         parts.execution.installing() == Some(index)
     }
 
@@ -962,12 +1219,21 @@ mod tests {
     fn check_finds_an_uncommitted_entry_with_the_applier() {
         let mut parts = Parts::following(|_| {});
         assert_eq!(parts.execution.check(parts.replica.raft()), Ok(()));
-        parts.execution.dispatch_alone(START, Arrival::at(START), Entry::term_start(), Bytes::new(), &mut parts.out);
+        parts.execution.dispatch_alone(
+            START,
+            Arrival::at(START),
+            Entry::term_start(),
+            Bytes::new(),
+            &mut parts.out,
+        );
         assert_broken(parts.execution.check(parts.replica.raft()), "not committed");
     }
 
     fn settings_entry(settings: &Settings) -> AppendEntry {
         let body = settings.emit();
-        AppendEntry { entry: Entry::settings(body.len(), START), body: Some(body) }
+        AppendEntry {
+            entry: Entry::settings(body.len(), START),
+            body: Some(body),
+        }
     }
 }

@@ -54,7 +54,12 @@ impl Replay {
     /// Creates the check of the log replay after a restart, with no stored state hashes to compare
     /// against yet.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
-        Self { config: Arc::clone(config), expected: ConfirmedHashes::default(), equal_at: 0, is_accepted: false }
+        Self {
+            config: Arc::clone(config),
+            expected: ConfirmedHashes::default(),
+            equal_at: 0,
+            is_accepted: false,
+        }
     }
 
     /// Starts to verify the replay of the log after a restart against `stored`, the state hashes
@@ -74,7 +79,9 @@ impl Replay {
     /// build of this program. Either that build computed the hash, or a quorum running that build
     /// disagreed with the hash.
     pub(super) fn expects_other_program(&self) -> bool {
-        self.expected.iter().any(|(hash, outcome)| hash.program != self.config.program() || outcome == Outcome::Held)
+        self.expected.iter().any(|(hash, outcome)| {
+            hash.program != self.config.program() || outcome == Outcome::Held
+        })
     }
 
     /// Whether a quorum is known to have executed the entry at `index`, which this restarted node
@@ -83,36 +90,61 @@ impl Replay {
     /// that entry on.
     pub(super) fn covers(&self, index: LogIndex) -> bool {
         let is_given_up = self.is_accepted || self.config.accept_changed_replies == Some(index);
-        !is_given_up && self.expected.iter().next_back().is_some_and(|(last, _)| last.index >= index)
+        !is_given_up
+            && self
+                .expected
+                .iter()
+                .next_back()
+                .is_some_and(|(last, _)| last.index >= index)
     }
 
     /// Compares the state hash `own`, computed while replaying the log, with the hash that was
     /// stored for the same log index before the restart.
     pub(super) fn compare(&mut self, own: StateHash, out: &mut Outbox) -> Comparison {
-        let Some((stored, outcome)) = self.expected.iter().next().filter(|(stored, _)| stored.index == own.index)
+        let Some((stored, outcome)) = self
+            .expected
+            .iter()
+            .next()
+            .filter(|(stored, _)| stored.index == own.index)
         else {
             return Comparison::None;
         };
         let comparison = if self.is_accepted {
             Comparison::None
         } else if outcome == Outcome::Held {
-            if own.contradicts(&stored) { Comparison::None } else { Comparison::Held }
+            if own.contradicts(&stored) {
+                Comparison::None
+            } else {
+                Comparison::Held
+            }
         } else if !own.contradicts(&stored) {
             Comparison::Equal
         } else {
-            let (equal_at, index) = (self.equal_at, own.index);
+            let equal_at = self.equal_at;
+            let index = own.index;
             // An option that stays in a unit file must not hide the next difference.
             let is_meant = |at| (equal_at + 1..=index).contains(&at);
             if !self.config.accept_changed_replies.is_some_and(is_meant) {
                 guard!("replay-changes-replies");
-                return Comparison::Changed(ChangedReplies::new(equal_at, index, stored.program, own.program));
+                return Comparison::Changed(ChangedReplies::new(
+                    equal_at,
+                    index,
+                    stored.program,
+                    own.program,
+                ));
             }
             tracing::warn!(
                 node = %self.config.me.node(), index, equal_at,
-                "the replay of the log gives other results than before; continuing with them, as commanded"
+                "the replay of the log gives other results than before; continuing with them, as \
+                 commanded"
             );
             self.is_accepted = true;
-            Comparison::Accepted(self.expected.iter().next_back().map_or(index, |(last, _)| last.index))
+            Comparison::Accepted(
+                self.expected
+                    .iter()
+                    .next_back()
+                    .map_or(index, |(last, _)| last.index),
+            )
         };
         self.pass(own.index, out);
         comparison
@@ -146,14 +178,24 @@ mod tests {
     use crate::node::fixture::*;
 
     fn hash(index: LogIndex, replies: u64) -> StateHash {
-        StateHash { index, replies, ..StateHash::default() }
+        StateHash {
+            index,
+            replies,
+            ..StateHash::default()
+        }
     }
 
     /// The replay of a node that has stored the hash 1 for the entries 10, 20 and 30.
     fn replay(accept_changed_replies: Option<LogIndex>) -> (Replay, Parts) {
         let mut parts = Parts::new(|config| config.accept_changed_replies = accept_changed_replies);
         let mut replay = Replay::new(&parts.config);
-        replay.expect([10, 20, 30].into_iter().map(|index| hash(index, 1)).collect(), &mut parts.out);
+        replay.expect(
+            [10, 20, 30]
+                .into_iter()
+                .map(|index| hash(index, 1))
+                .collect(),
+            &mut parts.out,
+        );
         (replay, parts)
     }
 
@@ -161,23 +203,44 @@ mod tests {
     fn no_retransmission_is_answered_before_the_last_hash() {
         let (mut replay, mut parts) = replay(None);
         for (index, replies) in [(10, 0), (20, 0), (30, 1)] {
-            assert_eq!(replay.compare(hash(index, 1), &mut parts.out), Comparison::Equal);
-            parts.out.apply(Work::RetransmitReply { request: request(1).0 });
+            assert_eq!(
+                replay.compare(hash(index, 1), &mut parts.out),
+                Comparison::Equal
+            );
+            parts.out.apply(Work::RetransmitReply {
+                request: request(1).0,
+            });
             assert_eq!(parts.work().len(), replies);
         }
     }
 
     #[test]
     fn a_difference_is_accepted_only_by_an_index_between_the_last_equal_hash_and_itself() {
-        let changed = Comparison::Changed(ChangedReplies::new(10, 20, Program::default(), Program::default()));
+        let changed = Comparison::Changed(ChangedReplies::new(
+            10,
+            20,
+            Program::default(),
+            Program::default(),
+        ));
         let accepted = Comparison::Accepted(30);
-        for (option, expected) in
-            [(None, changed), (Some(10), changed), (Some(11), accepted), (Some(20), accepted), (Some(21), changed)]
-        {
+        for (option, expected) in [
+            (None, changed),
+            (Some(10), changed),
+            (Some(11), accepted),
+            (Some(20), accepted),
+            (Some(21), changed),
+        ] {
             let (mut replay, mut parts) = replay(option);
             replay.compare(hash(10, 1), &mut parts.out);
-            assert_eq!(replay.compare(hash(20, 2), &mut parts.out), expected, "{option:?}");
-            assert_eq!(replay.compare(hash(30, 2), &mut parts.out), Comparison::None);
+            assert_eq!(
+                replay.compare(hash(20, 2), &mut parts.out),
+                expected,
+                "{option:?}"
+            );
+            assert_eq!(
+                replay.compare(hash(30, 2), &mut parts.out),
+                Comparison::None
+            );
             assert_eq!(replay.next(), (expected == changed).then_some(20));
         }
     }

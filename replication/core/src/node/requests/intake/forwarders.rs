@@ -69,7 +69,10 @@ impl Forwarders {
     /// and routers that it is no longer in flight.
     pub(crate) fn finished(&mut self, request: &RequestHead) {
         if !self.addresses.is_empty() {
-            self.finished.answered(Feedback { rid: request.rid, client: request.client });
+            self.finished.answered(Feedback {
+                rid: request.rid,
+                client: request.client,
+            });
         }
     }
 
@@ -78,7 +81,8 @@ impl Forwarders {
     pub(crate) fn flush(&mut self, outbox: &mut Outbox) {
         if self.finished.is_fresh() {
             let addresses = &self.addresses;
-            self.finished.flush(&mut |packet| send_to_all(addresses, &packet, outbox));
+            self.finished
+                .flush(&mut |packet| send_to_all(addresses, &packet, outbox));
         }
     }
 
@@ -116,9 +120,14 @@ impl Forwarders {
         let membership = members();
         let nodes = membership.members.values().map(|member| NodeAddresses {
             requests: member.addresses.requests,
-            group_requests: member.addresses.group_requests.unwrap_or(member.addresses.requests),
+            group_requests: member
+                .addresses
+                .group_requests
+                .unwrap_or(member.addresses.requests),
         });
-        let cluster = Some(cluster).filter(|cluster| cluster.is_complete()).unwrap_or_default();
+        let cluster = Some(cluster)
+            .filter(|cluster| cluster.is_complete())
+            .unwrap_or_default();
         let packet = write_nodes(cluster.0, membership.epoch, self.shared, nodes);
         send_to_all(&self.addresses, &packet, out);
     }
@@ -151,8 +160,9 @@ mod tests {
 
     /// A node behind two gateways or routers.
     fn behind_two(registers: bool) -> (Parts, Forwarders) {
-        let parts =
-            Parts::new(|config| (config.forwarders, config.registers) = (vec![address(1), address(2)], registers));
+        let parts = Parts::new(|config| {
+            (config.forwarders, config.registers) = (vec![address(1), address(2)], registers)
+        });
         let forwarders = Forwarders::new(START, &parts.config);
         (parts, forwarders)
     }
@@ -160,7 +170,12 @@ mod tests {
     #[test]
     fn the_members_are_reported_at_intervals_and_at_once_after_a_change() {
         let (mut parts, mut forwarders) = behind_two(false);
-        for (millis, has_changed, reports) in [(0, false, 2), (249, false, 0), (250, false, 2), (251, true, 2)] {
+        for (millis, has_changed, reports) in [
+            (0, false, 2),
+            (249, false, 0),
+            (250, false, 2),
+            (251, true, 2),
+        ] {
             if has_changed {
                 forwarders.announce_now(at(millis));
             }
@@ -172,7 +187,12 @@ mod tests {
     #[test]
     fn finished_requests_share_one_report_for_each_gateway() {
         let (mut parts, mut forwarders) = behind_two(false);
-        (1..=3).for_each(|rid| forwarders.finished(&RequestHead { rid, ..request(1).0 }));
+        (1..=3).for_each(|rid| {
+            forwarders.finished(&RequestHead {
+                rid,
+                ..request(1).0
+            })
+        });
         for reports in [2, 0] {
             forwarders.flush(&mut parts.out);
             assert_eq!(parts.outputs().len(), reports);

@@ -9,10 +9,12 @@ mod quota;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use r2p2::server::{Datagram, IncomingRequest, Misdirected, Server, ServerConfig, ServerEvent, TooLongRequest, Via};
+use r2p2::server::{
+    Datagram, IncomingRequest, Misdirected, Server, ServerConfig, ServerEvent, TooLongRequest, Via,
+};
 use r2p2::wire::{
-    ClientKey, Extensions, Items, Mark, MessageType, Packet, Policy, Pressure, Pull, ReplyStatus, Session,
-    write_drop_for,
+    ClientKey, Extensions, Items, Mark, MessageType, Packet, Policy, Pressure, Pull, ReplyStatus,
+    Session, write_drop_for,
 };
 use r2p2::{Address, Instant};
 
@@ -74,7 +76,11 @@ impl SocketQueue {
     /// If the datagram `arrived` after the previous one was read, the node had emptied its socket.
     /// The delays of this datagram and of the following ones then count from `now` at the earliest.
     fn read(&mut self, now: Instant, arrived: Instant) -> Instant {
-        self.queued = if arrived > self.read { now } else { self.queued.max(arrived) };
+        self.queued = if arrived > self.read {
+            now
+        } else {
+            self.queued.max(arrived)
+        };
         self.read = now;
         self.queued
     }
@@ -94,7 +100,11 @@ impl ClientRequest {
     /// Creates a request that did not come directly from its client (for example a fetched one),
     /// and counts as arrived `now`.
     pub(crate) fn at(now: Instant, head: RequestHead, body: Bytes) -> Self {
-        Self { arrival: Arrival::at(now), head, body }
+        Self {
+            arrival: Arrival::at(now),
+            head,
+            body,
+        }
     }
 
     /// Moves the body out, and leaves an empty one.
@@ -123,10 +133,18 @@ pub(crate) enum Incoming {
     /// read (docs/internals/protocol/normal-case.md#direct-reads).
     DirectRead(ClientRequest),
     /// A keep-alive or the end of a session (docs/internals/protocol/services.md#timers).
-    SessionUpdate { via: Via, head: RequestHead, body: Bytes },
+    SessionUpdate {
+        via: Via,
+        head: RequestHead,
+        body: Bytes,
+    },
     /// The first packet of a multi-packet request from a client without a session. The client waits
     /// for an acknowledgement before it sends the other packets.
-    Handshake { from: Address, rid: u16, extensions: Extensions },
+    Handshake {
+        from: Address,
+        rid: u16,
+        extensions: Extensions,
+    },
 }
 
 /// Handling of the datagrams that clients send to this node.
@@ -134,7 +152,11 @@ impl Intake {
     /// Creates the node's endpoint for client requests. `classify` tells reads from writes.
     /// Requests that carry a cluster id are accepted only after [`Self::follow_settings`] has been
     /// called.
-    pub(crate) fn new(now: Instant, config: &Arc<NodeConfig>, classify: fn(u32, &[u8]) -> Class) -> Self {
+    pub(crate) fn new(
+        now: Instant,
+        config: &Arc<NodeConfig>,
+        classify: fn(u32, &[u8]) -> Class,
+    ) -> Self {
         Self {
             config: Arc::clone(config),
             server: Server::new(server_config(config)),
@@ -144,8 +166,14 @@ impl Intake {
             serves: ClusterId::UNKNOWN,
             forwarders: Forwarders::new(now, config),
             quota: QuotaGate::default(),
-            shared: SocketQueue { read: now, queued: now },
-            own: SocketQueue { read: now, queued: now },
+            shared: SocketQueue {
+                read: now,
+                queued: now,
+            },
+            own: SocketQueue {
+                read: now,
+                queued: now,
+            },
         }
     }
 
@@ -160,10 +188,15 @@ impl Intake {
     pub(crate) fn follow_settings(&mut self, cluster: ClusterId, settings: &Settings) {
         self.version = settings.service_version();
         self.quota.set_setting(settings.quota);
-        let serves = if cluster.is_complete() { cluster } else { settings.cluster };
+        let serves = if cluster.is_complete() {
+            cluster
+        } else {
+            settings.cluster
+        };
         if serves != self.serves {
             self.serves = serves;
-            self.server.set_cluster(if serves.is_complete() { serves.0 } else { 0 });
+            self.server
+                .set_cluster(if serves.is_complete() { serves.0 } else { 0 });
         }
         if settings.request_max != self.request_max && settings.is_complete() {
             self.request_max = settings.request_max;
@@ -194,15 +227,28 @@ impl Intake {
         } else {
             // A copy for this node alone passes the queue in the shared socket. Its short wait must
             // not suggest that this queue has drained.
-            self.own.read(now, arrived).min(if self.shared.read == now { self.shared.queued } else { now })
+            self.own.read(now, arrived).min(if self.shared.read == now {
+                self.shared.queued
+            } else {
+                now
+            })
         };
 
         let mut datagram = Datagram::parse(packet);
-        match self.server.handle_datagram(arrived, via, from, &mut datagram)? {
+        match self
+            .server
+            .handle_datagram(arrived, via, from, &mut datagram)?
+        {
             ServerEvent::Request(request) => self.screen(request, arrived, queued, bodies, cx),
-            ServerEvent::Handshake { from, rid, extensions } => {
-                Some(Incoming::Handshake { from, rid, extensions: *extensions })
-            }
+            ServerEvent::Handshake {
+                from,
+                rid,
+                extensions,
+            } => Some(Incoming::Handshake {
+                from,
+                rid,
+                extensions: *extensions,
+            }),
             ServerEvent::TooLong(request) => {
                 self.handle_too_long(&request, cx);
                 None
@@ -241,7 +287,14 @@ impl Intake {
         bodies: &Bodies,
         cx: &mut Context<'_>,
     ) -> Option<Incoming> {
-        let IncomingRequest { from, via, began, rid, extensions, .. } = request;
+        let IncomingRequest {
+            from,
+            via,
+            began,
+            rid,
+            extensions,
+            ..
+        } = request;
         if extensions.admin {
             cx.out.push(Output::Admin(AdminRequest::new(request)));
             return None;
@@ -252,7 +305,11 @@ impl Intake {
             guard!("request-with-revoked-key");
             cx.counters().requests_refused_revoked += 1;
             // A gateway knows no revocations, and has given the request a credit.
-            self.forwarders.finished(&RequestHead { client: from, rid, ..RequestHead::NONE });
+            self.forwarders.finished(&RequestHead {
+                client: from,
+                rid,
+                ..RequestHead::NONE
+            });
             return None;
         }
         if session.is_none() && key != 0 && !self.config.sessionless_clients {
@@ -261,9 +318,13 @@ impl Intake {
         }
         let mut head = RequestHead::new(from, rid, extensions);
         if let (Some(_), Some(index)) = (session, extensions.entry_index) {
-            Pull::parse(&request.body)
-                .into_iter()
-                .for_each(|pull| cx.out.apply(Work::Pull { request: head, index, pull }));
+            Pull::parse(&request.body).into_iter().for_each(|pull| {
+                cx.out.apply(Work::Pull {
+                    request: head,
+                    index,
+                    pull,
+                })
+            });
             return None;
         }
         head.body_len = request.body.len() as u32;
@@ -273,27 +334,44 @@ impl Intake {
             return None;
         }
         let timing = extensions.timing;
-        let pressure = timing.map(|timing| Pressure::from(timing.mark)).unwrap_or_default();
+        let pressure = timing
+            .map(|timing| Pressure::from(timing.mark))
+            .unwrap_or_default();
         cx.counters().requests_over_full_link += u64::from(pressure.in_network);
         cx.counters().requests_held_by_client += u64::from(pressure.in_client);
         let deadline = timing.map_or(Instant::FAR_FUTURE, |timing| arrived + timing.left());
-        let arrival = Arrival { began, queued, deadline, is_link_full: pressure.in_network };
+        let arrival = Arrival {
+            began,
+            queued,
+            deadline,
+            is_link_full: pressure.in_network,
+        };
         if !head.updates_session() && self.is_direct_read(&head, &request) {
             if request.policy == Policy::LoadBalanced && !cx.raft.is_leader() {
                 return None;
             }
-            return Some(Incoming::DirectRead(ClientRequest { arrival, head, body: request.body }));
+            return Some(Incoming::DirectRead(ClientRequest {
+                arrival,
+                head,
+                body: request.body,
+            }));
         }
         // Without a log, only reads need an identity, and they get it once they are classified.
         if self.config.mode != Mode::Unreplicated {
             head.identity = bodies.identity_of(&head, &request.body);
         }
         if head.updates_session() {
-            return Some(Incoming::SessionUpdate { via, head, body: request.body });
+            return Some(Incoming::SessionUpdate {
+                via,
+                head,
+                body: request.body,
+            });
         }
         // No group assigns such numbers, and sums with them could overflow. A nonce, which opens a
         // session, may be any number.
-        if session.is_some_and(|s| s.client != 0 && s.client.max(s.seq).max(s.first_unacked) >= NUMBER_MAX) {
+        if session.is_some_and(|s| {
+            s.client != 0 && s.client.max(s.seq).max(s.first_unacked) >= NUMBER_MAX
+        }) {
             cx.counters().requests_refused_invalid_session += 1;
             return None;
         }
@@ -301,7 +379,14 @@ impl Intake {
             cx.counters().requests_ignored_not_leader += 1;
             return None;
         }
-        Some(Incoming::Request(via, ClientRequest { arrival, head, body: request.body }))
+        Some(Incoming::Request(
+            via,
+            ClientRequest {
+                arrival,
+                head,
+                body: request.body,
+            },
+        ))
     }
 
     /// Whether a request is a read that needs no log entry. The client must have a session and
@@ -318,9 +403,15 @@ impl Intake {
         };
         is_allowed
             && self.config.mode != Mode::Unreplicated
-            && request.extensions.session.is_some_and(|session| session.client != 0)
+            && request
+                .extensions
+                .session
+                .is_some_and(|session| session.client != 0)
             && request.extensions.forwarded.is_none()
-            && (!guard!("write-sent-as-direct-read", !self.is_read(head, &request.body)) || mutated!(PolicyBelieved))
+            && (!guard!(
+                "write-sent-as-direct-read",
+                !self.is_read(head, &request.body)
+            ) || mutated!(PolicyBelieved))
     }
 
     /// Whether the service classifies the request as a read. A request with several operations is a
@@ -356,9 +447,14 @@ impl Intake {
         if head.opens_session() || head.only_reads {
             return 0;
         }
-        let denied = |body| u32::from(catch(|| (self.config.allow_over_quota)(self.version, body)) != Ok(true));
+        let denied = |body| {
+            u32::from(catch(|| (self.config.allow_over_quota)(self.version, body)) != Ok(true))
+        };
         match head.items(body) {
-            Some(items) => items.zip(0..u32::BITS).map(|(item, position)| denied(&body[item.body]) << position).sum(),
+            Some(items) => items
+                .zip(0..u32::BITS)
+                .map(|(item, position)| denied(&body[item.body]) << position)
+                .sum(),
             None => denied(body),
         }
     }
@@ -375,20 +471,49 @@ impl Intake {
     /// client, and `time` is the entry's timestamp. `body` is examined to classify the request, for
     /// example as read-only, but is not stored in the entry.
     #[inline(always)]
-    pub(crate) fn entry_for(&self, head: &RequestHead, body: &[u8], replier: NodeId, time: Instant) -> Entry {
-        let kind = if head.opens_session() { EntryKind::SessionOpen } else { EntryKind::Request };
+    pub(crate) fn entry_for(
+        &self,
+        head: &RequestHead,
+        body: &[u8],
+        replier: NodeId,
+        time: Instant,
+    ) -> Entry {
+        let kind = if head.opens_session() {
+            EntryKind::SessionOpen
+        } else {
+            EntryKind::Request
+        };
         let (reads, panicked) = self.classify(head, body);
-        let over_quota =
-            if self.quota.is_exceeded() { self.denied_over_quota(head, body) & !(reads | panicked) } else { 0 };
+        let over_quota = if self.quota.is_exceeded() {
+            self.denied_over_quota(head, body) & !(reads | panicked)
+        } else {
+            0
+        };
         let refused = panicked | over_quota;
 
-        let mut request = RequestHead { is_over_quota: over_quota != 0, ..*head };
+        let mut request = RequestHead {
+            is_over_quota: over_quota != 0,
+            ..*head
+        };
         match head.bundling {
-            Bundling::Bundle { count, .. } => request.bundling = Bundling::Bundle { count, reads, refused },
+            Bundling::Bundle { count, .. } => {
+                request.bundling = Bundling::Bundle {
+                    count,
+                    reads,
+                    refused,
+                }
+            }
             Bundling::Alone | Bundling::Member => request.is_refused = refused != 0,
         }
         let read_only = reads.count_ones() == u32::from(head.operations());
-        Entry { kind, read_only, mark: Mark::NONE, replier, request, time }
+        Entry {
+            kind,
+            read_only,
+            mark: Mark::NONE,
+            replier,
+            request,
+            time,
+        }
     }
 
     #[cold]
@@ -402,7 +527,10 @@ impl Intake {
         if request.extensions.bundle.is_none()
             && (cx.raft.is_leader() || self.config.mode == Mode::Unreplicated || is_for_me)
         {
-            self.refuse_too_long(&RequestHead::new(request.from, request.rid, request.extensions), cx);
+            self.refuse_too_long(
+                &RequestHead::new(request.from, request.rid, request.extensions),
+                cx,
+            );
         }
     }
 
@@ -432,8 +560,14 @@ impl Intake {
     ///
     /// # Errors
     /// The refusal to send, if the request is malformed or its key lacks the right.
-    pub(crate) fn decode_admin(request: &AdminRequest, cx: &mut Context<'_>) -> Result<AdminMessage, AdminReply> {
-        if request.key.is_some_and(|key| cx.raft.settings().revokes(key.number)) {
+    pub(crate) fn decode_admin(
+        request: &AdminRequest,
+        cx: &mut Context<'_>,
+    ) -> Result<AdminMessage, AdminReply> {
+        if request
+            .key
+            .is_some_and(|key| cx.raft.settings().revokes(key.number))
+        {
             cx.counters().requests_refused_revoked += 1;
             return Err(AdminReply::refused(
                 RefusalReason::Forbidden,
@@ -452,17 +586,33 @@ impl Intake {
     pub(crate) fn queues(&self) -> [Queue; 2] {
         let requests = self.server.reassembler();
         [
-            Queue::new("incomplete requests", requests.held_messages(), requests.limits().slots_max),
-            Queue::new("bytes of incomplete requests", requests.held_bytes(), requests.limits().bytes_max),
+            Queue::new(
+                "incomplete requests",
+                requests.held_messages(),
+                requests.limits().slots_max,
+            ),
+            Queue::new(
+                "bytes of incomplete requests",
+                requests.held_bytes(),
+                requests.limits().bytes_max,
+            ),
         ]
     }
 
     /// Checks that this node accepts requests for the cluster id `cluster`, and that its maximum
     /// request length equals `settings.request_max`. Also checks the invariants of its R2P2 server.
     pub(crate) fn check(&self, cluster: ClusterId, settings: &Settings) -> Result<(), String> {
-        invariant!(!cluster.is_complete() || self.serves == cluster, "a node of {cluster} serves {}", self.serves);
-        let (ours, agreed) = (self.server.reassembler().limits().message_max, settings.request_max);
-        invariant!(!settings.is_complete() || ours == agreed, "requests may have {ours} bytes instead of {agreed}");
+        invariant!(
+            !cluster.is_complete() || self.serves == cluster,
+            "a node of {cluster} serves {}",
+            self.serves
+        );
+        let ours = self.server.reassembler().limits().message_max;
+        let agreed = settings.request_max;
+        invariant!(
+            !settings.is_complete() || ours == agreed,
+            "requests may have {ours} bytes instead of {agreed}"
+        );
         self.server.check()
     }
 }
@@ -497,14 +647,20 @@ impl Intake {
             }
         };
         if !must_order {
-            return Admission { is_new: false, queued: None };
+            return Admission {
+                is_new: false,
+                queued: None,
+            };
         }
 
         if head.opens_session() {
             bodies.note_opening(*head);
         }
         count_received(head, cx.out);
-        Admission { is_new: known == Known::No, queued: self.insert(request, bodies, cx) }
+        Admission {
+            is_new: known == Known::No,
+            queued: self.insert(request, bodies, cx),
+        }
     }
 
     /// Adds a request to the unordered set (the requests without a log entry). If the set is full,
@@ -533,7 +689,11 @@ impl Intake {
     /// A client retransmits by unicast only after two timeouts. By then the leader may be
     /// unreachable for clients and would never answer, so the follower answers the retransmission
     /// itself.
-    pub(crate) fn applied_as_follower(head: &RequestHead, raft: &Consensus, applied: LogIndex) -> Option<LogIndex> {
+    pub(crate) fn applied_as_follower(
+        head: &RequestHead,
+        raft: &Consensus,
+        applied: LogIndex,
+    ) -> Option<LogIndex> {
         let may_answer = head.session.is_some() && !raft.is_leader();
         may_answer
             .then(|| raft.log().find(&head.identity))?
@@ -548,14 +708,23 @@ impl Intake {
         index: LogIndex,
         cx: &mut Context<'_>,
     ) -> bool {
-        let Some(record) = cx.raft.log().get(index) else { return false };
+        let Some(record) = cx.raft.log().get(index) else {
+            return false;
+        };
         let entry = record.entry;
         match (entry.kind, head.session) {
             (EntryKind::SessionOpen, Some(nonce)) => {
                 cx.counters().requests_answered_from_cache += 1;
-                let session = Session { client: index, seq: nonce.seq, first_unacked: nonce.first_unacked };
-                let extensions =
-                    Extensions { session: Some(session), entry_index: Some(index), ..Extensions::default() };
+                let session = Session {
+                    client: index,
+                    seq: nonce.seq,
+                    first_unacked: nonce.first_unacked,
+                };
+                let extensions = Extensions {
+                    session: Some(session),
+                    entry_index: Some(index),
+                    ..Extensions::default()
+                };
                 respond(head, extensions, &[], cx);
                 self.forwarders.finished(head);
                 false
@@ -566,12 +735,20 @@ impl Intake {
             }
             (EntryKind::Request, Some(_)) => {
                 cx.counters().requests_answered_from_cache += 1;
-                head.for_each_operation(body.clone(), |request, _| cx.out.apply(Work::RetransmitReply { request }));
+                head.for_each_operation(body.clone(), |request, _| {
+                    cx.out.apply(Work::RetransmitReply { request })
+                });
                 false
             }
             // A sessionless request is answered once, by its replier.
             (EntryKind::Request | EntryKind::SessionOpen, None)
-            | (EntryKind::TermStart | EntryKind::Membership | EntryKind::Settings | EntryKind::Tick, _) => false,
+            | (
+                EntryKind::TermStart
+                | EntryKind::Membership
+                | EntryKind::Settings
+                | EntryKind::Tick,
+                _,
+            ) => false,
         }
     }
 
@@ -594,11 +771,21 @@ impl Intake {
     fn refuse_too_long(&mut self, head: &RequestHead, cx: &mut Context<'_>) {
         self.forwarders.finished(head);
         if head.session.is_none() {
-            return cx.out.send_to_client(head.client, write_drop_for(head.rid, &head.name()));
+            return cx
+                .out
+                .send_to_client(head.client, write_drop_for(head.rid, &head.name()));
         }
-        let extensions =
-            Extensions { session: head.session, status: Some(ReplyStatus::TooLarge), ..Extensions::default() };
-        respond(head, extensions, &(self.request_max as u64).to_be_bytes(), cx);
+        let extensions = Extensions {
+            session: head.session,
+            status: Some(ReplyStatus::TooLarge),
+            ..Extensions::default()
+        };
+        respond(
+            head,
+            extensions,
+            &(self.request_max as u64).to_be_bytes(),
+            cx,
+        );
     }
 }
 
@@ -629,10 +816,13 @@ impl Intake {
 /// (docs/internals/protocol/bundles.md). Bundles must not come through a gateway or router, whose
 /// flow control counts each request as one operation.
 fn is_valid_bundle(head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
-    let is_operation = |session: Session| session.client != 0 && (1..NUMBER_MAX / 2).contains(&session.seq);
+    let is_operation =
+        |session: Session| session.client != 0 && (1..NUMBER_MAX / 2).contains(&session.seq);
     // A window of seqs keeps this distance lower.
-    let is_near = |session: Session| session.seq.wrapping_sub(session.first_unacked) <= BUNDLE_DISTANCE_MAX;
-    head.session.is_some_and(|session| is_operation(session) && is_near(session))
+    let is_near =
+        |session: Session| session.seq.wrapping_sub(session.first_unacked) <= BUNDLE_DISTANCE_MAX;
+    head.session
+        .is_some_and(|session| is_operation(session) && is_near(session))
         && request.extensions.forwarded.is_none()
         && request.body.len() <= usize::from(u16::MAX)
         && head.items(&request.body).is_some()
@@ -659,7 +849,11 @@ fn server_config(config: &NodeConfig) -> ServerConfig {
 /// of the committed membership to the reply's header `extensions`.
 fn respond(head: &RequestHead, extensions: Extensions, body: &[u8], cx: &mut Context<'_>) {
     let epoch = Some(cx.raft.committed_membership().epoch);
-    let extensions = Extensions { epoch, key: ClientKey::of_reply(head.key), ..extensions };
+    let extensions = Extensions {
+        epoch,
+        key: ClientKey::of_reply(head.key),
+        ..extensions
+    };
     cx.out.respond(head.client, head.rid, extensions, body);
 }
 
@@ -672,11 +866,37 @@ mod tests {
     use crate::node::fixture::*;
 
     /// Lets a client send a request in session 7. With `rights` it has a key.
-    fn send(parts: &mut Parts, policy: Policy, seq: u64, rights: Option<u8>, body: &[u8]) -> Option<Incoming> {
-        let (session, key) =
-            (Some(Session { client: 7, seq, first_unacked: 1 }), rights.map(|rights| ClientKey { number: 5, rights }));
-        let packet = packet(MessageType::Request, policy, Extensions { session, key, ..Extensions::default() }, body);
-        parts.intake.handle_packet(START, Via::Unicast, CLIENT, &packet, &parts.bodies, context!(parts, START))
+    fn send(
+        parts: &mut Parts,
+        policy: Policy,
+        seq: u64,
+        rights: Option<u8>,
+        body: &[u8],
+    ) -> Option<Incoming> {
+        let session = Some(Session {
+            client: 7,
+            seq,
+            first_unacked: 1,
+        });
+        let key = rights.map(|rights| ClientKey { number: 5, rights });
+        let packet = packet(
+            MessageType::Request,
+            policy,
+            Extensions {
+                session,
+                key,
+                ..Extensions::default()
+            },
+            body,
+        );
+        parts.intake.handle_packet(
+            START,
+            Via::Unicast,
+            CLIENT,
+            &packet,
+            &parts.bodies,
+            context!(parts, START),
+        )
     }
 
     #[test]
@@ -686,7 +906,10 @@ mod tests {
             Some(Incoming::Request(_, request)) => request.head.only_reads,
             other => panic!("expected a request, got {other:?}"),
         };
-        assert_eq!([None, Some(ClientKey::WRITE), Some(0)].map(only_reads), [false, false, true]);
+        assert_eq!(
+            [None, Some(ClientKey::WRITE), Some(0)].map(only_reads),
+            [false, false, true]
+        );
     }
 
     #[test]
@@ -699,16 +922,28 @@ mod tests {
     #[test]
     fn the_service_and_not_the_client_decides_whether_a_request_bypasses_the_log() {
         let mut parts = Parts::following(|_| {});
-        assert!(matches!(send(&mut parts, Policy::Fixed, 1, None, b"read"), Some(Incoming::DirectRead { .. })));
-        assert!(matches!(send(&mut parts, Policy::Fixed, 2, None, b"write"), Some(Incoming::Request { .. })));
+        assert!(matches!(
+            send(&mut parts, Policy::Fixed, 1, None, b"read"),
+            Some(Incoming::DirectRead { .. })
+        ));
+        assert!(matches!(
+            send(&mut parts, Policy::Fixed, 2, None, b"write"),
+            Some(Incoming::Request { .. })
+        ));
     }
 
     #[test]
     fn a_read_for_any_node_gets_an_entry_only_in_memory_and_is_otherwise_left_to_the_leader() {
         let send = |mut parts: Parts| send(&mut parts, Policy::LoadBalanced, 1, None, b"read");
         let durable = |config: &mut NodeConfig| config.durable = true;
-        assert!(matches!(send(Parts::leading(|_| {}).0), Some(Incoming::Request(..))));
-        assert!(matches!(send(Parts::leading(durable).0), Some(Incoming::DirectRead(_))));
+        assert!(matches!(
+            send(Parts::leading(|_| {}).0),
+            Some(Incoming::Request(..))
+        ));
+        assert!(matches!(
+            send(Parts::leading(durable).0),
+            Some(Incoming::DirectRead(_))
+        ));
         assert!(send(Parts::following(durable)).is_none());
     }
 
@@ -716,37 +951,92 @@ mod tests {
     fn a_bundle_bypasses_the_log_only_if_it_is_valid_and_has_no_write() {
         let mut parts = Parts::following(|_| {});
         let rid = Header::parse(
-            &Packet::new_checked(&packet(MessageType::Request, Policy::Fixed, Extensions::default(), b"")[..]).unwrap(),
+            &Packet::new_checked(
+                &packet(
+                    MessageType::Request,
+                    Policy::Fixed,
+                    Extensions::default(),
+                    b"",
+                )[..],
+            )
+            .unwrap(),
         )
         .unwrap()
         .rid;
         let mut send = |second: &[u8], count| {
             let mut items = BundleWriter::default();
-            assert!(items.push((rid, 1), None, b"read", usize::MAX) && items.push((0, 2), None, second, usize::MAX));
-            let session = Some(Session { client: 7, seq: 1, first_unacked: 1 });
-            let extensions = Extensions { session, bundle: Some(count), ..Extensions::default() };
-            let packet = packet(MessageType::Request, Policy::Fixed, extensions, items.as_bytes());
-            parts.intake.handle_packet(START, Via::Unicast, CLIENT, &packet, &parts.bodies, context!(parts, START))
+            assert!(
+                items.push((rid, 1), None, b"read", usize::MAX)
+                    && items.push((0, 2), None, second, usize::MAX)
+            );
+            let session = Some(Session {
+                client: 7,
+                seq: 1,
+                first_unacked: 1,
+            });
+            let extensions = Extensions {
+                session,
+                bundle: Some(count),
+                ..Extensions::default()
+            };
+            let packet = packet(
+                MessageType::Request,
+                Policy::Fixed,
+                extensions,
+                items.as_bytes(),
+            );
+            parts.intake.handle_packet(
+                START,
+                Via::Unicast,
+                CLIENT,
+                &packet,
+                &parts.bodies,
+                context!(parts, START),
+            )
         };
-        assert!(matches!(send(b"read", 2), Some(Incoming::DirectRead { .. })));
+        assert!(matches!(
+            send(b"read", 2),
+            Some(Incoming::DirectRead { .. })
+        ));
         assert!(matches!(send(b"write", 2), Some(Incoming::Request { .. })));
-        assert!([0, 1, 3].into_iter().all(|count| send(b"read", count).is_none()));
+        assert!(
+            [0, 1, 3]
+                .into_iter()
+                .all(|count| send(b"read", count).is_none())
+        );
     }
 
     #[test]
     fn a_wait_in_a_socket_counts_from_the_first_read_after_the_node_has_caught_up() {
-        let mut socket = SocketQueue { read: START, queued: START };
+        let mut socket = SocketQueue {
+            read: START,
+            queued: START,
+        };
         let reads = [(50, 10), (50, 20), (90, 30), (130, 70), (200, 131)];
-        assert_eq!(reads.map(|(now, arrived)| socket.read(at(now), at(arrived))), [50, 50, 50, 70, 200].map(at));
+        assert_eq!(
+            reads.map(|(now, arrived)| socket.read(at(now), at(arrived))),
+            [50, 50, 50, 70, 200].map(at)
+        );
     }
 
     #[test]
     fn a_forwarded_bundle_is_ignored() {
         let mut items = BundleWriter::default();
-        assert!(items.push((0, 1), None, b"", usize::MAX) && items.push((1, 2), None, b"", usize::MAX));
+        assert!(
+            items.push((0, 1), None, b"", usize::MAX) && items.push((1, 2), None, b"", usize::MAX)
+        );
         let is_valid = |forwarded| {
-            let session = Some(Session { client: 7, seq: 1, first_unacked: 1 });
-            let extensions = Extensions { session, forwarded, bundle: Some(2), ..Extensions::default() };
+            let session = Some(Session {
+                client: 7,
+                seq: 1,
+                first_unacked: 1,
+            });
+            let extensions = Extensions {
+                session,
+                forwarded,
+                bundle: Some(2),
+                ..Extensions::default()
+            };
             let body = Bytes::copy_from_slice(items.as_bytes());
             let request = IncomingRequest {
                 from: CLIENT,
@@ -759,7 +1049,17 @@ mod tests {
             };
             is_valid_bundle(&RequestHead::new(CLIENT, 0, &extensions), &request)
         };
-        assert_eq!([None, Some(r2p2::wire::Forwarded { client: CLIENT, hop: 1 })].map(is_valid), [true, false]);
+        assert_eq!(
+            [
+                None,
+                Some(r2p2::wire::Forwarded {
+                    client: CLIENT,
+                    hop: 1
+                })
+            ]
+            .map(is_valid),
+            [true, false]
+        );
     }
 
     #[test]
@@ -771,7 +1071,8 @@ mod tests {
             (Parts::leading(no_room).0, None, 0),
             (Parts::following(no_room), head.session, 0),
         ] {
-            let (head, raft) = (RequestHead { session, ..head }, parts.replica.raft());
+            let head = RequestHead { session, ..head };
+            let raft = parts.replica.raft();
             assert_eq!(
                 parts.intake.insert(
                     &mut ClientRequest::at(START, head, body.clone()),
@@ -785,19 +1086,32 @@ mod tests {
     }
 
     #[test]
-    fn a_retransmitted_write_is_not_ordered_again_and_answered_once_it_is_applied_unless_it_is_given_up() {
+    fn a_retransmitted_write_is_not_ordered_again_and_answered_once_it_is_applied_unless_it_is_given_up()
+     {
         let (mut parts, _) = Parts::leading(|_| {});
         parts.log_request(1, 2);
         for (applied, deadline, replies) in [(1, at(1), 0), (2, at(1), 1), (2, START, 0)] {
             let mut copy = ClientRequest {
-                arrival: Arrival { deadline, ..Arrival::at(START) },
+                arrival: Arrival {
+                    deadline,
+                    ..Arrival::at(START)
+                },
                 head: request(1).0,
                 body: request(1).1,
             };
-            let admission = parts.intake.take(&mut copy, applied, &mut parts.bodies, context!(parts, START));
+            let admission = parts.intake.take(
+                &mut copy,
+                applied,
+                &mut parts.bodies,
+                context!(parts, START),
+            );
             assert_eq!((admission.is_new, admission.queued), (false, None));
             assert_eq!(
-                parts.work().iter().filter(|work| matches!(work, Work::RetransmitReply { .. })).count(),
+                parts
+                    .work()
+                    .iter()
+                    .filter(|work| matches!(work, Work::RetransmitReply { .. }))
+                    .count(),
                 replies
             );
         }
@@ -809,16 +1123,32 @@ mod tests {
         for is_first in [true, false] {
             let (head, body) = request(1);
             let mut copy = ClientRequest::at(START, head, body);
-            let admission = parts.intake.take(&mut copy, 0, &mut parts.bodies, context!(parts, START));
-            assert_eq!((admission.is_new, admission.queued.is_some()), (is_first, is_first));
+            let admission =
+                parts
+                    .intake
+                    .take(&mut copy, 0, &mut parts.bodies, context!(parts, START));
+            assert_eq!(
+                (admission.is_new, admission.queued.is_some()),
+                (is_first, is_first)
+            );
         }
     }
 
     #[test]
     fn check_finds_settings_that_were_not_followed() {
-        let (mut intake, settings) = (Parts::new(|_| {}).intake, settings());
+        let mut intake = Parts::new(|_| {}).intake;
+        let settings = settings();
         intake.follow_settings(settings.cluster, &settings);
         assert_eq!(intake.check(settings.cluster, &settings), Ok(()));
-        assert_broken(intake.check(settings.cluster, &Settings { request_max: 100, ..settings }), "instead of 100");
+        assert_broken(
+            intake.check(
+                settings.cluster,
+                &Settings {
+                    request_max: 100,
+                    ..settings
+                },
+            ),
+            "instead of 100",
+        );
     }
 }

@@ -49,8 +49,10 @@ impl QuotaGate {
     pub(super) fn is_exceeded(&self) -> bool {
         // A large restored cluster must not refuse writes in the moment before it derives its
         // default.
-        let awaits_default =
-            || self.setting == Quota::default() && self.disk.is_some_and(|disk| self.used <= disk.quota());
+        let awaits_default = || {
+            self.setting == Quota::default()
+                && self.disk.is_some_and(|disk| self.used <= disk.quota())
+        };
         self.used > self.setting.bytes() && !awaits_default()
     }
 }

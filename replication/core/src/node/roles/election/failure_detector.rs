@@ -86,8 +86,19 @@ impl FailureDetector {
     /// Creates the failure detector of a node that has heard no leader yet.
     pub(super) fn new(tick: Duration) -> Self {
         // Nothing is known about the machine yet, so the usual limit is a little above its minimum.
-        let first = Longest { silence: TICKS_MAX / FACTOR / 4, stall: Duration::ZERO };
-        Self { tick, silent: 0, unconfirmed: 0, awaited: None, shaky: 0, longest: [first, Longest::default()], age: 0 }
+        let first = Longest {
+            silence: TICKS_MAX / FACTOR / 4,
+            stall: Duration::ZERO,
+        };
+        Self {
+            tick,
+            silent: 0,
+            unconfirmed: 0,
+            awaited: None,
+            shaky: 0,
+            longest: [first, Longest::default()],
+            age: 0,
+        }
     }
 
     /// Restarts the measurement of the leader's silence, because this node has heard from a new
@@ -129,7 +140,10 @@ impl FailureDetector {
     pub(super) fn stalled_as_leader(&mut self, stalled: Duration) {
         if stalled < self.tick * TICKS_MAX {
             let Longest { silence, stall } = &mut self.longest[0];
-            (*silence, *stall) = ((*silence).max(stalled.div_duration_f64(self.tick) as u32), stalled.max(*stall));
+            (*silence, *stall) = (
+                (*silence).max(stalled.div_duration_f64(self.tick) as u32),
+                stalled.max(*stall),
+            );
         }
     }
 
@@ -175,7 +189,9 @@ impl FailureDetector {
     /// next tick, and `None` otherwise.
     pub(super) fn reached_short_limit(&self) -> Option<Duration> {
         let longest = self.longest[0].stall.max(self.longest[1].stall);
-        let limit = longest.saturating_mul(SHORT_FACTOR).max(self.tick * SHORT_TICKS_MIN);
+        let limit = longest
+            .saturating_mul(SHORT_FACTOR)
+            .max(self.tick * SHORT_TICKS_MIN);
         let is_owed = self.awaited.is_some_and(|ticks| ticks >= HEARTBEAT_GAP);
         let is_steady = self.shaky == 0;
         (is_owed && is_steady && self.tick * self.silent.saturating_add(1) > limit).then_some(limit)
@@ -191,7 +207,9 @@ mod tests {
     /// The number of ticks after which a silence is too long.
     fn limit(failure_detector: &mut FailureDetector) -> u32 {
         failure_detector.confirmed(Duration::MAX);
-        (1..).find(|_| failure_detector.tick()).expect("the limit is bounded")
+        (1..)
+            .find(|_| failure_detector.tick())
+            .expect("the limit is bounded")
     }
 
     fn heard_every(failure_detector: &mut FailureDetector, silence: u32, ticks: u32) {
@@ -240,13 +258,16 @@ mod tests {
 
     #[test]
     fn the_short_limit_needs_a_request_that_has_waited_for_a_heartbeat_gap() {
-        let limits = [0, 4, 5, 100].map(|idle| limit_under_load(&mut FailureDetector::new(TICK), idle));
+        let limits =
+            [0, 4, 5, 100].map(|idle| limit_under_load(&mut FailureDetector::new(TICK), idle));
         assert_eq!(limits, [7, 7, 8, 20]);
     }
 
     #[test]
     fn stalls_raise_the_short_limit_for_a_while_and_gaps_between_heartbeats_do_not() {
-        for (silence, has_request, expected) in [(3, false, 7), (2, true, 7), (3, true, 9), (8, false, 15)] {
+        for (silence, has_request, expected) in
+            [(3, false, 7), (2, true, 7), (3, true, 9), (8, false, 15)]
+        {
             let mut failure_detector = FailureDetector::new(TICK);
             if has_request {
                 failure_detector.await_append();
@@ -262,9 +283,12 @@ mod tests {
 
     #[test]
     fn a_deposed_leader_learns_from_its_stall_unless_no_limit_tolerates_that() {
-        for (ticks, expected) in
-            [(0, SHORT_TICKS_MIN), (10, 30), (TICKS_MAX - 1, TICKS_MAX), (TICKS_MAX, SHORT_TICKS_MIN)]
-        {
+        for (ticks, expected) in [
+            (0, SHORT_TICKS_MIN),
+            (10, 30),
+            (TICKS_MAX - 1, TICKS_MAX),
+            (TICKS_MAX, SHORT_TICKS_MIN),
+        ] {
             let mut failure_detector = FailureDetector::new(TICK);
             failure_detector.stalled_as_leader(TICK * ticks);
             assert_eq!(limit_under_load(&mut failure_detector, 0), expected);

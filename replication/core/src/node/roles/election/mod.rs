@@ -141,19 +141,37 @@ impl Election {
     /// Returns false for one tick after the leader's process was reported dead. A message that
     /// arrives then was sent before the process died, so it must not end this node's suspicion of
     /// the leader. Such messages are only counted, in `out`.
-    pub(crate) fn may_be_alive(&self, now: Instant, from: MemberId, term: Term, out: &mut Outbox) -> bool {
-        let Self { leader, suspected, is_suspected, .. } = self;
+    pub(crate) fn may_be_alive(
+        &self,
+        now: Instant,
+        from: MemberId,
+        term: Term,
+        out: &mut Outbox,
+    ) -> bool {
+        let Self {
+            leader,
+            suspected,
+            is_suspected,
+            ..
+        } = self;
         let has_just_ended = |(at, reason): (Instant, SuspicionReason)| {
             reason == SuspicionReason::ConnectionEnded && now.since(at) < self.config.timing.tick
         };
-        let is_dead = *is_suspected && *leader == Some((term, from)) && suspected.is_some_and(has_just_ended);
+        let is_dead =
+            *is_suspected && *leader == Some((term, from)) && suspected.is_some_and(has_just_ended);
         out.counters_mut().peer_messages_ignored_process_ended += u64::from(is_dead);
         !is_dead
     }
 
     /// Notes that `from` leads the current `term` and is alive. If it was suspected in the same
     /// term, that was a false alarm.
-    pub(crate) fn note_leader_alive(&mut self, now: Instant, from: MemberId, term: Term, out: &mut Outbox) {
+    pub(crate) fn note_leader_alive(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        term: Term,
+        out: &mut Outbox,
+    ) {
         let heard = Some((term, from));
         if self.leader == heard {
             self.failure_detector.confirmed(now.since(self.heard_at));
@@ -202,7 +220,10 @@ impl Election {
         let has_leader = raft.leader().is_some();
         // A learner cannot hasten an election. It only forgets a silent leader, so as not to report
         // it.
-        let short_limit = self.failure_detector.reached_short_limit().filter(|_| has_leader && raft.is_voter());
+        let short_limit = self
+            .failure_detector
+            .reached_short_limit()
+            .filter(|_| has_leader && raft.is_voter());
         self.overdue_at = short_limit.map(|limit| self.heard_at + limit);
         is_too_long && has_leader
     }
@@ -227,7 +248,12 @@ impl Election {
         has_acknowledged: impl Fn(MemberId) -> bool,
         replica: &mut Replica,
     ) -> bool {
-        let (Self { failure_detector, alive, .. }, membership) = (self, replica.raft().membership());
+        let Self {
+            failure_detector,
+            alive,
+            ..
+        } = self;
+        let membership = replica.raft().membership();
         if membership.is_quorum(&has_acknowledged) {
             failure_detector.confirmed(Duration::MAX);
             alive.clear();
@@ -235,7 +261,8 @@ impl Election {
             failure_detector.heard(Duration::MAX);
             alive.clear();
         }
-        let is_too_long = failure_detector.tick() && failure_detector.silent() >= Timing::ELECTION_TICKS as u32
+        let is_too_long = failure_detector.tick()
+            && failure_detector.silent() >= Timing::ELECTION_TICKS as u32
             || failure_detector.is_exhausted();
         // The `raft` crate deposes a leader that has not heard a quorum in an election timeout. But
         // followers that do not run cannot elect another leader, and will answer the heartbeats
@@ -247,7 +274,12 @@ impl Election {
     }
 
     /// Counts a suspicion of the leader, and keeps its time and reason for the status report.
-    pub(crate) fn note_suspicion(&mut self, now: Instant, reason: SuspicionReason, out: &mut Outbox) {
+    pub(crate) fn note_suspicion(
+        &mut self,
+        now: Instant,
+        reason: SuspicionReason,
+        out: &mut Outbox,
+    ) {
         let counters = out.counters_mut();
         *match reason {
             SuspicionReason::ConnectionEnded => &mut counters.leader_suspected_process_ended,
@@ -274,22 +306,32 @@ impl Election {
         replica.doubt_leader();
         (self.is_suspected, self.overdue_at) = (true, None);
         let is_earlier = |id: &MemberId| *id < self.config.me && Some(*id) != leader;
-        let turns = replica.raft().membership().incoming().filter(is_earlier).count() as u32;
+        let turns = replica
+            .raft()
+            .membership()
+            .incoming()
+            .filter(is_earlier)
+            .count() as u32;
         self.campaign_at = Some(now + turn(&self.config.timing) * turns);
         let is_recent = |at| now.since(at) <= self.config.timing.append_retry_max;
         let early = std::mem::take(&mut self.early).into_iter();
-        early.filter_map(|(from, (at, term, vote))| is_recent(at).then_some((from, term, vote))).collect()
+        early
+            .filter_map(|(from, (at, term, vote))| is_recent(at).then_some((from, term, vote)))
+            .collect()
     }
 
     /// The last leader, if it is suspected and has not been heard again.
     pub(crate) fn suspected_leader(&self) -> Option<MemberId> {
-        self.leader.filter(|_| self.is_suspected).map(|(_, leader)| leader)
+        self.leader
+            .filter(|_| self.is_suspected)
+            .map(|(_, leader)| leader)
     }
 
     /// Records that another leader has transferred leadership because it did not receive the
     /// clients' requests. `count` is the number of such transfers in a row.
     pub(crate) fn note_deaf_leader(&mut self, now: Instant, count: u8) {
-        self.transfer_pause.note(now, self.config.timing.deaf_window, count);
+        self.transfer_pause
+            .note(now, self.config.timing.deaf_window, count);
     }
 
     /// The backoff between leader transfers that happen because the leader does not receive the
@@ -303,12 +345,24 @@ impl Election {
 impl Election {
     /// Decides whether this node gives way to the candidate `from`, if both collect pre-votes for
     /// the same term. The more up-to-date log wins, and then the lower id.
-    pub(crate) fn rivalry(&self, now: Instant, from: MemberId, term: Term, vote: &Vote, raft: &Consensus) -> Rivalry {
+    pub(crate) fn rivalry(
+        &self,
+        now: Instant,
+        from: MemberId,
+        term: Term,
+        vote: &Vote,
+        raft: &Consensus,
+    ) -> Rivalry {
         if !is_question(term, vote, raft) || !raft.is_asking() {
             Rivalry::Answer
-        } else if (raft.last(), Reverse(self.config.me)) < ((vote.last_term, vote.last), Reverse(from)) {
+        } else if (raft.last(), Reverse(self.config.me))
+            < ((vote.last_term, vote.last), Reverse(from))
+        {
             Rivalry::GiveWay
-        } else if self.campaign.is_some_and(|campaign| now.since(campaign.since) < self.config.timing.tick) {
+        } else if self
+            .campaign
+            .is_some_and(|campaign| now.since(campaign.since) < self.config.timing.tick)
+        {
             Rivalry::Withhold
         } else {
             Rivalry::Answer
@@ -321,7 +375,14 @@ impl Election {
     /// If this node still follows a leader and the request is for a pre-vote, the request is saved.
     /// If this node suspects a moment later that the leader has failed, [`Self::suspect`] returns
     /// the saved request. The candidate then need not retransmit it.
-    pub(crate) fn note_vote(&mut self, now: Instant, from: MemberId, term: Term, vote: &Vote, raft: &Consensus) {
+    pub(crate) fn note_vote(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        term: Term,
+        vote: &Vote,
+        raft: &Consensus,
+    ) {
         let is_question = is_question(term, vote, raft);
         if raft.leader().is_some() {
             if is_question && !raft.is_leader() {
@@ -345,7 +406,8 @@ impl Election {
     /// this node may already have used that vote to lead the same term
     /// (docs/internals/protocol/restart.md).
     pub(crate) fn accepts_vote(&self, reply: &VoteReply, out: &mut Outbox) -> bool {
-        let is_mine = (reply.boot_id, reply.process) == (self.config.boot_id, self.config.process());
+        let is_mine =
+            (reply.boot_id, reply.process) == (self.config.boot_id, self.config.process());
         out.counters_mut().peer_messages_ignored_process_ended += u64::from(!is_mine);
         !guard!("vote-for-earlier-process", !is_mine)
     }
@@ -353,14 +415,25 @@ impl Election {
     /// Whether this node should campaign now: its scheduled time has come, and it knows no leader.
     /// Returns true only once for each scheduled time.
     pub(crate) fn take_turn(&mut self, now: Instant, raft: &Consensus) -> bool {
-        self.campaign_at.take_if(|at| now >= *at).is_some() && raft.role() == Role::Follower && raft.leader().is_none()
+        self.campaign_at.take_if(|at| now >= *at).is_some()
+            && raft.role() == Role::Follower
+            && raft.leader().is_none()
     }
 
     /// Retransmits the requests for votes, if they may have been lost.
-    pub(crate) fn retransmit_requests(&mut self, now: Instant, replica: &Replica, out: &mut Outbox) {
+    pub(crate) fn retransmit_requests(
+        &mut self,
+        now: Instant,
+        replica: &Replica,
+        out: &mut Outbox,
+    ) {
         let raft = replica.raft();
         let timing = self.config.timing;
-        let Some(campaign) = self.campaign.as_mut().filter(|campaign| now >= campaign.again_at) else {
+        let Some(campaign) = self
+            .campaign
+            .as_mut()
+            .filter(|campaign| now >= campaign.again_at)
+        else {
             return;
         };
         campaign.wait = (campaign.wait * 2).min(timing.append_retry_max);
@@ -371,8 +444,14 @@ impl Election {
             guard!("vote-request-again-before-disk");
             return;
         }
-        let Some((term, vote)) = raft.request_for_votes(is_transfer) else { return };
-        for voter in raft.membership().voters().filter(|voter| *voter != self.config.me) {
+        let Some((term, vote)) = raft.request_for_votes(is_transfer) else {
+            return;
+        };
+        for voter in raft
+            .membership()
+            .voters()
+            .filter(|voter| *voter != self.config.me)
+        {
             out.send(voter.node(), term, &Message::Vote(vote));
         }
     }
@@ -381,20 +460,29 @@ impl Election {
     /// votes.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         let again = self.campaign.map(|campaign| campaign.again_at);
-        self.campaign_at.into_iter().chain(again).chain(self.overdue_at).min()
+        self.campaign_at
+            .into_iter()
+            .chain(again)
+            .chain(self.overdue_at)
+            .min()
     }
 
     /// Updates the election state after this node's term or role has changed. `before` is the
     /// former term and role.
     pub(crate) fn follow_role(&mut self, before: (Term, Role), cx: &mut Context<'_>) {
         let now = cx.now;
-        let (term, role) = (cx.raft.term(), cx.raft.role());
+        let term = cx.raft.term();
+        let role = cx.raft.role();
         let wait = self.config.timing.tick;
         // A candidate that has not asked first whether it could win was told to campaign by the
         // leader.
         let is_transfer = before.1 == Role::Follower && term > before.0;
-        self.campaign =
-            (role == Role::Candidate).then_some(Campaign { since: now, again_at: now + wait, wait, is_transfer });
+        self.campaign = (role == Role::Candidate).then_some(Campaign {
+            since: now,
+            again_at: now + wait,
+            wait,
+            is_transfer,
+        });
         self.elected = (role == Role::Leader).then_some(now);
         (self.committed, self.overdue_at) = (None, None);
         self.alive.clear();
@@ -420,7 +508,9 @@ impl Election {
         let ago = |at: Instant| now.since(at).as_nanos() as u64;
         ElectionStatus {
             suspected_ns_ago: self.suspected.map(|(at, _)| ago(at)),
-            suspected_because: self.suspected.map_or_else(String::new, |(_, reason)| reason.name().to_owned()),
+            suspected_because: self
+                .suspected
+                .map_or_else(String::new, |(_, reason)| reason.name().to_owned()),
             elected_ns_ago: self.elected.map(ago),
             committed_ns_ago: self.committed.map(ago),
         }
@@ -434,9 +524,19 @@ impl Election {
             "a {role:?} campaigns for {:?}",
             self.campaign
         );
-        invariant!(self.elected.is_some() == (role == Role::Leader), "a {role:?} was elected at {:?}", self.elected);
-        invariant!(self.committed.is_none() || self.elected.is_some(), "a {role:?} has committed its own first entry");
-        invariant!(!self.is_suspected || self.suspected.is_some(), "the leader is suspected without a reason");
+        invariant!(
+            self.elected.is_some() == (role == Role::Leader),
+            "a {role:?} was elected at {:?}",
+            self.elected
+        );
+        invariant!(
+            self.committed.is_none() || self.elected.is_some(),
+            "a {role:?} has committed its own first entry"
+        );
+        invariant!(
+            !self.is_suspected || self.suspected.is_some(),
+            "the leader is suspected without a reason"
+        );
         Ok(())
     }
 }
@@ -462,7 +562,15 @@ mod tests {
         let mut parts = Parts::following(|config| config.me = member(me));
         let mut election = Election::new(&parts.config);
         election.note_leader_alive(START, member(2), 1, &mut parts.out);
-        assert_eq!(election.suspect(START, SuspicionReason::ConnectionEnded, &mut parts.replica, &mut parts.out), []);
+        assert_eq!(
+            election.suspect(
+                START,
+                SuspicionReason::ConnectionEnded,
+                &mut parts.replica,
+                &mut parts.out
+            ),
+            []
+        );
         (parts, election)
     }
 
@@ -480,8 +588,12 @@ mod tests {
     #[test]
     fn a_leader_whose_process_has_ended_is_not_believed_for_a_tick() {
         let (mut parts, election) = suspecting(1);
-        let may_be_alive = |(millis, term)| election.may_be_alive(at(millis), member(2), term, &mut parts.out);
-        assert_eq!([(4, 1), (5, 1), (4, 2)].map(may_be_alive), [false, true, true]);
+        let may_be_alive =
+            |(millis, term)| election.may_be_alive(at(millis), member(2), term, &mut parts.out);
+        assert_eq!(
+            [(4, 1), (5, 1), (4, 2)].map(may_be_alive),
+            [false, true, true]
+        );
     }
 
     #[test]
@@ -495,8 +607,15 @@ mod tests {
             let (mut parts, mut election) = suspecting(me);
             parts.step(Consensus::campaign);
             election.follow_role((1, Role::Follower), context!(parts, START));
-            let vote = Vote { last, last_term: last, ..vote(true) };
-            assert_eq!(election.rivalry(at(millis), member(rival), 2, &vote, parts.replica.raft()), expected);
+            let vote = Vote {
+                last,
+                last_term: last,
+                ..vote(true)
+            };
+            assert_eq!(
+                election.rivalry(at(millis), member(rival), 2, &vote, parts.replica.raft()),
+                expected
+            );
         }
     }
 
@@ -507,7 +626,14 @@ mod tests {
             let mut election = Election::new(&parts.config);
             election.note_vote(START, member(3), 2, &vote(true), parts.replica.raft());
             assert_eq!(
-                election.suspect(at(millis), SuspicionReason::Silence, &mut parts.replica, &mut parts.out).len(),
+                election
+                    .suspect(
+                        at(millis),
+                        SuspicionReason::Silence,
+                        &mut parts.replica,
+                        &mut parts.out
+                    )
+                    .len(),
                 count
             );
         }
@@ -516,10 +642,22 @@ mod tests {
     #[test]
     fn a_vote_for_an_earlier_process_does_not_count() {
         let (mut parts, election) = suspecting(1);
-        let (boot_id, process) = (parts.config.boot_id, parts.config.process());
-        let accepts =
-            |(boot_id, process)| election.accepts_vote(&VoteReply { boot_id, process, ..granted() }, &mut parts.out);
-        assert_eq!([(boot_id, process), (boot_id, !process), (!boot_id, process)].map(accepts), [true, false, false]);
+        let boot_id = parts.config.boot_id;
+        let process = parts.config.process();
+        let accepts = |(boot_id, process)| {
+            election.accepts_vote(
+                &VoteReply {
+                    boot_id,
+                    process,
+                    ..granted()
+                },
+                &mut parts.out,
+            )
+        };
+        assert_eq!(
+            [(boot_id, process), (boot_id, !process), (!boot_id, process)].map(accepts),
+            [true, false, false]
+        );
     }
 
     #[test]

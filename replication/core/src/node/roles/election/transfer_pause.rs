@@ -47,7 +47,10 @@ impl TransferPause {
     /// clients' requests. `count` is the number of such recent transfers, including this one. The
     /// backoff before the next transfer is a multiple of `window`, and doubles with each transfer.
     pub(crate) fn note(&mut self, now: Instant, window: Duration, count: u8) {
-        *self = Self { count: count.max(self.recent(now, window)).min(COUNT_MAX), last: now };
+        *self = Self {
+            count: count.max(self.recent(now, window)).min(COUNT_MAX),
+            last: now,
+        };
     }
 
     /// Returns the number of recent leader transfers, which determines the exponential backoff
@@ -55,7 +58,11 @@ impl TransferPause {
     /// without a transfer. So clients cannot provoke more frequent transfers by waiting for the
     /// reset.
     fn recent(&self, now: Instant, window: Duration) -> u8 {
-        if now.since(self.last) < pause(COUNT_MAX, window).saturating_mul(2) { self.count } else { 0 }
+        if now.since(self.last) < pause(COUNT_MAX, window).saturating_mul(2) {
+            self.count
+        } else {
+            0
+        }
     }
 }
 
@@ -63,7 +70,9 @@ impl TransferPause {
 /// that happened because the leader was not receiving client requests. The backoff is a multiple of
 /// `window`, and doubles with each transfer.
 fn pause(count: u8, window: Duration) -> Duration {
-    count.checked_sub(1).map_or(Duration::ZERO, |doublings| window.saturating_mul(FIRST_WINDOWS << doublings))
+    count.checked_sub(1).map_or(Duration::ZERO, |doublings| {
+        window.saturating_mul(FIRST_WINDOWS << doublings)
+    })
 }
 
 #[cfg(test)]
@@ -78,7 +87,8 @@ mod tests {
 
     #[test]
     fn the_pause_doubles_up_to_its_limit() {
-        let (mut pause, mut now) = (TransferPause::default(), at(0));
+        let mut pause = TransferPause::default();
+        let mut now = at(0);
         for seconds in [0, 8, 16, 32, 64, 128, 256, 512, 512] {
             assert_eq!(pause.remaining(now, WINDOW), Duration::from_secs(seconds));
             now += Duration::from_secs(seconds);

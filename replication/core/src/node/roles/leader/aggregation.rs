@@ -156,7 +156,8 @@ impl Aggregation {
     /// merges the followers' acknowledgements. A request to activate the aggregator is due at once.
     /// `first` is the index of the first entry of the leader's term.
     pub(crate) fn new(now: Instant, config: &Arc<NodeConfig>, first: LogIndex) -> Self {
-        let (timing, min) = (&config.timing, config.timing.aggregate_min);
+        let timing = &config.timing;
+        let min = config.timing.aggregate_min;
         Self {
             config: Arc::clone(config),
             first,
@@ -203,10 +204,16 @@ impl Aggregation {
     ///
     /// Returns whether the leader must retransmit its unacknowledged entries now, so that followers
     /// acknowledge them directly.
-    pub(crate) fn maintain(&mut self, has_deaf_follower: bool, peers: &Peers, cx: &mut Context<'_>) -> bool {
+    pub(crate) fn maintain(
+        &mut self,
+        has_deaf_follower: bool,
+        peers: &Peers,
+        cx: &mut Context<'_>,
+    ) -> bool {
         let now = cx.now;
         let may_arm = may_arm(cx.raft);
-        let (epoch, heard) = (cx.raft.membership().epoch, peers.boot_id_count());
+        let epoch = cx.raft.membership().epoch;
+        let heard = peers.boot_id_count();
         let timing = self.config.timing;
         self.unicast_until.take_if(|until| now >= *until);
         let unicast = self.config.unicast || has_deaf_follower || self.unicast_until.is_some();
@@ -220,7 +227,10 @@ impl Aggregation {
             }
             return false;
         }
-        guard!("armed-for-earlier-epoch", !is_off && self.epoch != epoch && self.heard == heard);
+        guard!(
+            "armed-for-earlier-epoch",
+            !is_off && self.epoch != epoch && self.heard == heard
+        );
         if !is_off && (self.epoch, self.heard) != (epoch, heard) {
             // The aggregator does not know the boot id of the new member, so that member counts
             // only after the next arming.
@@ -265,22 +275,36 @@ impl Aggregation {
     }
 
     fn send_arm(&mut self, peers: &Peers, cx: &mut Context<'_>) {
-        let (me, boot_id, timing) = (self.config.me, self.config.boot_id, self.config.timing);
+        let me = self.config.me;
+        let boot_id = self.config.boot_id;
+        let timing = self.config.timing;
         let membership = cx.raft.membership();
         let members = membership.members.iter().map(|(id, member)| ArmMember {
             id: *id,
             voter: !matches!(member.role, MemberRole::Learner { .. }),
-            boot_id: if *id == me { boot_id } else { peers.boot_id(*id).unwrap_or(0) },
+            boot_id: if *id == me {
+                boot_id
+            } else {
+                peers.boot_id(*id).unwrap_or(0)
+            },
             address: member.addresses.peers,
         });
-        let (members, epoch) = (members.collect(), membership.epoch);
+        let members = members.collect();
+        let epoch = membership.epoch;
         self.request += 1;
         (self.epoch, self.heard) = (epoch, peers.boot_id_count());
         let again_at = cx.now + self.back_off(&timing);
         self.state = State::Asked { again_at };
-        let arm = Arm { request: self.request, epoch, first: self.first, unicast: self.unicast, members };
+        let arm = Arm {
+            request: self.request,
+            epoch,
+            first: self.first,
+            unicast: self.unicast,
+            members,
+        };
         cx.counters().aggregator_arms_sent += 1;
-        cx.out.send_to_aggregator(cx.raft.term(), &Message::Arm(arm));
+        cx.out
+            .send_to_aggregator(cx.raft.term(), &Message::Arm(arm));
     }
 
     /// Handles the aggregator's reply to an Arm message, which asks it to combine the followers'
@@ -289,7 +313,10 @@ impl Aggregation {
         let is_asked = matches!(self.state, State::Asked { .. });
         let is_reply = is_asked && armed.request == self.request;
         guard!("armed-of-other-term", term != cx.raft.term() && is_reply);
-        guard!("armed-of-other-request", term == cx.raft.term() && !is_reply);
+        guard!(
+            "armed-of-other-request",
+            term == cx.raft.term() && !is_reply
+        );
         if (term != cx.raft.term() || !is_reply) && !mutated!(AnyArmedAccepted) {
             cx.counters().aggregator_arms_confirmed_late += 1;
             return;
@@ -324,8 +351,15 @@ impl Aggregation {
     /// the followers' acknowledgements.
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_idle = self.awaited.is_none() && self.lateness == Lateness::InTime;
-        invariant!(self.arm().is_some() || is_idle, "an AggCommit is awaited in the state {:?}", self.state);
-        invariant!(self.awaited.is_none_or(|(index, _)| index <= self.sent), "an entry is awaited that was not sent");
+        invariant!(
+            self.arm().is_some() || is_idle,
+            "an AggCommit is awaited in the state {:?}",
+            self.state
+        );
+        invariant!(
+            self.awaited.is_none_or(|(index, _)| index <= self.sent),
+            "an entry is awaited that was not sent"
+        );
         Ok(())
     }
 }
@@ -341,7 +375,13 @@ impl Aggregation {
     ///
     /// The aggregator adds a hop, so an idle group bypasses it. A group is idle if each entry
     /// during the last `Timing::fresh` was committed before the next was sent.
-    pub(crate) fn arm_for(&mut self, last: LogIndex, is_direct: bool, now: Instant, raft: &Consensus) -> u64 {
+    pub(crate) fn arm_for(
+        &mut self,
+        last: LogIndex,
+        is_direct: bool,
+        now: Instant,
+        raft: &Consensus,
+    ) -> u64 {
         let Some(arm) = self.arm() else { return 0 };
         if raft.commit() + 1 < last {
             self.busy_until = now + self.config.timing.fresh;
@@ -378,21 +418,39 @@ impl Aggregation {
     /// Tells the aggregator, which merges acknowledgements, up to which index this leader has
     /// persisted its log. Does nothing if an Append has already carried that index. The message
     /// also reports `applied`, the leader's applied index.
-    pub(crate) fn report_persisted(&mut self, applied: LogIndex, peers: &Peers, cx: &mut Context<'_>) {
+    pub(crate) fn report_persisted(
+        &mut self,
+        applied: LogIndex,
+        peers: &Peers,
+        cx: &mut Context<'_>,
+    ) {
         let raft = cx.raft;
         let persisted = raft.persisted();
         let commit = raft.commit();
-        let (epoch, version) = (raft.membership().epoch, self.config.service.version());
+        let epoch = raft.membership().epoch;
+        let version = self.config.service.version();
         let Some(arm) = self.arm() else { return };
         // The aggregator only waits for entries that were sent under this arm id.
         if persisted <= self.persisted_told || self.persisted_told >= self.sent {
             return;
         }
         self.persisted_told = persisted;
-        let tag = peers.ack_tag(self.config.me, arm, persisted, raft).unwrap_or(0);
-        let ack = AppendAck { matched: persisted, applied, commit, arm, epoch, tag, version, ..AppendAck::default() };
+        let tag = peers
+            .ack_tag(self.config.me, arm, persisted, raft)
+            .unwrap_or(0);
+        let ack = AppendAck {
+            matched: persisted,
+            applied,
+            commit,
+            arm,
+            epoch,
+            tag,
+            version,
+            ..AppendAck::default()
+        };
         cx.counters().persisted_indexes_sent += 1;
-        cx.out.send_to_aggregator(raft.term(), &Message::AppendAck(ack));
+        cx.out
+            .send_to_aggregator(raft.term(), &Message::AppendAck(ack));
     }
 
     /// Whether the members' indexes in an AggCommit (the aggregator's summary of acknowledgements)
@@ -407,7 +465,10 @@ impl Aggregation {
             return false;
         }
         if guard!("agg-commit-of-other-arm", self.arm() != Some(commit.arm))
-            || guard!("agg-commit-of-other-epoch", raft.membership().epoch != commit.epoch)
+            || guard!(
+                "agg-commit-of-other-epoch",
+                raft.membership().epoch != commit.epoch
+            )
         {
             counters.agg_commits_ignored_other_arm += 1;
             return false;
@@ -424,7 +485,13 @@ impl Aggregation {
     /// acknowledgements. Returns whether they were accepted and are new. Both must lie within the
     /// leader's log. A higher match index must also carry the follower's valid authentication tag
     /// for `arm`, the id of the aggregator's setup.
-    pub(crate) fn takes_figures(&mut self, arm: u64, member: &Figures, peers: &Peers, cx: &mut Context<'_>) -> bool {
+    pub(crate) fn takes_figures(
+        &mut self,
+        arm: u64,
+        member: &Figures,
+        peers: &Peers,
+        cx: &mut Context<'_>,
+    ) -> bool {
         let last = cx.raft.log().last();
         if member.matched > last || member.applied > last {
             guard!("figures-beyond-log");
@@ -484,7 +551,10 @@ impl Aggregation {
         if !self.unicast && self.announced == 0 {
             self.fruitless = self.fruitless.saturating_add(1);
             if self.fruitless == FRUITLESS_MAX {
-                tracing::warn!("the aggregator answers, but commits nothing by multicast; asking it to send copies");
+                tracing::warn!(
+                    "the aggregator answers, but commits nothing by multicast; asking it to send \
+                     copies"
+                );
             }
             if self.fruitless >= FRUITLESS_MAX {
                 self.unicast_until = Some(now + UNICAST_FOR);
@@ -499,7 +569,9 @@ impl Aggregation {
     /// covers the awaited Append, also updates the round-trip estimate.
     fn announce(&mut self, now: Instant, commit: LogIndex) {
         self.announced = self.announced.max(commit);
-        let Some((index, since)) = self.awaited.filter(|(index, _)| *index <= commit) else { return };
+        let Some((index, since)) = self.awaited.filter(|(index, _)| *index <= commit) else {
+            return;
+        };
         verify!(index <= self.sent, "only an entry that was sent is awaited");
         self.rtt.sample(now.since(since));
         if !self.unicast {
@@ -529,7 +601,8 @@ impl Aggregation {
 /// latest membership must be committed and not joint, and no leader transfer may be under way.
 fn may_arm(raft: &Consensus) -> bool {
     let membership = raft.membership();
-    let is_settled = !membership.is_joint() && !raft.is_membership_uncommitted() || mutated!(ArmedDuringChange);
+    let is_settled =
+        !membership.is_joint() && !raft.is_membership_uncommitted() || mutated!(ArmedDuringChange);
     is_settled && membership.voters().count() > 1 && !raft.is_transferring()
 }
 
@@ -543,11 +616,15 @@ mod tests {
 
     /// A leader that has sent its first Arm message.
     fn asked() -> (Parts, Aggregation) {
-        let (mut parts, _) =
-            Parts::elected(|config| (config.mode, config.aggregator) = (Mode::HovercraftPlusPlus, Some(address(6000))));
+        let (mut parts, _) = Parts::elected(|config| {
+            (config.mode, config.aggregator) = (Mode::HovercraftPlusPlus, Some(address(6000)))
+        });
         let mut aggregation = Aggregation::new(START, &parts.config, 1);
         aggregation.maintain(false, &parts.peers, context!(parts, START));
-        assert!(matches!(parts.sent()[..], [(To::Aggregator, Message::Arm(Arm { request: 1, .. }))]));
+        assert!(matches!(
+            parts.sent()[..],
+            [(To::Aggregator, Message::Arm(Arm { request: 1, .. }))]
+        ));
         (parts, aggregation)
     }
 
@@ -572,11 +649,22 @@ mod tests {
     fn an_agg_commit_counts_only_with_the_term_arm_id_and_epoch_of_the_leader() {
         let (mut parts, mut aggregation) = armed();
         let epoch = group().epoch;
-        for (term, arm, epoch, counts) in
-            [(2, 9, epoch, false), (1, 8, epoch, false), (1, 9, epoch + 1, false), (1, 9, epoch, true)]
-        {
-            let commit = AggCommit { arm, epoch, commit: 1, members: Vec::new() };
-            assert_eq!(aggregation.accepts(term, &commit, context!(parts, START)), counts);
+        for (term, arm, epoch, counts) in [
+            (2, 9, epoch, false),
+            (1, 8, epoch, false),
+            (1, 9, epoch + 1, false),
+            (1, 9, epoch, true),
+        ] {
+            let commit = AggCommit {
+                arm,
+                epoch,
+                commit: 1,
+                members: Vec::new(),
+            };
+            assert_eq!(
+                aggregation.accepts(term, &commit, context!(parts, START)),
+                counts
+            );
             assert_eq!(aggregation.awaited.is_some(), !counts);
         }
     }
@@ -584,23 +672,49 @@ mod tests {
     #[test]
     fn the_aggregator_is_armed_again_if_a_whole_membership_change_went_unnoticed() {
         let (mut parts, mut aggregation) = armed();
-        parts.extend(vec![membership_entry(&Membership { epoch: 2, ..group() })]);
-        parts.step(|raft| raft.step_ack(member(2), 1, &AppendAck { matched: 2, ..AppendAck::default() }));
+        parts.extend(vec![membership_entry(&Membership {
+            epoch: 2,
+            ..group()
+        })]);
+        parts.step(|raft| {
+            raft.step_ack(
+                member(2),
+                1,
+                &AppendAck {
+                    matched: 2,
+                    ..AppendAck::default()
+                },
+            )
+        });
         assert!(may_arm(parts.replica.raft()), "the change is committed");
 
         aggregation.maintain(false, &parts.peers, context!(parts, START));
         assert_eq!(aggregation.arm(), None);
-        assert!(matches!(parts.sent()[..], [(To::Aggregator, Message::Arm(Arm { epoch: 2, .. }))]));
+        assert!(matches!(
+            parts.sent()[..],
+            [(To::Aggregator, Message::Arm(Arm { epoch: 2, .. }))]
+        ));
     }
 
     #[test]
     fn single_entries_pass_the_aggregator_only_while_the_group_is_busy() {
         let (parts, mut aggregation) = armed();
-        let (next, idle) = (parts.replica.raft().commit() + 1, START + parts.config.timing.fresh);
-        let steps = [(START, next, false), (START, next + 1, false), (START, next, false), (START, next, true)];
-        let arms = steps.map(|(now, last, is_direct)| aggregation.arm_for(last, is_direct, now, parts.replica.raft()));
+        let next = parts.replica.raft().commit() + 1;
+        let idle = START + parts.config.timing.fresh;
+        let steps = [
+            (START, next, false),
+            (START, next + 1, false),
+            (START, next, false),
+            (START, next, true),
+        ];
+        let arms = steps.map(|(now, last, is_direct)| {
+            aggregation.arm_for(last, is_direct, now, parts.replica.raft())
+        });
         assert_eq!((arms, aggregation.awaited), ([0, 9, 9, 0], None));
-        assert_eq!(aggregation.arm_for(next, false, idle, parts.replica.raft()), 0);
+        assert_eq!(
+            aggregation.arm_for(next, false, idle, parts.replica.raft()),
+            0
+        );
     }
 
     #[test]
@@ -609,18 +723,34 @@ mod tests {
         let last = parts.replica.raft().commit() + 2;
         for _ in 0..EXEMPT_MAX {
             assert_eq!(
-                [false, true].map(|direct| aggregation.arm_for(last, direct, START, parts.replica.raft())),
+                [false, true].map(|direct| aggregation.arm_for(
+                    last,
+                    direct,
+                    START,
+                    parts.replica.raft()
+                )),
                 [9, 0]
             );
         }
-        assert_eq!((aggregation.arm(), aggregation.next_due(parts.replica.raft())), (None, Some(START)));
+        assert_eq!(
+            (
+                aggregation.arm(),
+                aggregation.next_due(parts.replica.raft())
+            ),
+            (None, Some(START))
+        );
     }
 
     #[test]
     fn figures_count_once_and_only_within_the_log() {
         let (mut parts, mut aggregation) = armed();
         let takes = |matched| {
-            let figures = Figures { id: member(2), matched, applied: 0, tag: 0 };
+            let figures = Figures {
+                id: member(2),
+                matched,
+                applied: 0,
+                tag: 0,
+            };
             aggregation.takes_figures(9, &figures, &parts.peers, context!(parts, START))
         };
         assert_eq!([2, 1, 1].map(takes), [false, true, false]);
@@ -634,7 +764,10 @@ mod tests {
             aggregation.check_deadline(now);
             aggregation.maintain(false, &parts.peers, context!(parts, now))
         };
-        assert_eq!([due - Duration::from_nanos(1), due, due].map(must_retransmit), [false, false, true]);
+        assert_eq!(
+            [due - Duration::from_nanos(1), due, due].map(must_retransmit),
+            [false, false, true]
+        );
         assert_eq!(aggregation.arm(), None);
     }
 

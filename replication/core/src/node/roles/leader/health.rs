@@ -129,7 +129,8 @@ impl Health {
         self.ordered += 1;
         if let Some(head) = forwarded {
             *self.by_forward_ids.entry(head.key).or_default() += 1;
-            self.losses.packets_by_forward_ids += (head.body_len as usize).div_ceil(BASE_PACKET_MAX).max(1) as u64;
+            self.losses.packets_by_forward_ids +=
+                (head.body_len as usize).div_ceil(BASE_PACKET_MAX).max(1) as u64;
         }
     }
 
@@ -160,7 +161,9 @@ impl Health {
             return None;
         }
         let packets = cx.out.counters().client_packets_for_all;
-        let is_overloaded = self.losses.end_window(now, packets, config.limits.unordered.age_max);
+        let is_overloaded = self
+            .losses
+            .end_window(now, packets, config.limits.unordered.age_max);
         let id_sender = self.deaf(now, has_keys, is_overloaded)?;
         let pause = election.transfer_pause().remaining(now, window);
         if !pause.is_zero() {
@@ -169,9 +172,9 @@ impl Health {
                 tracing::warn!(
                     node = %config.me.node(),
                     ?pause,
-                    "most requests reach this leader only through followers, which delays them; an earlier leader has \
-                     handed over for the same reason, so this one waits; to hand over now, run `hovercraft cluster \
-                     transfer`"
+                    "most requests reach this leader only through followers, which delays them; an \
+                     earlier leader has handed over for the same reason, so this one waits; to \
+                     hand over now, run `hovercraft cluster transfer`"
                 );
             }
             return None;
@@ -184,7 +187,13 @@ impl Health {
         cx.counters().leadership_transferred_multicast_lost += 1;
         // Any member may be a later leader, and multicast may be what has failed.
         let deaf = Message::Deaf(election.transfer_pause().begin(now, window));
-        for peer in cx.raft.membership().members.keys().filter(|id| **id != config.me) {
+        for peer in cx
+            .raft
+            .membership()
+            .members
+            .keys()
+            .filter(|id| **id != config.me)
+        {
             cx.send(peer.node(), &deaf);
         }
         Some(id_sender)
@@ -220,10 +229,16 @@ impl Health {
         successor: Option<MemberId>,
         cx: &Context<'_>,
     ) -> Option<Standstill> {
-        let (now, raft) = (cx.now, cx.raft);
-        let stated = self.disk_waits.iter().filter_map(|waits| waits.get(&successor?)).max();
+        let now = cx.now;
+        let raft = cx.raft;
+        let stated = self
+            .disk_waits
+            .iter()
+            .filter_map(|waits| waits.get(&successor?))
+            .max();
         let usual = stated.map_or(Duration::ZERO, |wait| *wait * 2);
-        let (commit, timeout) = (raft.commit(), timing.stuck_after);
+        let commit = raft.commit();
+        let timeout = timing.stuck_after;
         if self.committed.0 != commit {
             self.committed = (commit, time.since(raft.log().time_at(commit)));
         }
@@ -234,7 +249,11 @@ impl Health {
         let is_slow = lag >= timeout;
         let due = commit.min(ahead);
         let is_stuck = self.is_stuck(now, applied, due, timeout.max(usual));
-        let found = if is_stuck { Some(Standstill::Hang) } else { is_slow.then_some(Standstill::SlowDisk) };
+        let found = if is_stuck {
+            Some(Standstill::Hang)
+        } else {
+            is_slow.then_some(Standstill::SlowDisk)
+        };
         found.filter(|_| !raft.is_transferring())
     }
 
@@ -254,14 +273,17 @@ impl Health {
     /// a single client could have caused on purpose.
     fn deaf(&mut self, now: Instant, has_keys: bool, is_exempt: bool) -> Option<MemberId> {
         let by_forward_ids: u64 = self.by_forward_ids.values().sum();
-        let is_deaf_without =
-            |some| !is_exempt && by_forward_ids - some >= DEAF_MIN && (by_forward_ids - some) * 2 > self.ordered - some;
+        let is_deaf_without = |some| {
+            !is_exempt
+                && by_forward_ids - some >= DEAF_MIN
+                && (by_forward_ids - some) * 2 > self.ordered - some
+        };
         let is_deaf = is_deaf_without(if has_keys { self.of_one_client() } else { 0 });
         if !is_deaf && is_deaf_without(0) && self.doubted.occurs(now) {
             tracing::warn!(
                 keys = ?self.by_forward_ids.keys(),
-                "the requests of one client reach only followers; if multicast does not reach this leader, run \
-                 `hovercraft cluster transfer`"
+                "the requests of one client reach only followers; if multicast does not reach this \
+                 leader, run `hovercraft cluster transfer`"
             );
         }
         let id_sender = self.id_sender.take();
@@ -277,17 +299,31 @@ impl Health {
     /// most misses. The cluster owner's credential is left out, because the owner could transfer
     /// leadership anyway.
     fn of_one_client(&self) -> u64 {
-        let limited = self.by_forward_ids.range(1..).filter(|(key, _)| !ClientKey::is_of_owner(**key));
-        self.by_forward_ids.get(&0).unwrap_or(&0) + limited.map(|(_, count)| count).max().unwrap_or(&0)
+        let limited = self
+            .by_forward_ids
+            .range(1..)
+            .filter(|(key, _)| !ClientKey::is_of_owner(**key));
+        self.by_forward_ids.get(&0).unwrap_or(&0)
+            + limited.map(|(_, count)| count).max().unwrap_or(&0)
     }
 
     /// Returns for how long, in total, committed entries have waited to be persisted on this node's
     /// disk. The total covers an unbroken series of waits that each lasted at least `long`; a
     /// shorter wait resets it to zero. `persisted` and `commit` are this node's current indexes.
-    fn lag(&mut self, now: Instant, persisted: LogIndex, commit: LogIndex, long: Duration) -> Duration {
+    fn lag(
+        &mut self,
+        now: Instant,
+        persisted: LogIndex,
+        commit: LogIndex,
+        long: Duration,
+    ) -> Duration {
         if let Some((_, since)) = self.unpersisted.take_if(|(index, _)| *index <= persisted) {
             let waited = now.since(since);
-            self.lagged = if waited >= long { self.lagged + waited } else { Duration::ZERO };
+            self.lagged = if waited >= long {
+                self.lagged + waited
+            } else {
+                Duration::ZERO
+            };
         }
         if commit > persisted {
             self.unpersisted.get_or_insert((commit, now));
@@ -300,9 +336,17 @@ impl Health {
 
     /// Whether this node has applied no entry for `timeout`, although committed entries were
     /// waiting.
-    fn is_stuck(&mut self, now: Instant, applied: LogIndex, commit: LogIndex, timeout: Duration) -> bool {
+    fn is_stuck(
+        &mut self,
+        now: Instant,
+        applied: LogIndex,
+        commit: LogIndex,
+        timeout: Duration,
+    ) -> bool {
         match self.executed {
-            Some((before, since)) if before == applied && commit > applied => now.since(since) >= timeout,
+            Some((before, since)) if before == applied && commit > applied => {
+                now.since(since) >= timeout
+            }
             _ => {
                 self.executed = Some((applied, now));
                 false
@@ -324,13 +368,26 @@ mod tests {
 
     #[test]
     fn a_leader_is_deaf_if_at_least_16_requests_and_the_majority_came_by_forward_ids() {
-        for (own, by_forward_ids, is_deaf) in [(15, 16, true), (16, 16, false), (0, 15, false), (0, 16, true)] {
+        for (own, by_forward_ids, is_deaf) in [
+            (15, 16, true),
+            (16, 16, false),
+            (0, 15, false),
+            (0, 16, true),
+        ] {
             let mut health = Health::default();
             health.note_forward_ids(PEER, 0);
             (0..own).for_each(|_| health.ordered(None));
             (0..by_forward_ids).for_each(|_| health.ordered(Some(&RequestHead::NONE)));
-            assert_eq!(health.deaf(at(100), false, false).is_some(), is_deaf, "{own} {by_forward_ids}");
-            assert_eq!(health.deaf(at(200), false, false), None, "each window counts anew");
+            assert_eq!(
+                health.deaf(at(100), false, false).is_some(),
+                is_deaf,
+                "{own} {by_forward_ids}"
+            );
+            assert_eq!(
+                health.deaf(at(200), false, false),
+                None,
+                "each window counts anew"
+            );
         }
     }
 
@@ -341,9 +398,16 @@ mod tests {
             let mut health = Health::default();
             for _ in 0..DEAF_MIN {
                 health.note_forward_ids(PEER, 1000);
-                health.ordered(Some(&RequestHead { body_len: 2000, ..RequestHead::NONE }));
+                health.ordered(Some(&RequestHead {
+                    body_len: 2000,
+                    ..RequestHead::NONE
+                }));
             }
-            let exempt = [0, 2999, 3000].map(|millis| health.losses.end_window(at(millis), 1000 + packets, kept_for));
+            let exempt = [0, 2999, 3000].map(|millis| {
+                health
+                    .losses
+                    .end_window(at(millis), 1000 + packets, kept_for)
+            });
             assert_eq!(exempt, [is_overloaded, is_overloaded, false]);
         }
     }
@@ -351,11 +415,22 @@ mod tests {
     #[test]
     fn only_long_waits_in_a_row_make_a_disk_slow() {
         let mut health = Health::default();
-        let mut lag = |now, persisted, commit| health.lag(at(now), persisted, commit, Duration::from_millis(100));
-        let long = [lag(0, 1, 2), lag(100, 2, 2), lag(400, 2, 2), lag(500, 2, 3), lag(700, 3, 4)];
+        let mut lag = |now, persisted, commit| {
+            health.lag(at(now), persisted, commit, Duration::from_millis(100))
+        };
+        let long = [
+            lag(0, 1, 2),
+            lag(100, 2, 2),
+            lag(400, 2, 2),
+            lag(500, 2, 3),
+            lag(700, 3, 4),
+        ];
         assert_eq!(long.map(|lag| lag.as_millis()), [0, 100, 100, 100, 300]);
         assert!(lag(799, 4, 5).is_zero(), "a short wait");
-        assert!(!lag(900, 5, 5).is_zero() && lag(905, 6, 6).is_zero(), "no wait at all");
+        assert!(
+            !lag(900, 5, 5).is_zero() && lag(905, 6, 6).is_zero(),
+            "no wait at all"
+        );
     }
 
     #[test]
@@ -365,10 +440,16 @@ mod tests {
         assert!(!health.is_stuck(at(0), 5, 9, timeout));
         assert!(!health.is_stuck(at(99), 5, 9, timeout));
         assert!(health.is_stuck(at(100), 5, 9, timeout));
-        assert!(!health.is_stuck(at(101), 6, 9, timeout), "an entry was executed");
+        assert!(
+            !health.is_stuck(at(101), 6, 9, timeout),
+            "an entry was executed"
+        );
         assert!(!health.is_stuck(at(150), 9, 9, timeout));
         assert!(!health.is_stuck(at(500), 9, 9, timeout), "no entry waits");
-        assert!(!health.is_stuck(at(501), 9, 10, timeout), "the entry has only just been committed");
+        assert!(
+            !health.is_stuck(at(501), 9, 10, timeout),
+            "the entry has only just been committed"
+        );
         assert!(!health.is_stuck(at(599), 9, 11, timeout));
         assert!(health.is_stuck(at(600), 9, 11, timeout));
     }

@@ -41,7 +41,9 @@ use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
 use crate::log::Log;
 use crate::log::entry::RequestHead;
-use crate::message::{AppendAck, AppendEntry, Figures, ForwardIds, Installed, ReadIndex, ReadQuery};
+use crate::message::{
+    AppendAck, AppendEntry, Figures, ForwardIds, Installed, ReadIndex, ReadQuery,
+};
 use crate::node::context::Context;
 use crate::node::output::Outbox;
 use crate::node::output::status::{PeerStatus, Queue};
@@ -140,7 +142,8 @@ impl Leader {
 
     /// Whether a quorum was heard within an election timeout.
     pub(crate) fn has_quorum(&self, now: Instant, raft: &Consensus) -> bool {
-        self.followers().heard_quorum(now, self.config.timing.election_min(), raft)
+        self.followers()
+            .heard_quorum(now, self.config.timing.election_min(), raft)
     }
 
     /// Whether a quorum was heard within three heartbeats. That makes it unlikely that another node
@@ -155,7 +158,10 @@ impl Leader {
     pub(crate) fn silence(leader: Option<&Self>, now: Instant) -> impl Fn(MemberId) -> bool {
         move |member| {
             leader.is_some_and(|leader| {
-                leader.followers().acknowledging(now, leader.config.timing.election_min()).all(|id| id != member)
+                leader
+                    .followers()
+                    .acknowledging(now, leader.config.timing.election_min())
+                    .all(|id| id != member)
             })
         }
     }
@@ -166,13 +172,20 @@ impl Leader {
     /// persisted. If it crashed then, it would lead the same term again, with other entries at the
     /// same indices.
     pub(crate) fn may_propose(&self, now: Instant, replica: &Replica) -> bool {
-        !guard!("propose-before-term-persisted", !replica.is_term_safe()) && self.has_quorum(now, replica.raft())
+        !guard!("propose-before-term-persisted", !replica.is_term_safe())
+            && self.has_quorum(now, replica.raft())
     }
 
     /// Whether the leader may propose an entry that is not a client request, and the window of
     /// unapplied entries has room for it. The node has executed the log up to `applied`.
-    pub(crate) fn may_propose_entry(&self, now: Instant, replica: &Replica, applied: LogIndex) -> bool {
-        let has_room = replica.raft().log().last() - applied < self.config.limits.window_entries_max as u64;
+    pub(crate) fn may_propose_entry(
+        &self,
+        now: Instant,
+        replica: &Replica,
+        applied: LogIndex,
+    ) -> bool {
+        let has_room =
+            replica.raft().log().last() - applied < self.config.limits.window_entries_max as u64;
         has_room && self.may_propose(now, replica)
     }
 
@@ -185,10 +198,16 @@ impl Leader {
     pub(crate) fn may_order(&self, replica: &Replica, peers: &Peers) -> bool {
         let settings = replica.raft().settings();
         let service = &self.config.service;
-        !guard!("order-before-founding", !peers.has_own_settings(replica.raft()))
-            && !guard!("order-for-later-version", settings.service_version() > service.version())
-            && !guard!("order-for-later-format", settings.service.format() > service.own().format())
-            && !guard!("order-before-term-persisted", !replica.is_term_safe())
+        !guard!(
+            "order-before-founding",
+            !peers.has_own_settings(replica.raft())
+        ) && !guard!(
+            "order-for-later-version",
+            settings.service_version() > service.version()
+        ) && !guard!(
+            "order-for-later-format",
+            settings.service.format() > service.own().format()
+        ) && !guard!("order-before-term-persisted", !replica.is_term_safe())
     }
 
     /// Updates the leader after a membership change. It now replicates its log to `members`, and
@@ -202,12 +221,19 @@ impl Leader {
 
     /// Returns the status report about the follower `member`; `None` if it is not a follower.
     pub(crate) fn status_of(&self, now: Instant, member: MemberId) -> Option<PeerStatus> {
-        Some(self.followers().get(member)?.status(now, self.orderer.repliers().owed(member.node())))
+        Some(
+            self.followers()
+                .get(member)?
+                .status(now, self.orderer.repliers().owed(member.node())),
+        )
     }
 
     /// Returns the length and the limit of each queue that can grow in a leader.
     pub(crate) fn queues(&self) -> impl Iterator<Item = Queue> {
-        self.orderer.queues().into_iter().chain([self.read_indexes.queue()])
+        self.orderer
+            .queues()
+            .into_iter()
+            .chain([self.read_indexes.queue()])
     }
 
     /// Checks the invariants of the leader's components for ordering requests, replicating the log
@@ -241,22 +267,35 @@ impl Leader {
         bodies: &Bodies,
         cx: &mut Context<'_>,
     ) -> Option<Vec<AppendEntry>> {
-        let (now, raft) = (cx.now, cx.raft);
+        let now = cx.now;
+        let raft = cx.raft;
         if self.orderer.pending() == 0 {
             return None;
         }
         // A restarted node does not know the size of its tables yet, so it cannot enforce the
         // quota.
-        let is_replaying = execution.is_replaying() && !self.orderer.has_applied_earlier_terms(execution.applied());
+        let is_replaying = execution.is_replaying()
+            && !self.orderer.has_applied_earlier_terms(execution.applied());
         if is_replaying || !self.has_quorum(now, raft) {
             cx.counters().ordering_stalls += 1;
             return None;
         }
-        let at = Position { last: raft.log().last(), applied: execution.applied(), time: self.time(now) };
-        let (entries, is_stalled) =
-            self.orderer.next_batch(at, self.replicator.followers(), intake, execution.backlog_mut(), bodies, cx);
+        let at = Position {
+            last: raft.log().last(),
+            applied: execution.applied(),
+            time: self.time(now),
+        };
+        let (entries, is_stalled) = self.orderer.next_batch(
+            at,
+            self.replicator.followers(),
+            intake,
+            execution.backlog_mut(),
+            bodies,
+            cx,
+        );
         let unapplied = execution.operations_until(at.last + entries.len() as u64);
-        self.orderer.follow_service(execution.backlog_mut(), unapplied);
+        self.orderer
+            .follow_service(execution.backlog_mut(), unapplied);
         cx.counters().ordering_stalls += u64::from(is_stalled);
         (!entries.is_empty()).then_some(entries)
     }
@@ -267,9 +306,15 @@ impl Leader {
         out.counters_mut().batches_proposed += 1;
         for index in first..=log.last() {
             let is_by_forward_ids = self.orderer.pop();
-            self.health
-                .ordered(is_by_forward_ids.then(|| log.get(index)).flatten().map(|record| &record.entry.request));
-            let is_marked = log.get(index).is_some_and(|record| record.entry.mark != Mark::NONE);
+            self.health.ordered(
+                is_by_forward_ids
+                    .then(|| log.get(index))
+                    .flatten()
+                    .map(|record| &record.entry.request),
+            );
+            let is_marked = log
+                .get(index)
+                .is_some_and(|record| record.entry.mark != Mark::NONE);
             out.counters_mut().requests_marked += u64::from(is_marked);
             out.counters_mut().requests_ordered += 1;
             out.counters_mut().requests_ordered_by_forward_ids += u64::from(is_by_forward_ids);
@@ -279,14 +324,30 @@ impl Leader {
     /// Chooses the node that will answer clients for the next log entry. That entry holds no
     /// request, only a timestamp and session updates such as keep-alives. Returns `None` if every
     /// node already owes the maximum number of replies.
-    pub(crate) fn announce_replier(&mut self, now: Instant, raft: &Consensus, applied: LogIndex) -> Option<NodeId> {
-        let at = Position { last: raft.log().last(), applied, time: self.time(now) };
-        self.orderer.announce(now, orderer::Need::TICK_ENTRY, at, self.replicator.followers())
+    pub(crate) fn announce_replier(
+        &mut self,
+        now: Instant,
+        raft: &Consensus,
+        applied: LogIndex,
+    ) -> Option<NodeId> {
+        let at = Position {
+            last: raft.log().last(),
+            applied,
+            time: self.time(now),
+        };
+        self.orderer.announce(
+            now,
+            orderer::Need::TICK_ENTRY,
+            at,
+            self.replicator.followers(),
+        )
     }
 
     /// Notes that this node has executed the entries up to `index`, and has sent its replies.
     pub(crate) fn handle_applied(&mut self, now: Instant, index: LogIndex) {
-        self.orderer.repliers_mut().applied(now, self.config.me.node(), index);
+        self.orderer
+            .repliers_mut()
+            .applied(now, self.config.me.node(), index);
         self.replicator.handle_applied(index);
     }
 
@@ -310,7 +371,8 @@ impl Leader {
             if self.wants_forwarded_id(cx.now, from, identity, cx.raft, bodies) {
                 bodies.note_missing(cx.now, Missing::of_forward_ids(*identity, from), cx.out);
                 if cx.raft.membership().may_lead(from) {
-                    self.health.note_forward_ids(from, cx.out.counters().client_packets_for_all);
+                    self.health
+                        .note_forward_ids(from, cx.out.counters().client_packets_for_all);
                 }
             }
         }
@@ -331,15 +393,22 @@ impl Leader {
             return false;
         }
         let log = raft.log();
-        let Some((index, record)) = log.find(identity).and_then(|index| Some((index, log.get(index)?))) else {
+        let Some((index, record)) = log
+            .find(identity)
+            .and_then(|index| Some((index, log.get(index)?)))
+        else {
             return true;
         };
-        let has_applied = self.followers().get(by).is_some_and(|follower| follower.reported().applied() >= index);
+        let has_applied = self
+            .followers()
+            .get(by)
+            .is_some_and(|follower| follower.reported().applied() >= index);
         if record.entry.request.session.is_none() {
             // When no node remembers a sessionless request any more, the same bytes are a new one.
             // No node remembers a read, but the ForwardIds may be older than the follower's entry.
             let is_copy = bodies.was_ordered(now, &record.entry.request);
-            return !guard!("forwarded-id-was-ordered", is_copy) && (has_applied || !record.entry.read_only);
+            return !guard!("forwarded-id-was-ordered", is_copy)
+                && (has_applied || !record.entry.read_only);
         }
         // The entry has left the follower's log, and its client still retransmits. A ForwardIds
         // message about a young entry does not show that: the follower may have sent it just before
@@ -360,22 +429,34 @@ impl Leader {
         }
         let window = self.config.limits.window_entries_max as u64;
         let recent = (log.first().max(log.last().saturating_sub(window))..=log.last()).rev();
-        let (mut room, mut unacknowledged) = (self.config.limits.replier_queue_max, BTreeMap::new());
+        let mut room = self.config.limits.replier_queue_max;
+        let mut unacknowledged = BTreeMap::new();
         for (index, record) in recent.filter_map(|index| Some((index, log.get(index)?))) {
-            let (entry, head) = (&record.entry, record.entry.request);
-            if room == 0 || guard!("inherit-from-earlier-cluster", !log.settings_at(index).cluster.agrees_with(cluster))
+            let entry = &record.entry;
+            let head = record.entry.request;
+            if room == 0
+                || guard!(
+                    "inherit-from-earlier-cluster",
+                    !log.settings_at(index).cluster.agrees_with(cluster)
+                )
             {
                 break;
             }
-            let is_answered =
-                head.session.filter(|_| entry.is_request() && !head.opens_session()).is_some_and(|session| {
-                    session.seq < *unacknowledged.entry(session.client).or_insert(session.first_unacked)
+            let is_answered = head
+                .session
+                .filter(|_| entry.is_request() && !head.opens_session())
+                .is_some_and(|session| {
+                    session.seq
+                        < *unacknowledged
+                            .entry(session.client)
+                            .or_insert(session.first_unacked)
                 });
             if entry.is_request() && entry.replier == gone.node() {
                 room -= 1;
                 // A short log may drop the entry as soon as it is applied. An old request for a
                 // session shows no sign of its reply, so it counts only among the last entries.
-                let is_old_opening = head.opens_session() && self.config.limits.replier_queue_max - room > QUEUE_MIN;
+                let is_old_opening =
+                    head.opens_session() && self.config.limits.replier_queue_max - room > QUEUE_MIN;
                 if !is_answered && !is_old_opening {
                     self.inherited.insert(index, (head, record.body.clone()));
                 }
@@ -387,9 +468,17 @@ impl Leader {
     /// Only requests with a log index up to `applied` are returned. The leader answers as if the
     /// client had retransmitted the request, which it would do later anyway. A client that already
     /// has its reply ignores the duplicate.
-    pub(crate) fn take_inherited(&mut self, applied: LogIndex, out: &mut Outbox) -> Option<(RequestHead, Bytes)> {
+    pub(crate) fn take_inherited(
+        &mut self,
+        applied: LogIndex,
+        out: &mut Outbox,
+    ) -> Option<(RequestHead, Bytes)> {
         loop {
-            let (head, body) = self.inherited.first_entry().filter(|first| *first.key() <= applied)?.remove();
+            let (head, body) = self
+                .inherited
+                .first_entry()
+                .filter(|first| *first.key() <= applied)?
+                .remove();
             // A sessionless client could take the reply for that to another request.
             if !guard!("inherit-sessionless", head.session.is_none()) {
                 out.counters_mut().replies_taken_over += 1;
@@ -406,11 +495,22 @@ impl Leader {
     /// process that merges acknowledgements), if necessary.
     pub(crate) fn replicate(&mut self, applied: LogIndex, peers: &Peers, cx: &mut Context<'_>) {
         let time = self.time(cx.now);
-        let Self { config, orderer, replicator, read_indexes, aggregation, .. } = self;
-        orderer.repliers_mut().measure(cx.now, cx.raft.commit(), replicator.followers().in_step());
+        let Self {
+            config,
+            orderer,
+            replicator,
+            read_indexes,
+            aggregation,
+            ..
+        } = self;
+        orderer
+            .repliers_mut()
+            .measure(cx.now, cx.raft.commit(), replicator.followers().in_step());
         let is_awaited = |told, commit| {
             orderer.pending() > 0
-                || orderer.repliers().others_owe(config.me.node(), told, commit)
+                || orderer
+                    .repliers()
+                    .others_owe(config.me.node(), told, commit)
                 || read_indexes.is_commit_awaited(told, commit)
         };
         replicator.replicate(time, is_awaited, aggregation, cx);
@@ -420,7 +520,11 @@ impl Leader {
     /// Sets up (arms) the aggregator if there is one, or continues without it if it does not
     /// answer.
     pub(crate) fn maintain_aggregator(&mut self, peers: &Peers, cx: &mut Context<'_>) {
-        if cx.out.aggregator().is_some() && self.aggregation.maintain(self.followers().has_deaf_follower(), peers, cx) {
+        if cx.out.aggregator().is_some()
+            && self
+                .aggregation
+                .maintain(self.followers().has_deaf_follower(), peers, cx)
+        {
             self.replicator.retransmit_now(&self.aggregation, cx);
         }
     }
@@ -434,32 +538,55 @@ impl Leader {
     /// Chooses the node that replies to a request that arrives while the group is idle. It is
     /// called at every Raft tick. `service_wait` is the time for which entries wait to be executed
     /// on this node.
-    pub(crate) fn choose_first_replier(&mut self, now: Instant, service_wait: Duration, raft: &Consensus) {
-        let first = self.followers().first_to_answer(now, self.orderer.repliers().first(), service_wait, raft);
+    pub(crate) fn choose_first_replier(
+        &mut self,
+        now: Instant,
+        service_wait: Duration,
+        raft: &Consensus,
+    ) {
+        let first = self.followers().first_to_answer(
+            now,
+            self.orderer.repliers().first(),
+            service_wait,
+            raft,
+        );
         self.orderer.repliers_mut().set_first(first);
     }
 
     /// Retransmits the entries that were not acknowledged in time.
     pub(crate) fn retransmit_unacknowledged(&mut self, cx: &mut Context<'_>) {
-        self.replicator.retransmit_unacknowledged(&self.aggregation, cx);
+        self.replicator
+            .retransmit_unacknowledged(&self.aggregation, cx);
     }
 
     /// Records an Append acknowledgement that `from` has sent in the current term. Returns the
     /// acknowledgement to pass on to Raft. `None` if `ack` names an index beyond the leader's log,
     /// or `from` is not a follower.
-    pub(crate) fn note_ack(&mut self, from: MemberId, ack: &AppendAck, cx: &mut Context<'_>) -> Option<AppendAck> {
+    pub(crate) fn note_ack(
+        &mut self,
+        from: MemberId,
+        ack: &AppendAck,
+        cx: &mut Context<'_>,
+    ) -> Option<AppendAck> {
         let now = cx.now;
         if ack.matched.max(ack.applied) > cx.raft.log().last() {
             guard!("ack-beyond-log");
             cx.counters().acks_ignored_beyond_log += 1;
             return None;
         }
-        let counted = self.replicator.note_ack(now, self.time(now), from, ack, cx.raft)?;
+        let counted = self
+            .replicator
+            .note_ack(now, self.time(now), from, ack, cx.raft)?;
         let repliers = self.orderer.repliers_mut();
         repliers.applied(now, from.node(), ack.applied);
-        repliers.acknowledged(from.node(), ack.matched, now + self.config.timing.applied_report);
+        repliers.acknowledged(
+            from.node(),
+            ack.matched,
+            now + self.config.timing.applied_report,
+        );
         if ack.heartbeat {
-            self.health.note_disk_wait(now, from, Duration::from_micros(ack.disk_wait_us.into()));
+            self.health
+                .note_disk_wait(now, from, Duration::from_micros(ack.disk_wait_us.into()));
         }
         Some(counted)
     }
@@ -468,7 +595,9 @@ impl Leader {
     /// log after that index. If the log begins later, the follower will be told to fetch a newer
     /// snapshot.
     pub(crate) fn handle_receiving(&mut self, from: MemberId, index: LogIndex, raft: &Consensus) {
-        if index + 1 >= raft.log().oldest() && raft.peer(from).is_some_and(|(matched, _)| matched < index) {
+        if index + 1 >= raft.log().oldest()
+            && raft.peer(from).is_some_and(|(matched, _)| matched < index)
+        {
             self.replicator.hold(from, index);
         }
     }
@@ -484,8 +613,14 @@ impl Leader {
         cx: &mut Context<'_>,
     ) -> Option<AppendAck> {
         let applied = self.followers().get(from)?.reported().applied();
-        if cx.raft.log().term_at(installed.index) == Some(installed.term) || mutated!(InstalledBelieved) {
-            return Some(AppendAck { matched: installed.index, applied, ..AppendAck::default() });
+        if cx.raft.log().term_at(installed.index) == Some(installed.term)
+            || mutated!(InstalledBelieved)
+        {
+            return Some(AppendAck {
+                matched: installed.index,
+                applied,
+                ..AppendAck::default()
+            });
         }
         if installed.index < cx.raft.log().oldest() {
             guard!("installed-before-log");
@@ -514,14 +649,26 @@ impl Leader {
     /// the process that merges the followers' acknowledgements. The aggregator assigns a new id
     /// each time the leader sets it up; `arm` is the id in the report. Returns whether the caller
     /// must pass the indexes to Raft as an acknowledgement.
-    pub(crate) fn note_figures(&mut self, arm: u64, figures: &Figures, peers: &Peers, cx: &mut Context<'_>) -> bool {
-        if figures.id == self.config.me || !self.aggregation.takes_figures(arm, figures, peers, cx) {
+    pub(crate) fn note_figures(
+        &mut self,
+        arm: u64,
+        figures: &Figures,
+        peers: &Peers,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        if figures.id == self.config.me || !self.aggregation.takes_figures(arm, figures, peers, cx)
+        {
             return false;
         }
-        let Some(is_new) = self.replicator.note_figures(figures.id, figures.matched, figures.applied) else {
+        let Some(is_new) =
+            self.replicator
+                .note_figures(figures.id, figures.matched, figures.applied)
+        else {
             return false;
         };
-        self.orderer.repliers_mut().applied(cx.now, figures.id.node(), figures.applied);
+        self.orderer
+            .repliers_mut()
+            .applied(cx.now, figures.id.node(), figures.applied);
         is_new
     }
 }
@@ -537,8 +684,15 @@ impl Leader {
     }
 
     /// Accepts a query that the `process` of `from` has made in this term. `from` may be this node.
-    pub(crate) fn handle_read_query(&mut self, from: MemberId, process: u32, query: ReadQuery, cx: &mut Context<'_>) {
-        self.read_indexes.handle_query(from, process, query, self.time(cx.now), cx);
+    pub(crate) fn handle_read_query(
+        &mut self,
+        from: MemberId,
+        process: u32,
+        query: ReadQuery,
+        cx: &mut Context<'_>,
+    ) {
+        self.read_indexes
+            .handle_query(from, process, query, self.time(cx.now), cx);
     }
 
     /// Sends the confirmed read indexes, and the next round. Returns the reply to this node's own
@@ -563,9 +717,18 @@ impl Leader {
     pub(crate) fn upgrade(&self, now: Instant, agrees: bool, raft: &Consensus) -> Option<Upgrade> {
         let settings = Some(raft.settings()).filter(|settings| settings.service_version() > 0)?;
         let fingerprint = if agrees { self.program.fingerprint } else { 0 };
-        let own = (self.config.me.node(), Some(Offer { fingerprint, ..self.program }));
+        let own = (
+            self.config.me.node(),
+            Some(Offer {
+                fingerprint,
+                ..self.program
+            }),
+        );
         let awaited = raft.membership().awaited.iter();
-        let members = [own].into_iter().chain(self.followers().programs(now)).chain(awaited.map(|node| (*node, None)));
+        let members = [own]
+            .into_iter()
+            .chain(self.followers().programs(now))
+            .chain(awaited.map(|node| (*node, None)));
         Upgrade::find(&settings.service, settings.is_upgrade_held, members)
     }
 
@@ -573,7 +736,9 @@ impl Leader {
     /// waits for, if that has changed. `agrees` is whether this node itself agrees to an upgrade.
     /// The node calls this at every tick.
     pub(crate) fn watch_upgrade(&mut self, now: Instant, agrees: bool, raft: &Consensus) -> bool {
-        let Some(upgrade) = self.upgrade(now, agrees, raft) else { return false };
+        let Some(upgrade) = self.upgrade(now, agrees, raft) else {
+            return false;
+        };
         if upgrade.is_ready() {
             return true;
         }
@@ -590,25 +755,45 @@ impl Leader {
 impl Leader {
     /// Returns a follower to transfer leadership to, if this leader misses the clients' multicast
     /// and learns of most requests only from followers.
-    pub(crate) fn watch_for_deafness(&mut self, election: &mut Election, cx: &mut Context<'_>) -> Option<MemberId> {
+    pub(crate) fn watch_for_deafness(
+        &mut self,
+        election: &mut Election,
+        cx: &mut Context<'_>,
+    ) -> Option<MemberId> {
         self.health.watch_for_deafness(&self.config, election, cx)
     }
 
     /// Checks whether this leader's disk or service hangs, or its disk is much slower than those of
     /// its followers. If so, returns a follower that should take over leadership. That follower
     /// must have applied the log beyond `applied`, the leader's applied index.
-    pub(crate) fn watch_for_standstill(&mut self, applied: LogIndex, cx: &mut Context<'_>) -> Option<MemberId> {
-        let (now, raft) = (cx.now, cx.raft);
-        let followers = raft.membership().voters().filter_map(|id| self.followers().get(id));
-        let ahead = followers.map(|follower| follower.reported().applied()).max().unwrap_or(0);
-        let (time, best) = (self.time(now), self.followers().most_applied(now, raft));
+    pub(crate) fn watch_for_standstill(
+        &mut self,
+        applied: LogIndex,
+        cx: &mut Context<'_>,
+    ) -> Option<MemberId> {
+        let now = cx.now;
+        let raft = cx.raft;
+        let followers = raft
+            .membership()
+            .voters()
+            .filter_map(|id| self.followers().get(id));
+        let ahead = followers
+            .map(|follower| follower.reported().applied())
+            .max()
+            .unwrap_or(0);
+        let time = self.time(now);
+        let best = self.followers().most_applied(now, raft);
         let successor = best.map(|(member, _)| member);
-        let standstill = self.health.standstill(time, &self.config.timing, applied, ahead, successor, cx)?;
+        let standstill =
+            self.health
+                .standstill(time, &self.config.timing, applied, ahead, successor, cx)?;
         let (to, _) = best.filter(|(_, theirs)| *theirs > applied)?;
         if self.health.begin_transfer(now) {
             let what = match standstill {
                 Standstill::Hang => "the disk or the service of this leader hangs",
-                Standstill::SlowDisk => "the disk of this leader is much slower than those of its followers",
+                Standstill::SlowDisk => {
+                    "the disk of this leader is much slower than those of its followers"
+                }
             };
             tracing::warn!(
                 node = %self.config.me.node(),
@@ -633,7 +818,12 @@ impl Leader {
     /// The wait ends after [`UNSOUND_LEADS_FOR`], because the followers may be stuck at an entry on
     /// which the service panics. An operator can skip that entry only if the leader is stuck at it
     /// too.
-    pub(crate) fn abdicate(&self, now: Instant, own: LogIndex, raft: &Consensus) -> Option<MemberId> {
+    pub(crate) fn abdicate(
+        &self,
+        now: Instant,
+        own: LogIndex,
+        raft: &Consensus,
+    ) -> Option<MemberId> {
         let (to, applied) = self.followers().most_applied(now, raft)?;
         let was_sound = raft.log().term_at(own) == Some(raft.term());
         let has_waited = now >= self.elected + UNSOUND_LEADS_FOR;
@@ -653,7 +843,10 @@ mod tests {
     #[test]
     fn a_leader_proposes_only_within_an_election_timeout_after_it_has_heard_a_quorum() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
-        assert_eq!([100, 101].map(|millis| leader.may_propose(at(millis), &parts.replica)), [true, false]);
+        assert_eq!(
+            [100, 101].map(|millis| leader.may_propose(at(millis), &parts.replica)),
+            [true, false]
+        );
         parts.acknowledge(at(101), &mut leader, 3);
         assert!(leader.may_propose(at(101), &parts.replica));
     }
@@ -661,12 +854,27 @@ mod tests {
     #[test]
     fn a_leader_orders_no_requests_for_a_later_version_or_format_than_its_own() {
         let newest = Format::NEWEST;
-        for (version, format, may_order) in [(1, newest, true), (2, newest, false), (1, newest.next(), false)] {
+        for (version, format, may_order) in [
+            (1, newest, true),
+            (2, newest, false),
+            (1, newest.next(), false),
+        ] {
             let (mut parts, leader) = Parts::leading(|_| {});
             let service = Arc::new(settings().service.with_version(version).with_format(format));
-            let body = Settings { service, ..settings() }.emit();
-            parts.extend(vec![AppendEntry { entry: Entry::settings(body.len(), START), body: Some(body) }]);
-            assert_eq!(leader.may_order(&parts.replica, &parts.peers), may_order, "{version} {format:?}");
+            let body = Settings {
+                service,
+                ..settings()
+            }
+            .emit();
+            parts.extend(vec![AppendEntry {
+                entry: Entry::settings(body.len(), START),
+                body: Some(body),
+            }]);
+            assert_eq!(
+                leader.may_order(&parts.replica, &parts.peers),
+                may_order,
+                "{version} {format:?}"
+            );
         }
     }
 
@@ -674,9 +882,16 @@ mod tests {
     fn a_leader_that_was_elected_with_a_diverged_state_hands_over_after_a_pause() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         // No follower has executed more than entry 99, which is not of this term.
-        for (millis, own, successor) in [(1999, 99, None), (2000, 0, Some(member(3))), (2000, 99, Some(member(3)))] {
+        for (millis, own, successor) in [
+            (1999, 99, None),
+            (2000, 0, Some(member(3))),
+            (2000, 99, Some(member(3))),
+        ] {
             parts.acknowledge(at(millis), &mut leader, 3);
-            assert_eq!(leader.abdicate(at(millis), own, parts.replica.raft()), successor);
+            assert_eq!(
+                leader.abdicate(at(millis), own, parts.replica.raft()),
+                successor
+            );
         }
     }
 
@@ -684,8 +899,17 @@ mod tests {
     fn an_acknowledgement_beyond_the_log_is_not_counted() {
         let (mut parts, mut leader) = Parts::elected(|_| {});
         for (matched, applied, is_counted) in [(1, 1, true), (2, 1, false), (1, 2, false)] {
-            let ack = AppendAck { matched, applied, ..AppendAck::default() };
-            assert_eq!(leader.note_ack(member(2), &ack, context!(parts, START)).is_some(), is_counted);
+            let ack = AppendAck {
+                matched,
+                applied,
+                ..AppendAck::default()
+            };
+            assert_eq!(
+                leader
+                    .note_ack(member(2), &ack, context!(parts, START))
+                    .is_some(),
+                is_counted
+            );
         }
     }
 
@@ -705,16 +929,32 @@ mod tests {
         parts.log_request(1, 2);
         parts.insert_request(2);
         let identities = [1, 2, 3].map(|seq| request(seq).0.identity);
-        let forward_ids = ForwardIds { identities: identities.into() };
-        leader.handle_forward_ids(member(2), &forward_ids, &mut parts.bodies, context!(parts, START));
-        assert_eq!(identities.map(|identity| parts.bodies.stop_fetching(&identity)), [false, false, true]);
+        let forward_ids = ForwardIds {
+            identities: identities.into(),
+        };
+        leader.handle_forward_ids(
+            member(2),
+            &forward_ids,
+            &mut parts.bodies,
+            context!(parts, START),
+        );
+        assert_eq!(
+            identities.map(|identity| parts.bodies.stop_fetching(&identity)),
+            [false, false, true]
+        );
     }
 
     #[test]
     fn check_finds_followers_that_are_not_the_members() {
         let (parts, mut leader) = Parts::leading(|_| {});
-        assert_eq!(leader.check(parts.peers.members(), parts.replica.raft()), Ok(()));
+        assert_eq!(
+            leader.check(parts.peers.members(), parts.replica.raft()),
+            Ok(())
+        );
         leader.set_members(START, &[member(2)], parts.replica.raft());
-        assert_broken(leader.check(parts.peers.members(), parts.replica.raft()), "not the members");
+        assert_broken(
+            leader.check(parts.peers.members(), parts.replica.raft()),
+            "not the members",
+        );
     }
 }

@@ -77,8 +77,13 @@ pub(super) struct Need {
 
 impl Need {
     /// The properties of a tick entry, which carries time and session updates instead of a request.
-    pub(super) const TICK_ENTRY: Self =
-        Self { writer: None, operations: 1, reads: 0, is_unheard: false, is_link_full: false };
+    pub(super) const TICK_ENTRY: Self = Self {
+        writer: None,
+        operations: 1,
+        reads: 0,
+        is_unheard: false,
+        is_link_full: false,
+    };
 }
 
 /// Reason why the leader must not order a waiting request.
@@ -99,7 +104,12 @@ impl Orderer {
     /// Creates the request-ordering state of a newly elected leader. It queues all received
     /// requests that have no log entry yet. Each entry after `applied` counts towards the load of
     /// the node that is assigned to answer its client.
-    pub(super) fn new(config: &Arc<NodeConfig>, raft: &Consensus, applied: LogIndex, bodies: &Bodies) -> Self {
+    pub(super) fn new(
+        config: &Arc<NodeConfig>,
+        raft: &Consensus,
+        applied: LogIndex,
+        bodies: &Bodies,
+    ) -> Self {
         let mut repliers = Repliers::new(
             config.me.node(),
             raft.membership().incoming().map(MemberId::node),
@@ -113,13 +123,25 @@ impl Orderer {
         for index in log.first().max(applied + 1)..=log.last() {
             if let Some(record) = log.get(index) {
                 let entry = &record.entry;
-                repliers.announce(entry.replier, index, entry.request.operations(), entry.reads());
+                repliers.announce(
+                    entry.replier,
+                    index,
+                    entry.request.operations(),
+                    entry.reads(),
+                );
             }
         }
         let mut pending = FairQueue::default();
         for waiting in bodies.unordered().in_arrival_order() {
-            let size = Size { len: waiting.body.len(), operations: waiting.head.operations() };
-            pending.push_sized(waiting.head.key, size, (waiting.head.identity, waiting.stay));
+            let size = Size {
+                len: waiting.body.len(),
+                operations: waiting.head.operations(),
+            };
+            pending.push_sized(
+                waiting.head.key,
+                size,
+                (waiting.head.identity, waiting.stay),
+            );
         }
         Self {
             config: Arc::clone(config),
@@ -160,7 +182,16 @@ impl Orderer {
 
     /// Queues a request for ordering. `is_by_forward_ids` says that the leader learned of it only
     /// from a follower; this is remembered until the request is ordered or dropped.
-    pub(crate) fn push(&mut self, Queued { key, identity, stay, size }: Queued, is_by_forward_ids: bool) {
+    pub(crate) fn push(
+        &mut self,
+        Queued {
+            key,
+            identity,
+            stay,
+            size,
+        }: Queued,
+        is_by_forward_ids: bool,
+    ) {
         self.pending.push_sized(key, size, (identity, stay));
         if is_by_forward_ids {
             self.by_forward_ids.insert(identity);
@@ -175,11 +206,23 @@ impl Orderer {
     /// stays stored. If it were discarded, a follower's delayed report of the request (ForwardIds)
     /// could queue it again without its deadline. The other unorderable requests are discarded and
     /// refused.
-    pub(crate) fn drop_unorderable(&mut self, intake: &mut Intake, bodies: &mut Bodies, cx: &mut Context<'_>) {
+    pub(crate) fn drop_unorderable(
+        &mut self,
+        intake: &mut Intake,
+        bodies: &mut Bodies,
+        cx: &mut Context<'_>,
+    ) {
         while let Some((identity, stay)) = self.pending.get(0).copied() {
-            if let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) {
-                let Some(reason) = self.unorderable(waiting, bodies, cx) else { break };
-                let (head, counters) = (waiting.head, cx.counters());
+            if let Some(waiting) = bodies
+                .unordered()
+                .get(&identity)
+                .filter(|waiting| waiting.stay == stay)
+            {
+                let Some(reason) = self.unorderable(waiting, bodies, cx) else {
+                    break;
+                };
+                let head = waiting.head;
+                let counters = cx.counters();
                 *match reason {
                     Unorderable::Late => &mut counters.requests_refused_given_up,
                     Unorderable::Revoked => &mut counters.requests_refused_revoked,
@@ -199,9 +242,13 @@ impl Orderer {
         // stalls.
         let unordered = bodies.unordered();
         if self.pending.len() > unordered.len() {
-            self.pending
-                .retain(|(identity, stay)| unordered.get(identity).is_some_and(|waiting| waiting.stay == *stay));
-            self.by_forward_ids.retain(|identity| unordered.contains(identity));
+            self.pending.retain(|(identity, stay)| {
+                unordered
+                    .get(identity)
+                    .is_some_and(|waiting| waiting.stay == *stay)
+            });
+            self.by_forward_ids
+                .retain(|identity| unordered.contains(identity));
         }
     }
 
@@ -218,26 +265,45 @@ impl Orderer {
         bodies: &Bodies,
         cx: &Context<'_>,
     ) -> (Vec<AppendEntry>, bool) {
-        let (Position { mut last, applied, time }, now) = (at, cx.now);
+        let Position {
+            mut last,
+            applied,
+            time,
+        } = at;
+        let now = cx.now;
         self.window.applied(applied);
         // The size of the tables does not include unapplied writes, so the window narrows near the
         // quota.
-        let remaining = if self.has_applied_earlier_terms(applied) { intake.quota().remaining() } else { 0 };
-        let bytes_max = remaining.saturating_add(QUOTA_OVERSHOOT).min(self.config.limits.window_bytes_max as u64);
+        let remaining = if self.has_applied_earlier_terms(applied) {
+            intake.quota().remaining()
+        } else {
+            0
+        };
+        let bytes_max = remaining
+            .saturating_add(QUOTA_OVERSHOOT)
+            .min(self.config.limits.window_bytes_max as u64);
         let count_max = self.pending.len().min(self.config.limits.batch_entries_max);
         let mut entries = Vec::with_capacity(count_max);
-        while let Some(&(identity, stay)) =
-            (entries.len() < count_max).then(|| self.pending.get(entries.len())).flatten()
+        while let Some(&(identity, stay)) = (entries.len() < count_max)
+            .then(|| self.pending.get(entries.len()))
+            .flatten()
         {
             // A request that cannot be ordered is dropped when it comes to the front of the queue.
-            let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) else { break };
+            let Some(waiting) = bodies
+                .unordered()
+                .get(&identity)
+                .filter(|waiting| waiting.stay == stay)
+            else {
+                break;
+            };
             if self.unorderable(waiting, bodies, cx).is_some() {
                 break;
             }
             let mut entry = intake.entry_for(&waiting.head, &waiting.body, NodeId::NONE, time);
-            let (len, limits) = (waiting.body.len(), &self.config.limits);
-            let is_window_full =
-                last - applied >= limits.window_entries_max as u64 || !self.window.has_room(len, bytes_max as usize);
+            let len = waiting.body.len();
+            let limits = &self.config.limits;
+            let is_window_full = last - applied >= limits.window_entries_max as u64
+                || !self.window.has_room(len, bytes_max as usize);
             if is_window_full && !mutated!(WindowUnbounded) {
                 return (entries, true);
             }
@@ -253,7 +319,12 @@ impl Orderer {
             };
             last += 1;
             entry.replier = replier;
-            entry.mark = backlog.mark(now, &waiting.head, waiting.arrival.queued, !self.pending.is_in_order());
+            entry.mark = backlog.mark(
+                now,
+                &waiting.head,
+                waiting.arrival.queued,
+                !self.pending.is_in_order(),
+            );
             self.window.announce(last, len);
             entries.push(AppendEntry { entry, body: None });
         }
@@ -271,10 +342,20 @@ impl Orderer {
     /// estimated delay is capped at four times the request's wait so far. So a wrong estimate never
     /// drops a request that has just arrived, or whose deadline is distant.
     #[inline]
-    fn unorderable(&self, waiting: &Waiting, bodies: &Bodies, cx: &Context<'_>) -> Option<Unorderable> {
-        let (now, raft) = (cx.now, &cx.raft);
+    fn unorderable(
+        &self,
+        waiting: &Waiting,
+        bodies: &Bodies,
+        cx: &Context<'_>,
+    ) -> Option<Unorderable> {
+        let now = cx.now;
+        let raft = &cx.raft;
         let waited = now.since(waiting.at);
-        let needed = if self.time_needed.is_zero() { Duration::ZERO } else { self.time_needed.min(waited * 4) };
+        let needed = if self.time_needed.is_zero() {
+            Duration::ZERO
+        } else {
+            self.time_needed.min(waited * 4)
+        };
         if now + needed >= waiting.arrival.deadline {
             Some(Unorderable::Late)
         } else if raft.settings().revokes(waiting.head.key) {
@@ -292,28 +373,45 @@ impl Orderer {
     pub(super) fn announce(
         &mut self,
         now: Instant,
-        Need { writer, operations, reads, is_unheard, is_link_full }: Need,
+        Need {
+            writer,
+            operations,
+            reads,
+            is_unheard,
+            is_link_full,
+        }: Need,
         at: Position,
         followers: &Followers,
     ) -> Option<NodeId> {
         let me = self.config.me.node();
         let has_room = at.last - at.applied < self.config.limits.window_entries_max as u64;
         let is_spread = self.config.mode.is_spread();
-        let can_reply = |node| if node == me { has_room } else { is_spread && followers.can_reply(now, node, at.last) };
+        let can_reply = |node| {
+            if node == me {
+                has_room
+            } else {
+                is_spread && followers.can_reply(now, node, at.last)
+            }
+        };
         let preferred = match (is_unheard, is_link_full) {
-            (true, _) => self.repliers.choose(now, writer, |node| node != me && can_reply(node)),
+            (true, _) => self
+                .repliers
+                .choose(now, writer, |node| node != me && can_reply(node)),
             (false, true) => self.repliers.choose_in_turn(can_reply),
             (false, false) => None,
         };
         let replier = preferred.or_else(|| self.repliers.choose(now, writer, can_reply))?;
-        self.repliers.announce(replier, at.last + 1, operations, reads);
+        self.repliers
+            .announce(replier, at.last + 1, operations, reads);
         Some(replier)
     }
 
     /// Removes the request at the front of the leader's queue, because it has got a log entry.
     /// Returns whether the leader learned of it only from a follower, by a ForwardIds message.
     pub(super) fn pop(&mut self) -> bool {
-        self.pending.pop().is_some_and(|(identity, _)| self.by_forward_ids.remove(&identity))
+        self.pending
+            .pop()
+            .is_some_and(|(identity, _)| self.by_forward_ids.remove(&identity))
     }
 
     /// Undoes the accounting for the entries from index `first` on, because Raft has refused to
@@ -331,9 +429,21 @@ impl Orderer {
         let limits = &self.config.limits;
         let longest_alone = self.window.bodies.front().map_or(0, |(_, len)| *len);
         [
-            Queue::new("announced bodies", self.window.bodies.len(), limits.window_entries_max),
-            Queue::new("bytes of announced bodies", self.window.sum, limits.window_bytes_max.max(longest_alone)),
-            Queue::new("requests known by ForwardIds", self.by_forward_ids.len(), self.pending.len()),
+            Queue::new(
+                "announced bodies",
+                self.window.bodies.len(),
+                limits.window_entries_max,
+            ),
+            Queue::new(
+                "bytes of announced bodies",
+                self.window.sum,
+                limits.window_bytes_max.max(longest_alone),
+            ),
+            Queue::new(
+                "requests known by ForwardIds",
+                self.by_forward_ids.len(),
+                self.pending.len(),
+            ),
         ]
     }
 
@@ -341,8 +451,14 @@ impl Orderer {
     /// Their total must equal the sum of their lengths, and none may have an index beyond `last`.
     pub(super) fn check(&self, last: LogIndex) -> Result<(), String> {
         let ByteWindow { bodies, sum } = &self.window;
-        invariant!(bodies.iter().map(|(_, len)| len).sum::<usize>() == *sum, "the window does not have {sum} bytes");
-        invariant!(bodies.back().is_none_or(|(index, _)| *index <= last), "a body is announced beyond entry {last}");
+        invariant!(
+            bodies.iter().map(|(_, len)| len).sum::<usize>() == *sum,
+            "the window does not have {sum} bytes"
+        );
+        invariant!(
+            bodies.back().is_none_or(|(index, _)| *index <= last),
+            "a body is announced beyond entry {last}"
+        );
         Ok(())
     }
 }
@@ -373,7 +489,11 @@ impl ByteWindow {
     /// Stops counting the request bodies of the entries up to `index` against the limit on
     /// unapplied bytes, because those entries have been applied.
     fn applied(&mut self, index: LogIndex) {
-        while self.bodies.front().is_some_and(|(announced, _)| *announced <= index) {
+        while self
+            .bodies
+            .front()
+            .is_some_and(|(announced, _)| *announced <= index)
+        {
             self.sum -= self.bodies.pop_front().map_or(0, |(_, len)| len);
         }
     }
@@ -411,7 +531,12 @@ mod tests {
     fn batch(count: u64, configure: fn(&mut NodeConfig)) -> (Orderer, (usize, bool)) {
         let (mut parts, leader) = Parts::leading(configure);
         (1..=count).for_each(|seq| parts.insert_request(seq));
-        let (raft, at) = (parts.replica.raft(), Position { last: 1, applied: 1, time: START });
+        let raft = parts.replica.raft();
+        let at = Position {
+            last: 1,
+            applied: 1,
+            time: START,
+        };
         let mut orderer = Orderer::new(&parts.config, raft, 1, &parts.bodies);
         let backlog = parts.execution.backlog_mut();
         let (entries, is_stalled) = orderer.next_batch(
@@ -433,14 +558,24 @@ mod tests {
             |config| config.limits.replier_queue_max = 1,
         ];
         for limit in room_for_three {
-            assert_eq!([3, 4].map(|count| batch(count, limit).1), [(3, false), (3, true)]);
+            assert_eq!(
+                [3, 4].map(|count| batch(count, limit).1),
+                [(3, false), (3, true)]
+            );
         }
-        assert_eq!(batch(4, |config| config.limits.batch_entries_max = 3).1, (3, false), "the next batch may follow");
+        assert_eq!(
+            batch(4, |config| config.limits.batch_entries_max = 3).1,
+            (3, false),
+            "the next batch may follow"
+        );
     }
 
     #[test]
     fn a_body_that_is_longer_than_the_window_is_ordered_alone() {
-        assert_eq!(batch(2, |config| config.limits.window_bytes_max = 4).1, (1, true));
+        assert_eq!(
+            batch(2, |config| config.limits.window_bytes_max = 4).1,
+            (1, true)
+        );
     }
 
     #[test]
@@ -449,8 +584,15 @@ mod tests {
             let (mut parts, _) = Parts::leading(|_| {});
             parts.insert_request(1);
             let mut orderer = Orderer::new(&parts.config, parts.replica.raft(), 1, &parts.bodies);
-            orderer.drop_unorderable(&mut parts.intake, &mut parts.bodies, context!(parts, at(millis)));
-            assert_eq!((orderer.pending(), parts.bodies.unordered().len()), (pending, pending));
+            orderer.drop_unorderable(
+                &mut parts.intake,
+                &mut parts.bodies,
+                context!(parts, at(millis)),
+            );
+            assert_eq!(
+                (orderer.pending(), parts.bodies.unordered().len()),
+                (pending, pending)
+            );
             assert_eq!(parts.outputs().len(), 1 - pending, "the DROP");
         }
     }

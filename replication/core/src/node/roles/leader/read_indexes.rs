@@ -78,17 +78,40 @@ impl ReadIndexes {
     ) {
         // The commit index would be too low, because a follower can commit a write and answer it
         // before this leader knows.
-        let last = if mutated!(CommitIndexAsReadIndex) { cx.raft.commit() } else { cx.raft.log().last() };
+        let last = if mutated!(CommitIndexAsReadIndex) {
+            cx.raft.commit()
+        } else {
+            cx.raft.log().last()
+        };
         let index = last + u64::from(query.needs_entry);
         self.highest = self.highest.max(index);
 
-        let round =
-            if mutated!(RoundBeforeRead) && self.round_deadline.is_some() { self.round } else { self.round + 1 };
-        let reply = ReadIndex { node: from.node(), process, query: query.number, index, time };
-        let mut of_next_round = self.waiting.iter_mut().rev().take_while(|waiting| waiting.round == round);
-        if let Some(earlier) = of_next_round.find(|waiting| waiting.from == from && waiting.reply.process == process) {
+        let round = if mutated!(RoundBeforeRead) && self.round_deadline.is_some() {
+            self.round
+        } else {
+            self.round + 1
+        };
+        let reply = ReadIndex {
+            node: from.node(),
+            process,
+            query: query.number,
+            index,
+            time,
+        };
+        let mut of_next_round = self
+            .waiting
+            .iter_mut()
+            .rev()
+            .take_while(|waiting| waiting.round == round);
+        if let Some(earlier) =
+            of_next_round.find(|waiting| waiting.from == from && waiting.reply.process == process)
+        {
             let query = query.number.max(earlier.reply.query);
-            earlier.reply = ReadIndex { query, index: index.max(earlier.reply.index), ..reply };
+            earlier.reply = ReadIndex {
+                query,
+                index: index.max(earlier.reply.index),
+                ..reply
+            };
             return;
         }
 
@@ -118,10 +141,18 @@ impl ReadIndexes {
         cx: &mut Context<'_>,
     ) -> Option<ReadIndex> {
         let mut replies = self.release(cx.raft);
-        let own = replies.iter().position(|reply| reply.node == self.me.node()).map(|at| replies.swap_remove(at));
-        self.sent = replies.iter().map(|reply| reply.index).fold(self.sent, LogIndex::max);
+        let own = replies
+            .iter()
+            .position(|reply| reply.node == self.me.node())
+            .map(|at| replies.swap_remove(at));
+        self.sent = replies
+            .iter()
+            .map(|reply| reply.index)
+            .fold(self.sent, LogIndex::max);
 
-        if self.is_confirmed(self.round, self.me, cx.raft) || self.round_deadline.is_some_and(|at| at <= cx.now) {
+        if self.is_confirmed(self.round, self.me, cx.raft)
+            || self.round_deadline.is_some_and(|at| at <= cx.now)
+        {
             self.round_deadline = None;
         }
         let mut round = None;
@@ -137,7 +168,11 @@ impl ReadIndexes {
             (None, [reply]) => Some(reply.node),
             _ => None,
         };
-        let message = Message::ReadRound(ReadRound { round, commit: cx.raft.commit(), replies });
+        let message = Message::ReadRound(ReadRound {
+            round,
+            commit: cx.raft.commit(),
+            replies,
+        });
         match only_receiver {
             Some(node) => cx.send(node, &message),
             None => followers.send_to_group(&message, cx),
@@ -169,17 +204,29 @@ impl ReadIndexes {
     /// The asker counts without a round, because its query shows that it was in this term after its
     /// reads had arrived. So with three voters, a follower's query is answered immediately.
     fn is_confirmed(&self, round: u64, asker: MemberId, raft: &Consensus) -> bool {
-        let has_confirmed =
-            |id| id == self.me || id == asker || self.confirmed.get(&id).is_some_and(|confirmed| *confirmed >= round);
+        let has_confirmed = |id| {
+            id == self.me
+                || id == asker
+                || self
+                    .confirmed
+                    .get(&id)
+                    .is_some_and(|confirmed| *confirmed >= round)
+        };
         let membership = raft.membership();
         if mutated!(HalfOfJointConfirms) {
-            return 2 * membership.incoming().filter(|id| has_confirmed(*id)).count() > membership.incoming().count();
+            return 2 * membership
+                .incoming()
+                .filter(|id| has_confirmed(*id))
+                .count()
+                > membership.incoming().count();
         }
         membership.is_quorum(has_confirmed)
     }
 
     fn needs_round(&self) -> bool {
-        self.waiting.back().is_some_and(|latest| latest.round > self.round)
+        self.waiting
+            .back()
+            .is_some_and(|latest| latest.round > self.round)
     }
 
     /// Whether any query waits for a quorum.
@@ -245,12 +292,20 @@ mod tests {
         }
 
         fn ask(&mut self, node: u16, number: u64, needs_entry: bool) {
-            let query = ReadQuery { number, needs_entry };
-            self.leader.handle_read_query(member(node), 7, query, context!(self.parts, START));
+            let query = ReadQuery {
+                number,
+                needs_entry,
+            };
+            self.leader
+                .handle_read_query(member(node), 7, query, context!(self.parts, START));
         }
 
         fn confirm(&mut self, node: u16, round: u64) {
-            self.leader.read_indexes_mut().handle_confirmation(member(node), round, &mut self.parts.out);
+            self.leader.read_indexes_mut().handle_confirmation(
+                member(node),
+                round,
+                &mut self.parts.out,
+            );
         }
 
         /// Returns the number of the leader's own query that is answered, and the message that it
@@ -271,7 +326,11 @@ mod tests {
         f.ask(1, 1, false);
         assert_eq!(f.advance(START).1.unwrap().round, Some(1));
         f.ask(1, 2, false);
-        assert_eq!(f.advance(START), (None, None), "one round is in flight at a time");
+        assert_eq!(
+            f.advance(START),
+            (None, None),
+            "one round is in flight at a time"
+        );
 
         f.confirm(2, 1);
         let (own, sent) = f.advance(START);
@@ -306,7 +365,11 @@ mod tests {
         let mut f = Fixture::new();
         f.ask(1, 1, false);
         f.advance(START);
-        assert_eq!(f.leader.read_indexes().next_round(), None, "only a new query causes a round");
+        assert_eq!(
+            f.leader.read_indexes().next_round(),
+            None,
+            "only a new query causes a round"
+        );
 
         f.ask(1, 2, false);
         assert_eq!(f.leader.read_indexes().next_round(), Some(at(2)));

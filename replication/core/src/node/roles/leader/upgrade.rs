@@ -26,7 +26,11 @@ pub(crate) struct Offer {
 
 impl Offer {
     pub(crate) fn of(service: &Descriptor) -> Self {
-        Self { version: service.version(), format: service.format(), fingerprint: service.fingerprint() }
+        Self {
+            version: service.version(),
+            format: service.format(),
+            fingerprint: service.fingerprint(),
+        }
     }
 }
 
@@ -57,9 +61,12 @@ impl Upgrade {
         is_held: bool,
         members: impl Iterator<Item = (NodeId, Option<Offer>)> + Clone,
     ) -> Option<Self> {
-        let newer = members.clone().filter_map(|(node, program)| Some((node, program?)));
-        let newer =
-            newer.filter(|(_, program)| program.version > in_force.version() || program.format > in_force.format());
+        let newer = members
+            .clone()
+            .filter_map(|(node, program)| Some((node, program?)));
+        let newer = newer.filter(|(_, program)| {
+            program.version > in_force.version() || program.format > in_force.format()
+        });
         let newest = newer.min_by_key(|(_, program)| {
             std::cmp::Reverse((program.version, program.format, program.fingerprint != 0))
         })?;
@@ -69,8 +76,15 @@ impl Upgrade {
                 && program.fingerprint != 0
                 && has_schemas
         };
-        let lacking = members.filter(|(_, program)| !program.is_some_and(is_same)).collect();
-        Some(Self { newest, lacking, is_held, keeps_version: newest.1.version <= in_force.version() })
+        let lacking = members
+            .filter(|(_, program)| !program.is_some_and(is_same))
+            .collect();
+        Some(Self {
+            newest,
+            lacking,
+            is_held,
+            keeps_version: newest.1.version <= in_force.version(),
+        })
     }
 
     /// The service version in the newest program among the members, which is the target of this
@@ -81,7 +95,11 @@ impl Upgrade {
 
     /// The target of the change: "version 2", or "format 2" if the version stays.
     pub(crate) fn target(&self) -> String {
-        if self.keeps_version { self.newest.1.format.to_string() } else { format!("version {}", self.version()) }
+        if self.keeps_version {
+            self.newest.1.format.to_string()
+        } else {
+            format!("version {}", self.version())
+        }
     }
 
     /// Whether the leader may propose the upgrade: all members, including itself, have the newest
@@ -99,14 +117,19 @@ impl Upgrade {
     /// Returns this pending upgrade as it would be if no operator were holding it back. The result
     /// also does not wait for any node in `without` that is silent.
     pub(crate) fn released(mut self, without: &[NodeId]) -> Self {
-        self.lacking.retain(|node, program| program.is_some() || !without.contains(node));
-        Self { is_held: false, ..self }
+        self.lacking
+            .retain(|node, program| program.is_some() || !without.contains(node));
+        Self {
+            is_held: false,
+            ..self
+        }
     }
 }
 
 impl fmt::Display for Upgrade {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (first, version) = (self.newest.0, self.version());
+        let first = self.newest.0;
+        let version = self.version();
         let members = self.lacking.iter().map(|(node, program)| match program {
             None => format!("{node} does not answer"),
             Some(other) if other.version == version && other.format != self.newest.1.format => {
@@ -120,9 +143,18 @@ impl fmt::Display for Upgrade {
             }
             Some(other) => format!("{node} has a program of version {}", other.version),
         });
-        let reasons: Vec<String> =
-            self.is_held.then(|| "an operator holds it".to_owned()).into_iter().chain(members).collect();
-        write!(f, "the change to {} waits: {}", self.target(), reasons.join("; "))
+        let reasons: Vec<String> = self
+            .is_held
+            .then(|| "an operator holds it".to_owned())
+            .into_iter()
+            .chain(members)
+            .collect();
+        write!(
+            f,
+            "the change to {} waits: {}",
+            self.target(),
+            reasons.join("; ")
+        )
     }
 }
 
@@ -130,12 +162,36 @@ impl fmt::Display for Upgrade {
 mod tests {
     use super::*;
 
-    const V1: Option<Offer> = Some(Offer { version: 1, format: Format::FIRST, fingerprint: 10 });
-    const V2: Option<Offer> = Some(Offer { version: 2, format: Format::FIRST, fingerprint: 20 });
-    const OTHER_V2: Option<Offer> = Some(Offer { version: 2, format: Format::FIRST, fingerprint: 21 });
-    const REPLAYING: Option<Offer> = Some(Offer { version: 2, format: Format::FIRST, fingerprint: 0 });
-    const V3: Option<Offer> = Some(Offer { version: 3, format: Format::FIRST, fingerprint: 30 });
-    const NEXT: Option<Offer> = Some(Offer { version: 1, format: Format::FIRST.next(), fingerprint: 11 });
+    const V1: Option<Offer> = Some(Offer {
+        version: 1,
+        format: Format::FIRST,
+        fingerprint: 10,
+    });
+    const V2: Option<Offer> = Some(Offer {
+        version: 2,
+        format: Format::FIRST,
+        fingerprint: 20,
+    });
+    const OTHER_V2: Option<Offer> = Some(Offer {
+        version: 2,
+        format: Format::FIRST,
+        fingerprint: 21,
+    });
+    const REPLAYING: Option<Offer> = Some(Offer {
+        version: 2,
+        format: Format::FIRST,
+        fingerprint: 0,
+    });
+    const V3: Option<Offer> = Some(Offer {
+        version: 3,
+        format: Format::FIRST,
+        fingerprint: 30,
+    });
+    const NEXT: Option<Offer> = Some(Offer {
+        version: 1,
+        format: Format::FIRST.next(),
+        fingerprint: 11,
+    });
 
     fn find(programs: [Option<Offer>; 3], is_held: bool) -> Option<Upgrade> {
         Upgrade::find(
@@ -148,25 +204,59 @@ mod tests {
     #[test]
     fn the_version_changes_only_when_all_members_have_the_same_newer_program() {
         assert_eq!(find([V1, V1, None], true), None);
-        assert!(find([V2; 3], false).unwrap().is_ready() && find([NEXT; 3], false).unwrap().is_ready());
+        assert!(
+            find([V2; 3], false).unwrap().is_ready() && find([NEXT; 3], false).unwrap().is_ready()
+        );
         for (programs, is_held, reason) in [
             ([V2; 3], true, "version 2 waits: an operator holds it"),
-            ([V1, V2, V2], false, "version 2 waits: n1 has a program of version 1"),
+            (
+                [V1, V2, V2],
+                false,
+                "version 2 waits: n1 has a program of version 1",
+            ),
             ([V2, V2, None], false, "version 2 waits: n3 does not answer"),
-            ([V2, OTHER_V2, V2], false, "version 2 waits: n2 has a program of version 2 with other schemas than n1"),
-            ([REPLAYING, V2, V2], false, "version 2 waits: n1 is still replaying its log, or has halted or diverged"),
-            ([NEXT, V1, NEXT], false, "format 2 waits: n2 has a program of format 1"),
-            ([NEXT, V2, NEXT], false, "version 2 waits: n1 has a program of version 1; n3 has a program of version 1"),
-            ([V2, V3, V3], false, "version 3 waits: n1 has a program of version 2"),
+            (
+                [V2, OTHER_V2, V2],
+                false,
+                "version 2 waits: n2 has a program of version 2 with other schemas than n1",
+            ),
+            (
+                [REPLAYING, V2, V2],
+                false,
+                "version 2 waits: n1 is still replaying its log, or has halted or diverged",
+            ),
+            (
+                [NEXT, V1, NEXT],
+                false,
+                "format 2 waits: n2 has a program of format 1",
+            ),
+            (
+                [NEXT, V2, NEXT],
+                false,
+                "version 2 waits: n1 has a program of version 1; n3 has a program of version 1",
+            ),
+            (
+                [V2, V3, V3],
+                false,
+                "version 3 waits: n1 has a program of version 2",
+            ),
         ] {
             let upgrade = find(programs, is_held).unwrap();
-            assert!(!upgrade.is_ready() && upgrade.to_string().ends_with(reason), "{upgrade}");
+            assert!(
+                !upgrade.is_ready() && upgrade.to_string().ends_with(reason),
+                "{upgrade}"
+            );
         }
     }
 
     #[test]
     fn a_release_leaves_out_only_silent_members_that_it_names() {
-        let is_ready = |programs, without| find(programs, true).unwrap().released(&[NodeId(without)]).is_ready();
+        let is_ready = |programs, without| {
+            find(programs, true)
+                .unwrap()
+                .released(&[NodeId(without)])
+                .is_ready()
+        };
         assert!(is_ready([V2, V2, None], 3));
         assert!(!is_ready([V2, V2, None], 2) && !is_ready([V2, V2, V1], 3));
     }

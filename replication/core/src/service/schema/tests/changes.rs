@@ -5,11 +5,17 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Sku, Uuid};
-use crate::service::schema::{Mapping, NewVariants, Rules, Schema, compare, decode_older, encode_older, is_older};
+use crate::service::schema::{
+    Mapping, NewVariants, Rules, Schema, compare, decode_older, encode_older, is_older,
+};
 use crate::service::{Message, encode};
 
 fn change<Old: Message, New: Message>(rules: Rules) -> Result<Mapping, String> {
-    compare(&Schema::of::<Old>().unwrap(), &Schema::of::<New>().unwrap(), rules)
+    compare(
+        &Schema::of::<Old>().unwrap(),
+        &Schema::of::<New>().unwrap(),
+        rules,
+    )
 }
 
 /// Declares types in a module of their own, so that two versions can have the same names.
@@ -47,16 +53,39 @@ fn seven() -> u64 {
 }
 
 fn old_queue() -> v1::Queue {
-    let job = |state| v1::Job { code: Sku("SKU-1".into()), state };
-    let split = job(v1::State::Split(2, vec![job(v1::State::Waiting), job(v1::State::Taken { by: 300 })]));
-    v1::Queue { jobs: [(Uuid([1; 16]), split)].into(), last: Some((5, job(v1::State::Waiting))) }
+    let job = |state| v1::Job {
+        code: Sku("SKU-1".into()),
+        state,
+    };
+    let split = job(v1::State::Split(
+        2,
+        vec![job(v1::State::Waiting), job(v1::State::Taken { by: 300 })],
+    ));
+    v1::Queue {
+        jobs: [(Uuid([1; 16]), split)].into(),
+        last: Some((5, job(v1::State::Waiting))),
+    }
 }
 
 fn new_queue(served: u64, tries: u32, note: Option<&str>) -> v2::Queue {
-    let task = |state| v2::Task { code: Sku("SKU-1".into()), state, tries };
-    let taken = v2::State::Taken { by: v2::Worker(300), note: note.map(str::to_owned) };
-    let split = task(v2::State::Split(2, vec![task(v2::State::Waiting), task(taken)]));
-    v2::Queue { served, jobs: [(Uuid([1; 16]), split)].into(), newest: Some((5, task(v2::State::Waiting))) }
+    let task = |state| v2::Task {
+        code: Sku("SKU-1".into()),
+        state,
+        tries,
+    };
+    let taken = v2::State::Taken {
+        by: v2::Worker(300),
+        note: note.map(str::to_owned),
+    };
+    let split = task(v2::State::Split(
+        2,
+        vec![task(v2::State::Waiting), task(taken)],
+    ));
+    v2::Queue {
+        served,
+        jobs: [(Uuid([1; 16]), split)].into(),
+        newest: Some((5, task(v2::State::Waiting))),
+    }
 }
 
 #[test]
@@ -64,7 +93,12 @@ fn new_fields_at_any_depth_get_their_defaults_and_are_not_written() {
     let mapping = change::<v1::Queue, v2::Queue>(Rules::State).unwrap();
     let old = encode(&old_queue());
     assert_eq!(decode_older(&old, &mapping), Ok(new_queue(7, 0, None)));
-    let written = encode_older(&new_queue(9, 3, Some("late")), &mapping, NewVariants::Refused, Vec::new());
+    let written = encode_older(
+        &new_queue(9, 3, Some("late")),
+        &mapping,
+        NewVariants::Refused,
+        Vec::new(),
+    );
     assert_eq!(written.unwrap(), old);
     assert!(decode_older::<v2::Queue>(&old[..old.len() - 1], &mapping).is_err());
     assert!(decode_older::<v2::Queue>(&[&old[..], &[0]].concat(), &mapping).is_err());
@@ -72,10 +106,16 @@ fn new_fields_at_any_depth_get_their_defaults_and_are_not_written() {
 
 #[test]
 fn a_new_variant_cannot_be_written_for_the_old_program() {
-    let (mapping, mut queue) = (change::<v1::Queue, v2::Queue>(Rules::State).unwrap(), new_queue(7, 0, None));
+    let (mapping, mut queue) = (
+        change::<v1::Queue, v2::Queue>(Rules::State).unwrap(),
+        new_queue(7, 0, None),
+    );
     queue.newest.as_mut().unwrap().1.state = v2::State::Failed;
     let refused = encode_older(&queue, &mapping, NewVariants::Refused, Vec::new());
-    assert_eq!(refused, Err("it contains the new variant `State::Failed`".to_owned()));
+    assert_eq!(
+        refused,
+        Err("it contains the new variant `State::Failed`".to_owned())
+    );
     let kept = encode_older(&queue, &mapping, NewVariants::Kept, Vec::new()).unwrap();
     assert_eq!(decode_older(&kept, &mapping), Ok(queue));
 }
@@ -112,7 +152,10 @@ fn a_newtype_may_get_another_name_but_not_the_place_of_another() {
     version!(ids { pub(super) struct User(u64); pub(super) struct Order(u64); pub(super) struct Customer(u64); });
     use ids::{Customer, Order, User};
     assert!(change::<(User, Order), (Customer, Order)>(Rules::Message).is_ok());
-    assert_eq!(change::<(User, Order), (Order, User)>(Rules::Message).unwrap_err(), "`User` has become `Order`");
+    assert_eq!(
+        change::<(User, Order), (Order, User)>(Rules::Message).unwrap_err(),
+        "`User` has become `Order`"
+    );
 }
 
 #[test]
@@ -121,16 +164,32 @@ fn elements_may_get_names_and_a_unit_variant_of_the_state_fields() {
     version!(new { pub(super) enum State { Waiting { #[serde(default)] since: u8 }, Taken { by: u8, at: u8 } } });
     let mapping = change::<[old::State; 2], [new::State; 2]>(Rules::State).unwrap();
     let bytes = encode(&[old::State::Waiting, old::State::Taken(1, 2)]);
-    let new = [new::State::Waiting { since: 0 }, new::State::Taken { by: 1, at: 2 }];
-    assert_eq!(encode_older(&new, &mapping, NewVariants::Refused, Vec::new()).unwrap(), bytes);
+    let new = [
+        new::State::Waiting { since: 0 },
+        new::State::Taken { by: 1, at: 2 },
+    ];
+    assert_eq!(
+        encode_older(&new, &mapping, NewVariants::Refused, Vec::new()).unwrap(),
+        bytes
+    );
     assert_eq!(decode_older(&bytes, &mapping), Ok(new));
     assert!(change::<old::State, new::State>(Rules::Message).is_err());
 }
 
 #[test]
 fn a_service_without_events_may_begin_to_have_some() {
-    assert!(change::<(), v1::State>(Rules::Event).unwrap().added().is_some());
-    assert!(change::<v1::State, ()>(Rules::Event).unwrap().removed().is_some());
+    assert!(
+        change::<(), v1::State>(Rules::Event)
+            .unwrap()
+            .added()
+            .is_some()
+    );
+    assert!(
+        change::<v1::State, ()>(Rules::Event)
+            .unwrap()
+            .removed()
+            .is_some()
+    );
     assert!(change::<(), v1::State>(Rules::Message).is_err());
 }
 
@@ -138,7 +197,8 @@ fn a_service_without_events_may_begin_to_have_some() {
 fn a_new_variant_counts_even_if_a_repeated_key_replaces_it() {
     version!(old { pub(super) enum Level { Low } });
     version!(new { pub(super) enum Level { Low, High } });
-    let mapping = change::<BTreeMap<u8, old::Level>, BTreeMap<u8, new::Level>>(Rules::Message).unwrap();
+    let mapping =
+        change::<BTreeMap<u8, old::Level>, BTreeMap<u8, new::Level>>(Rules::Message).unwrap();
     let is_old = |bytes: &[u8]| is_older::<BTreeMap<u8, new::Level>>(bytes, &mapping);
     assert!(is_old(&[2, 7, 0, 7, 0]) && !is_old(&[2, 7, 1, 7, 0]));
 }
@@ -146,6 +206,9 @@ fn a_new_variant_counts_even_if_a_repeated_key_replaces_it() {
 #[test]
 fn collections_with_one_encoding_are_the_same() {
     use std::collections::{BTreeSet, HashMap, VecDeque};
-    let mapping = change::<(Vec<u8>, HashMap<u8, Vec<u8>>), (VecDeque<u8>, BTreeMap<u8, BTreeSet<u8>>)>(Rules::Message);
+    let mapping = change::<
+        (Vec<u8>, HashMap<u8, Vec<u8>>),
+        (VecDeque<u8>, BTreeMap<u8, BTreeSet<u8>>),
+    >(Rules::Message);
     assert!(mapping.is_ok_and(|mapping| mapping.added().is_none() && mapping.removed().is_none()));
 }

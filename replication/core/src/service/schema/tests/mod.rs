@@ -42,6 +42,8 @@ impl TryFrom<String> for Sku {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.starts_with("SKU-").then_some(Self(text)).ok_or("no product code")
+        text.starts_with("SKU-")
+            .then_some(Self(text))
+            .ok_or("no product code")
     }
 }

@@ -16,7 +16,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::service::schema::read::decode_seed;
 use crate::service::schema::{
-    Field, Names, NewVariants, Primitive, Rules, Schema, Shape, ShapeId, Variant, compare, encode_older,
+    Field, Names, NewVariants, Primitive, Rules, Schema, Shape, ShapeId, Variant, compare,
+    encode_older,
 };
 use crate::service::{decode, encode};
 
@@ -67,7 +68,12 @@ proptest! {
 fn drawn_pairs_are_often_accepted_with_a_difference_and_often_refused() {
     let results: Vec<_> = (0..1000).map(try_pair).collect();
     let count = |of| results.iter().filter(|result| **result == of).count();
-    assert!(count(Some(true)) > 50 && count(None) > 200, "{} extended, {} refused", count(Some(true)), count(None));
+    assert!(
+        count(Some(true)) > 50 && count(None) > 200,
+        "{} extended, {} refused",
+        count(Some(true)),
+        count(None)
+    );
 }
 
 /// Returns `None` if the pair is refused, and otherwise whether the new type has more than the old.
@@ -76,18 +82,39 @@ fn try_pair(seed: u64) -> Option<bool> {
     let old = Type::draw(rng, 4);
     let mut new = old.clone();
     (0..rng.random_range(1..3)).for_each(|_| new.change(rng));
-    let rules = *[Rules::State, Rules::State, Rules::Message].choose(rng).unwrap();
-    let mapping = compare(&old.schema(), &new.schema(), rules).ok().filter(|mapping| mapping.removed().is_none())?;
+    let rules = *[Rules::State, Rules::State, Rules::Message]
+        .choose(rng)
+        .unwrap();
+    let mapping = compare(&old.schema(), &new.schema(), rules)
+        .ok()
+        .filter(|mapping| mapping.removed().is_none())?;
     // A message is decoded without any knowledge of the old type.
-    let used = if rules == Rules::State { mapping.clone() } else { Default::default() };
+    let used = if rules == Rules::State {
+        mapping.clone()
+    } else {
+        Default::default()
+    };
     for _ in 0..8 {
         let value = old.value(rng);
         let bytes = encode(&Of(&old, &value));
-        assert_eq!(decode_seed(&bytes, &used, &new).as_ref(), Ok(&value), "{old:?}\n{new:?}");
+        assert_eq!(
+            decode_seed(&bytes, &used, &new).as_ref(),
+            Ok(&value),
+            "{old:?}\n{new:?}"
+        );
         // The old program reads what the new one writes, unless that is refused for a new variant.
         let newer = new.value(rng);
-        if let Ok(written) = encode_older(&Of(&new, &newer), &mapping, NewVariants::Refused, Vec::new()) {
-            assert_eq!(decode_seed(&written, &Default::default(), &old), Ok(old.part_of(newer)), "{old:?}\n{new:?}");
+        if let Ok(written) = encode_older(
+            &Of(&new, &newer),
+            &mapping,
+            NewVariants::Refused,
+            Vec::new(),
+        ) {
+            assert_eq!(
+                decode_seed(&written, &Default::default(), &old),
+                Ok(old.part_of(newer)),
+                "{old:?}\n{new:?}"
+            );
         }
     }
     Some(mapping.added().is_some())
@@ -98,16 +125,27 @@ impl Type {
         let part = |rng: &mut SmallRng| Self::draw(rng, depth - 1);
         let named = |rng: &mut SmallRng| {
             let names: Vec<_> = NAMES.choose_multiple(rng, 3).copied().collect();
-            names[..rng.random_range(1..=3)].iter().map(|name| (*name, part(rng), rng.random())).collect()
+            names[..rng.random_range(1..=3)]
+                .iter()
+                .map(|name| (*name, part(rng), rng.random()))
+                .collect()
         };
         match rng.random_range(0..if depth == 0 { 1 } else { 12 }) {
-            0 => Self::Number(*[Primitive::U8, Primitive::U32, Primitive::I32].choose(rng).unwrap()),
+            0 => Self::Number(
+                *[Primitive::U8, Primitive::U32, Primitive::I32]
+                    .choose(rng)
+                    .unwrap(),
+            ),
             1 => Self::Option(Self::draw(rng, depth - 1).into()),
             2 => Self::Seq(Self::draw(rng, depth - 1).into()),
             3 => Self::Map([(); 2].map(|()| Self::draw(rng, depth - 1)).into()),
             // No struct gets so many fields. One of equal length may name the elements of a tuple,
             // and a meaning by names cannot express that.
-            4 => Self::Tuple((0..rng.random_range(6..8)).map(|_| Self::draw(rng, depth / 2)).collect()),
+            4 => Self::Tuple(
+                (0..rng.random_range(6..8))
+                    .map(|_| Self::draw(rng, depth / 2))
+                    .collect(),
+            ),
             5 => Self::Newtype(Self::draw(rng, depth - 1).into()),
             6..9 => Self::Struct(named(rng)),
             _ => Self::Enum(named(rng)),
@@ -119,8 +157,12 @@ impl Type {
         let here = rng.random_bool(0.4);
         match self {
             Self::Struct(parts) | Self::Enum(parts) if here => {
-                let unused = *NAMES.iter().find(|name| parts.iter().all(|part| part.0 != **name)).unwrap();
-                let (at, part) = (rng.random_range(0..parts.len()), (unused, Self::draw(rng, 1), rng.random()));
+                let unused = *NAMES
+                    .iter()
+                    .find(|name| parts.iter().all(|part| part.0 != **name))
+                    .unwrap();
+                let at = rng.random_range(0..parts.len());
+                let part = (unused, Self::draw(rng, 1), rng.random());
                 match rng.random_range(0..7) {
                     0..3 => parts.push(part),
                     3 => parts.insert(at, part),
@@ -149,14 +191,17 @@ impl Type {
     }
 
     fn add_to(&self, shapes: &mut Vec<Shape>) -> ShapeId {
-        let (id, names) = (shapes.len(), |name: &str| Names(vec![name.to_owned()]));
+        let id = shapes.len();
+        let names = |name: &str| Names(vec![name.to_owned()]);
         shapes.push(Shape::Unknown);
         shapes[id] = match self {
             Self::Number(primitive) => Shape::Primitive(*primitive),
             Self::Option(item) => Shape::Option(item.add_to(shapes)),
             Self::Seq(item) => Shape::Seq(item.add_to(shapes)),
             Self::Map(parts) => Shape::Map(parts[0].add_to(shapes), parts[1].add_to(shapes)),
-            Self::Tuple(parts) => Shape::Tuple(parts.iter().map(|part| part.add_to(shapes)).collect()),
+            Self::Tuple(parts) => {
+                Shape::Tuple(parts.iter().map(|part| part.add_to(shapes)).collect())
+            }
             Self::Newtype(inner) => Shape::Newtype("N".into(), inner.add_to(shapes)),
             Self::Struct(parts) => {
                 let field = |(name, of, default): &(&str, Self, bool)| Field {
@@ -167,8 +212,10 @@ impl Type {
                 Shape::Struct("S".into(), parts.iter().map(field).collect())
             }
             Self::Enum(parts) => {
-                let variant =
-                    |(name, of, _): &(&str, Self, bool)| Variant { names: names(name), shape: Some(of.add_to(shapes)) };
+                let variant = |(name, of, _): &(&str, Self, bool)| Variant {
+                    names: names(name),
+                    shape: Some(of.add_to(shapes)),
+                };
                 Shape::Enum("E".into(), parts.iter().map(variant).collect())
             }
         };
@@ -180,12 +227,21 @@ impl Type {
         match self {
             Self::Number(Primitive::U8) => Value::Number(rng.random_range(0..256)),
             Self::Number(_) => Value::Number(rng.random_range(0..1000)),
-            Self::Option(item) => Value::Items((0..count.min(1)).map(|_| item.value(rng)).collect()),
+            Self::Option(item) => {
+                Value::Items((0..count.min(1)).map(|_| item.value(rng)).collect())
+            }
             Self::Seq(item) => Value::Items((0..count).map(|_| item.value(rng)).collect()),
-            Self::Map(parts) => Value::Items((0..2 * count).map(|at| parts[at % 2].value(rng)).collect()),
+            Self::Map(parts) => {
+                Value::Items((0..2 * count).map(|at| parts[at % 2].value(rng)).collect())
+            }
             Self::Tuple(parts) => Value::Items(parts.iter().map(|part| part.value(rng)).collect()),
             Self::Newtype(inner) => inner.value(rng),
-            Self::Struct(parts) => Value::Fields(parts.iter().map(|(name, of, _)| (*name, of.value(rng))).collect()),
+            Self::Struct(parts) => Value::Fields(
+                parts
+                    .iter()
+                    .map(|(name, of, _)| (*name, of.value(rng)))
+                    .collect(),
+            ),
             Self::Enum(parts) => {
                 let (name, of, _) = parts.choose(rng).unwrap();
                 Value::Variant(name, of.value(rng).into())
@@ -208,14 +264,28 @@ impl Type {
         match (self, value) {
             (Self::Newtype(inner), value) => inner.part_of(value),
             (Self::Struct(parts), Value::Fields(mut all)) => Value::Fields(
-                parts.iter().map(|(name, of, _)| (*name, of.part_of(all.remove(name).unwrap()))).collect(),
+                parts
+                    .iter()
+                    .map(|(name, of, _)| (*name, of.part_of(all.remove(name).unwrap())))
+                    .collect(),
             ),
-            (Self::Enum(parts), Value::Variant(name, value)) => {
-                Value::Variant(name, parts.iter().find(|part| part.0 == name).unwrap().1.part_of(*value).into())
-            }
-            (_, Value::Items(items)) => {
-                Value::Items(items.into_iter().enumerate().map(|(at, item)| self.item(at).part_of(item)).collect())
-            }
+            (Self::Enum(parts), Value::Variant(name, value)) => Value::Variant(
+                name,
+                parts
+                    .iter()
+                    .find(|part| part.0 == name)
+                    .unwrap()
+                    .1
+                    .part_of(*value)
+                    .into(),
+            ),
+            (_, Value::Items(items)) => Value::Items(
+                items
+                    .into_iter()
+                    .enumerate()
+                    .map(|(at, item)| self.item(at).part_of(item))
+                    .collect(),
+            ),
             (_, number) => number,
         }
     }
@@ -229,21 +299,34 @@ impl Serialize for Of<'_> {
         match (self.0, self.1) {
             (Type::Newtype(inner), value) => to.serialize_newtype_struct("N", &Of(inner, value)),
             (Type::Number(Primitive::U8), Value::Number(number)) => to.serialize_u8(*number as u8),
-            (Type::Number(Primitive::U32), Value::Number(number)) => to.serialize_u32(*number as u32),
-            (Type::Number(_), Value::Number(number)) => to.serialize_i32(*number as i32),
-            (Type::Option(of), Value::Items(items)) => items.first().map(|item| Of(of, item)).serialize(to),
-            (Type::Seq(of), Value::Items(items)) => to.collect_seq(items.iter().map(|item| Of(of, item))),
-            (Type::Map(of), Value::Items(items)) => {
-                to.collect_map(items.chunks(2).map(|entry| (Of(&of[0], &entry[0]), Of(&of[1], &entry[1]))))
+            (Type::Number(Primitive::U32), Value::Number(number)) => {
+                to.serialize_u32(*number as u32)
             }
+            (Type::Number(_), Value::Number(number)) => to.serialize_i32(*number as i32),
+            (Type::Option(of), Value::Items(items)) => {
+                items.first().map(|item| Of(of, item)).serialize(to)
+            }
+            (Type::Seq(of), Value::Items(items)) => {
+                to.collect_seq(items.iter().map(|item| Of(of, item)))
+            }
+            (Type::Map(of), Value::Items(items)) => to.collect_map(
+                items
+                    .chunks(2)
+                    .map(|entry| (Of(&of[0], &entry[0]), Of(&of[1], &entry[1]))),
+            ),
             (Type::Tuple(parts), Value::Items(items)) => {
                 let mut to = to.serialize_tuple(parts.len())?;
-                parts.iter().zip(items).try_for_each(|(of, item)| to.serialize_element(&Of(of, item)))?;
+                parts
+                    .iter()
+                    .zip(items)
+                    .try_for_each(|(of, item)| to.serialize_element(&Of(of, item)))?;
                 to.end()
             }
             (Type::Struct(parts), Value::Fields(fields)) => {
                 let mut to = to.serialize_struct("S", parts.len())?;
-                parts.iter().try_for_each(|(name, of, _)| to.serialize_field(name, &Of(of, &fields[name])))?;
+                parts.iter().try_for_each(|(name, of, _)| {
+                    to.serialize_field(name, &Of(of, &fields[name]))
+                })?;
                 to.end()
             }
             (Type::Enum(parts), Value::Variant(name, value)) => {
@@ -260,8 +343,12 @@ impl<'de> DeserializeSeed<'de> for &Type {
 
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Value, D::Error> {
         match self {
-            Type::Number(Primitive::U8) => u8::deserialize(from).map(|number| Value::Number(number.into())),
-            Type::Number(Primitive::U32) => u32::deserialize(from).map(|number| Value::Number(number.into())),
+            Type::Number(Primitive::U8) => {
+                u8::deserialize(from).map(|number| Value::Number(number.into()))
+            }
+            Type::Number(Primitive::U32) => {
+                u32::deserialize(from).map(|number| Value::Number(number.into()))
+            }
             Type::Number(_) => i32::deserialize(from).map(|number| Value::Number(number.into())),
             Type::Option(_) => from.deserialize_option(self),
             Type::Seq(_) => from.deserialize_seq(self),
@@ -291,7 +378,9 @@ impl<'de> Visitor<'de> for &Type {
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, from: D) -> Result<Value, D::Error> {
-        let Type::Newtype(inner) = self else { unreachable!() };
+        let Type::Newtype(inner) = self else {
+            unreachable!()
+        };
         inner.deserialize(from)
     }
 
@@ -299,11 +388,19 @@ impl<'de> Visitor<'de> for &Type {
         let mut next = |of| from.next_element_seed(of).transpose();
         match self {
             Type::Struct(parts) => {
-                let fields = parts.iter().map(|(name, of, _)| Ok((*name, next(of).unwrap()?)));
+                let fields = parts
+                    .iter()
+                    .map(|(name, of, _)| Ok((*name, next(of).unwrap()?)));
                 fields.collect::<Result<_, _>>().map(Value::Fields)
             }
-            Type::Tuple(parts) => parts.iter().map_while(next).collect::<Result<_, _>>().map(Value::Items),
-            _ => std::iter::from_fn(|| next(self.item(0))).collect::<Result<_, _>>().map(Value::Items),
+            Type::Tuple(parts) => parts
+                .iter()
+                .map_while(next)
+                .collect::<Result<_, _>>()
+                .map(Value::Items),
+            _ => std::iter::from_fn(|| next(self.item(0)))
+                .collect::<Result<_, _>>()
+                .map(Value::Items),
         }
     }
 
@@ -320,13 +417,24 @@ impl<'de> Visitor<'de> for &Type {
             let (name, of, _) = parts.iter().find(|part| part.0 == key).unwrap();
             fields.insert(*name, from.next_value_seed(of)?);
         }
-        let missing = parts.iter().find(|(name, _, has_default)| !has_default && !fields.contains_key(name));
-        missing.map_or(Ok(Value::Fields(fields)), |(name, ..)| Err(A::Error::missing_field(name)))
+        let missing = parts
+            .iter()
+            .find(|(name, _, has_default)| !has_default && !fields.contains_key(name));
+        missing.map_or(Ok(Value::Fields(fields)), |(name, ..)| {
+            Err(A::Error::missing_field(name))
+        })
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, from: A) -> Result<Value, A::Error> {
-        let (Type::Enum(parts), (at, contents)) = (self, from.variant::<u32>()?) else { unreachable!() };
-        let (name, of, _) = parts.get(at as usize).ok_or_else(|| A::Error::custom("no such variant"))?;
-        Ok(Value::Variant(name, contents.newtype_variant_seed(of)?.into()))
+        let (Type::Enum(parts), (at, contents)) = (self, from.variant::<u32>()?) else {
+            unreachable!()
+        };
+        let (name, of, _) = parts
+            .get(at as usize)
+            .ok_or_else(|| A::Error::custom("no such variant"))?;
+        Ok(Value::Variant(
+            name,
+            contents.newtype_variant_seed(of)?.into(),
+        ))
     }
 }

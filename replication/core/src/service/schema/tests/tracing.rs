@@ -36,8 +36,8 @@ fn every_variant_is_found_also_within_others() {
     }
     assert_eq!(
         text::<Request>(),
-        "Request; enum Request { Show, Place { .. }, Cancel(u64), Swap(u8, Side) }; \
-         struct Request::Place { side: Side, note: Option<String> }; enum Side { Buy, Sell }"
+        "Request; enum Request { Show, Place { .. }, Cancel(u64), Swap(u8, Side) }; struct \
+         Request::Place { side: Side, note: Option<String> }; enum Side { Buy, Sell }"
     );
 }
 
@@ -112,8 +112,18 @@ fn a_type_that_validates_the_whole_does_not_hide_its_parts() {
 /// Whether each field of the first struct in `T` has a default.
 fn defaults<T: Message>() -> Vec<Option<bool>> {
     let shapes = Vec::from(Schema::of::<T>().unwrap());
-    let fields = shapes.iter().find_map(|shape| if let Shape::Struct(_, fields) = shape { Some(fields) } else { None });
-    fields.unwrap().iter().map(|field| field.has_default).collect()
+    let fields = shapes.iter().find_map(|shape| {
+        if let Shape::Struct(_, fields) = shape {
+            Some(fields)
+        } else {
+            None
+        }
+    });
+    fields
+        .unwrap()
+        .iter()
+        .map(|field| field.has_default)
+        .collect()
 }
 
 #[test]
@@ -142,9 +152,25 @@ fn the_parts_behind_types_that_validate_are_found() {
         count: u32,
     }
 
-    assert_eq!(text::<(Uuid, Span, Email, bool)>(), "(bytes, (u32, u32), String, bool)");
-    assert_eq!(text::<HashMap<Sku, Item>>(), "Map<String, Item>; struct Item { code: String, count: u32 }");
-    assert!(text::<(Option<Sku>, Vec<Item>, SocketAddr, Duration, SystemTime, Side)>().contains("enum Side"));
+    assert_eq!(
+        text::<(Uuid, Span, Email, bool)>(),
+        "(bytes, (u32, u32), String, bool)"
+    );
+    assert_eq!(
+        text::<HashMap<Sku, Item>>(),
+        "Map<String, Item>; struct Item { code: String, count: u32 }"
+    );
+    assert!(
+        text::<(
+            Option<Sku>,
+            Vec<Item>,
+            SocketAddr,
+            Duration,
+            SystemTime,
+            Side
+        )>()
+        .contains("enum Side")
+    );
 }
 
 #[test]
@@ -156,7 +182,12 @@ fn an_element_behind_a_type_that_accepts_nothing_is_a_gap() {
     }
     let schema = Schema::of::<Request>().unwrap();
     assert_eq!(schema.gaps(), ["Request::Add"]);
-    assert!(schema.to_string().contains("{ Add(String, ?), Side(Side) }"), "{schema}");
+    assert!(
+        schema
+            .to_string()
+            .contains("{ Add(String, ?), Side(Side) }"),
+        "{schema}"
+    );
 }
 
 #[test]
@@ -190,7 +221,10 @@ fn aliases_belong_to_their_field_or_variant() {
         Fast(u8),
         Slow,
     }
-    assert_eq!(text::<Job>(), "Job; struct Job { name|title: String, kind: Kind }; enum Kind { Fast|Quick(u8), Slow }");
+    assert_eq!(
+        text::<Job>(),
+        "Job; struct Job { name|title: String, kind: Kind }; enum Kind { Fast|Quick(u8), Slow }"
+    );
 }
 
 #[test]
@@ -205,7 +239,10 @@ fn defaults_are_found_unless_an_earlier_field_accepts_nothing() {
         #[serde(default)]
         late: u8,
     }
-    assert_eq!(defaults::<Job>(), [Some(false), Some(true), Some(true), Some(false), None]);
+    assert_eq!(
+        defaults::<Job>(),
+        [Some(false), Some(true), Some(true), Some(false), None]
+    );
 }
 
 #[test]
@@ -236,10 +273,20 @@ fn types_that_postcard_cannot_carry_are_named() {
         Add(Sku, u32),
         With { id: Uuid, parts: Vec<T> },
     }
-    for error in [Schema::of::<Outer<Tagged>>(), Schema::of::<Outer<Untagged>>(), Schema::of::<Outer<Flat>>()] {
+    for error in [
+        Schema::of::<Outer<Tagged>>(),
+        Schema::of::<Outer<Untagged>>(),
+        Schema::of::<Outer<Flat>>(),
+    ] {
         let error = error.unwrap_err();
-        assert!(error.starts_with("`Outer::With::parts` needs an encoding that describes itself"), "{error}");
+        assert!(
+            error.starts_with("`Outer::With::parts` needs an encoding that describes itself"),
+            "{error}"
+        );
     }
     let error = Schema::of::<Outer<Sparse>>().unwrap_err();
-    assert!(error.contains("`Outer::With::parts`") && error.contains("skip_serializing_if"), "{error}");
+    assert!(
+        error.contains("`Outer::With::parts`") && error.contains("skip_serializing_if"),
+        "{error}"
+    );
 }

@@ -6,7 +6,9 @@ use std::hash::{Hash, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use serde::de::value::{StrDeserializer, U32Deserializer};
-use serde::de::{DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor};
+use serde::de::{
+    DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor,
+};
 
 use super::refused::Refused;
 use super::tracer::{CompoundId, Content, Goal, Layout, Tracer, Way};
@@ -25,7 +27,11 @@ pub(super) struct At<'a> {
 impl<'a> At<'a> {
     /// Lets `run` deserialize a generated value at one position (a field, an element or the root)
     /// of the type being traced. Records what the result reveals about that type.
-    pub(super) fn enter<T>(tracer: &mut Tracer, way: Way<'_>, run: impl FnOnce(At<'_>) -> Traced<T>) -> Traced<T> {
+    pub(super) fn enter<T>(
+        tracer: &mut Tracer,
+        way: Way<'_>,
+        run: impl FnOnce(At<'_>) -> Traced<T>,
+    ) -> Traced<T> {
         let inner = tracer.begin(way)?;
 
         // A conversion may panic on a made-up value instead of returning an error.
@@ -44,7 +50,14 @@ impl<'a> At<'a> {
     fn parts(self, layout: Layout, rust_type: Option<&'static str>) -> Parts<'a> {
         let Self { tracer, way } = self;
         let id = tracer.note_compound(way.slot, layout, rust_type);
-        Parts { tracer, way, id, layout, next: 0, left: 0 }
+        Parts {
+            tracer,
+            way,
+            id,
+            layout,
+            next: 0,
+            left: 0,
+        }
     }
 
     /// Records that the value being traced is of the compound type that the visitor `V` produces,
@@ -96,17 +109,26 @@ impl<'de> Deserializer<'de> for At<'_> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
-        self.tracer.note_self_describing(self.way.slot, type_name::<V::Value>());
+        self.tracer
+            .note_self_describing(self.way.slot, type_name::<V::Value>());
         visitor.visit_str(&self.tracer.sample(self.way).text())
     }
 
     serde::forward_to_deserialize_any!(identifier ignored_any);
 
-    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Traced<V::Value> {
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Traced<V::Value> {
         self.deserialize_unit(visitor)
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Traced<V::Value> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        visitor: V,
+    ) -> Traced<V::Value> {
         let mut parts = self.parts_of::<V>(Layout::Newtype(name));
         if let Some(table) = scope::deserialized().filter(|_| name == TYPE_NAME) {
             parts.tracer.note_table(parts.id, table);
@@ -116,25 +138,44 @@ impl<'de> Deserializer<'de> for At<'_> {
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
         let mut parts = self.parts_of::<V>(Layout::Option);
-        if parts.items() == 0 { visitor.visit_none() } else { parts.enter(0, |at| visitor.visit_some(at)) }
+        if parts.items() == 0 {
+            visitor.visit_none()
+        } else {
+            parts.enter(0, |at| visitor.visit_some(at))
+        }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
         let mut parts = self.parts_of::<V>(Layout::Seq);
-        visitor.visit_seq(Parts { left: parts.items(), ..parts })
+        visitor.visit_seq(Parts {
+            left: parts.items(),
+            ..parts
+        })
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
         let mut parts = self.parts_of::<V>(Layout::Map);
-        visitor.visit_map(Parts { left: parts.items(), ..parts })
+        visitor.visit_map(Parts {
+            left: parts.items(),
+            ..parts
+        })
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Traced<V::Value> {
-        visitor.visit_seq(Parts { left: len, ..self.parts_of::<V>(Layout::Tuple(len)) })
+        visitor.visit_seq(Parts {
+            left: len,
+            ..self.parts_of::<V>(Layout::Tuple(len))
+        })
     }
 
-    fn deserialize_tuple_struct<V: Visitor<'de>>(self, name: &'static str, len: usize, visitor: V) -> Traced<V::Value> {
-        self.parts_of::<V>(Layout::Newtype(name)).enter(0, |at| at.tuple_variant(len, visitor))
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        len: usize,
+        visitor: V,
+    ) -> Traced<V::Value> {
+        self.parts_of::<V>(Layout::Newtype(name))
+            .enter(0, |at| at.tuple_variant(len, visitor))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -143,7 +184,8 @@ impl<'de> Deserializer<'de> for At<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Traced<V::Value> {
-        self.parts_of::<V>(Layout::Struct(name, fields)).visit_struct(fields, visitor)
+        self.parts_of::<V>(Layout::Struct(name, fields))
+            .visit_struct(fields, visitor)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -158,7 +200,10 @@ impl<'de> Deserializer<'de> for At<'_> {
 
 impl At<'_> {
     fn tuple_variant<'de, V: Visitor<'de>>(self, len: usize, visitor: V) -> Traced<V::Value> {
-        visitor.visit_seq(Parts { left: len, ..self.parts(Layout::Tuple(len), None) })
+        visitor.visit_seq(Parts {
+            left: len,
+            ..self.parts(Layout::Tuple(len), None)
+        })
     }
 }
 
@@ -197,8 +242,19 @@ impl Parts<'_> {
     /// being traced.
     fn enter<T>(&mut self, position: usize, run: impl FnOnce(At<'_>) -> Traced<T>) -> Traced<T> {
         let slot = self.tracer.slot(self.id, position).ok_or(Refused::VALUE)?;
-        let route = self.way.route.and_then(|route| route.strip_prefix(&[position]));
-        At::enter(self.tracer, Way { slot, route, ..self.way }, run)
+        let route = self
+            .way
+            .route
+            .and_then(|route| route.strip_prefix(&[position]));
+        At::enter(
+            self.tracer,
+            Way {
+                slot,
+                route,
+                ..self.way
+            },
+            run,
+        )
     }
 
     /// Number of items to generate for an option, a list or a map in a trial deserialization. It is
@@ -214,8 +270,13 @@ impl Parts<'_> {
         varied.max(self.on_route().is_some().into())
     }
 
-    fn visit_struct<'de, V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Traced<V::Value> {
-        let (id, takes_names) = (self.id, self.tracer.takes_names(self.id));
+    fn visit_struct<'de, V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Traced<V::Value> {
+        let id = self.id;
+        let takes_names = self.tracer.takes_names(self.id);
         let goal = self.goal();
         let positions = match goal {
             Some(Goal::Identify(_)) => vec![0],
@@ -225,12 +286,23 @@ impl Parts<'_> {
                 .collect(),
             Some(Goal::Omit(_)) => return Err(self.tracer.stop()),
             _ if takes_names && self.is_passed() => self.on_route().into_iter().collect(),
-            _ => return visitor.visit_seq(Parts { left: fields.len(), ..self }),
+            _ => {
+                return visitor.visit_seq(Parts {
+                    left: fields.len(),
+                    ..self
+                });
+            }
         };
-        let mut named = NamedFields { parts: self, positions };
+        let mut named = NamedFields {
+            parts: self,
+            positions,
+        };
         let value = visitor.visit_map(&mut named);
         if let Some(Goal::Omit(omitted)) = goal {
-            named.parts.tracer.note_omitted(id, omitted, value.as_ref().map(drop));
+            named
+                .parts
+                .tracer
+                .note_omitted(id, omitted, value.as_ref().map(drop));
         }
         Err(named.parts.tracer.stop())
     }
@@ -259,7 +331,9 @@ impl<'de> SeqAccess<'de> for Parts<'_> {
     type Error = Refused;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Traced<Option<T::Value>> {
-        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
+        let Some(left) = self.left.checked_sub(1) else {
+            return Ok(None);
+        };
         let position = self.next;
         (self.left, self.next) = (left, position + usize::from(self.layout != Layout::Seq));
         self.enter(position, |at| seed.deserialize(at)).map(Some)
@@ -270,7 +344,9 @@ impl<'de> MapAccess<'de> for Parts<'_> {
     type Error = Refused;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Traced<Option<K::Value>> {
-        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
+        let Some(left) = self.left.checked_sub(1) else {
+            return Ok(None);
+        };
         self.left = left;
         self.enter(0, |at| seed.deserialize(at)).map(Some)
     }
@@ -288,9 +364,13 @@ impl<'de> MapAccess<'de> for Parts<'_> {
         value: V,
     ) -> Traced<Option<(K::Value, V::Value)>> {
         if self.is_passed() && self.on_route() == Some(1) {
-            return self.next_value_seed(value).and_then(|_| Err(self.tracer.stop()));
+            return self
+                .next_value_seed(value)
+                .and_then(|_| Err(self.tracer.stop()));
         }
-        self.next_key_seed(key)?.map(|key| Ok((key, self.next_value_seed(value)?))).transpose()
+        self.next_key_seed(key)?
+            .map(|key| Ok((key, self.next_value_seed(value)?)))
+            .transpose()
     }
 }
 
@@ -303,9 +383,14 @@ impl<'de> EnumAccess<'de> for Parts<'_> {
             return Err(self.identify(name, seed));
         }
         let start = self.tracer.sample(self.way).choice();
-        self.next = self.on_route().or_else(|| self.tracer.easiest_variant(self.id, start)).ok_or(Refused::VALUE)?;
+        self.next = self
+            .on_route()
+            .or_else(|| self.tracer.easiest_variant(self.id, start))
+            .ok_or(Refused::VALUE)?;
         let variant = match self.tracer.names(self.id).get(self.next) {
-            Some([name, ..]) if self.tracer.is_text() => seed.deserialize(StrDeserializer::new(name)),
+            Some([name, ..]) if self.tracer.is_text() => {
+                seed.deserialize(StrDeserializer::new(name))
+            }
             _ => seed.deserialize(U32Deserializer::new(self.next as u32)),
         };
         Ok((variant?, self))
@@ -330,8 +415,15 @@ impl<'de> VariantAccess<'de> for Parts<'_> {
         self.enter(self.next, |at| at.tuple_variant(len, visitor))
     }
 
-    fn struct_variant<V: Visitor<'de>>(mut self, fields: &'static [&'static str], visitor: V) -> Traced<V::Value> {
-        self.enter(self.next, |at| at.parts(Layout::Struct("", fields), None).visit_struct(fields, visitor))
+    fn struct_variant<V: Visitor<'de>>(
+        mut self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Traced<V::Value> {
+        self.enter(self.next, |at| {
+            at.parts(Layout::Struct("", fields), None)
+                .visit_struct(fields, visitor)
+        })
     }
 }
 
@@ -349,10 +441,15 @@ impl<'de> MapAccess<'de> for NamedFields<'_> {
         if let Some(Goal::Identify(name)) = self.parts.goal() {
             return Err(self.parts.identify(name, seed));
         }
-        let Some(position) = self.positions.pop() else { return Ok(None) };
+        let Some(position) = self.positions.pop() else {
+            return Ok(None);
+        };
         self.parts.next = position;
         let names = self.parts.tracer.names(self.parts.id);
-        let name = names.get(position).and_then(|names| names.first()).ok_or(Refused::VALUE)?;
+        let name = names
+            .get(position)
+            .and_then(|names| names.first())
+            .ok_or(Refused::VALUE)?;
         seed.deserialize(StrDeserializer::new(name)).map(Some)
     }
 

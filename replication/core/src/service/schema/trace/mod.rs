@@ -31,39 +31,48 @@ pub(super) use tracer::PANICS_MAX;
 /// Finds the schema of `T` in the postcard encoding, and the types of the key-value tables that `T`
 /// contains. Checks that postcard can encode and decode `T`. With `checks_tables` it also checks
 /// the key and row types of those tables.
-pub(super) fn binary<T: Message>(checks_tables: bool) -> Result<(Schema, Vec<(ShapeId, TableType)>), String> {
+pub(super) fn binary<T: Message>(
+    checks_tables: bool,
+) -> Result<(Schema, Vec<(ShapeId, TableType)>), String> {
     let mut tracer = explored::<T>(false);
     if let Some((place, asker)) = tracer.self_describing() {
         let remedy = if asker.contains("serde::") || asker.contains("serde_core::") {
-            "That is so with `#[serde(tag)]`, `#[serde(untagged)]` and `#[serde(flatten)]`; use a plain enum or struct"
+            "That is so with `#[serde(tag)]`, `#[serde(untagged)]` and `#[serde(flatten)]`; use a \
+             plain enum or struct"
                 .to_owned()
         } else {
             format!(
-                "The type `{}` asks for it. Give the field a fixed form with `#[serde(with = \"…\")]`, such as \
-                 `rust_decimal::serde::str` for a `Decimal`, or use another type",
+                "The type `{}` asks for it. Give the field a fixed form with `#[serde(with = \
+                 \"…\")]`, such as `rust_decimal::serde::str` for a `Decimal`, or use another type",
                 without_paths(asker)
             )
         };
-        return Err(format!("{place} needs an encoding that describes itself, which postcard is not. {remedy}"));
+        return Err(format!(
+            "{place} needs an encoding that describes itself, which postcard is not. {remedy}"
+        ));
     }
     let (schema, tables) = tracer.schema();
     for (id, table) in tables.iter().filter(|_| checks_tables) {
-        table.check().map_err(|why| format!("the table `{}` {why}", schema.place_of(*id)))?;
+        table
+            .check()
+            .map_err(|why| format!("the table `{}` {why}", schema.place_of(*id)))?;
     }
     for (sample, place) in sampled::<T>(&mut tracer) {
         match catch(|| round_trip_fault(&sample)) {
             Ok(None) => {}
             Ok(Some(fault)) => {
                 return Err(format!(
-                    "a value with {place} cannot be read back after it was written ({fault}). Postcard needs every \
-                     field and variant in both directions, so it cannot carry `#[serde(skip_serializing_if)]`, \
-                     `skip_serializing` or `skip_deserializing`; remove the attribute"
+                    "a value with {place} cannot be read back after it was written ({fault}). \
+                     Postcard needs every field and variant in both directions, so it cannot \
+                     carry `#[serde(skip_serializing_if)]`, `skip_serializing` or \
+                     `skip_deserializing`; remove the attribute"
                 ));
             }
             Err(panic) => {
                 return Err(format!(
-                    "a made-up value with {place} panics when it is written and read back ({panic}). A type must be able to \
-                     serialize all that it deserializes; let it refuse such a value with an error"
+                    "a made-up value with {place} panics when it is written and read back \
+                     ({panic}). A type must be able to serialize all that it deserializes; let it \
+                     refuse such a value with an error"
                 ));
             }
         }
@@ -74,10 +83,15 @@ pub(super) fn binary<T: Message>(checks_tables: bool) -> Result<(Schema, Vec<(Sh
 /// Generates sample values of `T`: up to two for each position within the type, such as a field or
 /// an enum variant. Each sample contains that position, and is paired with the position's name.
 fn sampled<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)> {
-    let passes = tracer.routes().into_iter().flat_map(|route| [(route.clone(), true), (route, false)]);
+    let passes = tracer
+        .routes()
+        .into_iter()
+        .flat_map(|route| [(route.clone(), true), (route, false)]);
     passes.filter_map(|((route, place), is_empty)| {
         let goal = Goal::Sample { is_empty };
-        let sample = tracer.pursue(&route, goal, |tracer, way| At::enter(tracer, way, |at| T::deserialize(at)))?;
+        let sample = tracer.pursue(&route, goal, |tracer, way| {
+            At::enter(tracer, way, |at| T::deserialize(at))
+        })?;
         Some((sample, place))
     })
 }
@@ -97,7 +111,9 @@ fn explored<T: DeserializeOwned>(is_text: bool) -> Tracer {
 /// type's own code are ignored, because they may be due to the generated value.
 fn round_trip_fault<T: Message>(value: &T) -> Option<String> {
     use postcard::Error::{SerdeDeCustom, SerdeSerCustom};
-    let rest = || postcard::take_from_bytes::<T>(&postcard::to_allocvec(value)?).map(|(_, rest)| rest.len());
+    let rest = || {
+        postcard::take_from_bytes::<T>(&postcard::to_allocvec(value)?).map(|(_, rest)| rest.len())
+    };
     match rest() {
         Ok(0) | Err(SerdeSerCustom | SerdeDeCustom) => None,
         Ok(rest) => Some(format!("{rest} bytes are left over")),

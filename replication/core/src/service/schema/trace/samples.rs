@@ -46,7 +46,22 @@ pub(in crate::service::schema) const TEXTS: &[&str] = &[
 
 /// Sample numbers for types that validate their input. None is large, because a type may allocate
 /// that much memory.
-const NUMBERS: &[u64] = &[0, 1, 2, 7, 10, 18, 64, 100, 200, 1000, 1024, 2001, 8080, 1 << 16];
+const NUMBERS: &[u64] = &[
+    0,
+    1,
+    2,
+    7,
+    10,
+    18,
+    64,
+    100,
+    200,
+    1000,
+    1024,
+    2001,
+    8080,
+    1 << 16,
+];
 
 /// Number of different generated values to try before a type counts as accepting none.
 pub(super) const VARIATIONS_MAX: u32 = 200;
@@ -91,7 +106,11 @@ impl Sample {
     /// Returns the number that selects this sample's enum variant, and whether its list or option
     /// gets an item. It is `variation / 2` if `variation` is even, and 0 otherwise.
     pub(super) fn choice(self) -> usize {
-        if self.variation.is_multiple_of(2) { self.variation as usize / 2 } else { 0 }
+        if self.variation.is_multiple_of(2) {
+            self.variation as usize / 2
+        } else {
+            0
+        }
     }
 
     /// Returns the length to try when generating a test list or string for a type that validates

@@ -184,7 +184,15 @@ pub(super) struct Way<'a> {
 impl Tracer {
     pub(super) fn new(is_text: bool) -> Self {
         let (compounds, by_type, tables, pass) = Default::default();
-        Self { is_text, slots: vec![Slot::default()], compounds, by_type, self_describing: None, tables, pass }
+        Self {
+            is_text,
+            slots: vec![Slot::default()],
+            compounds,
+            by_type,
+            self_describing: None,
+            tables,
+            pass,
+        }
     }
 
     /// Discovers all fields, elements and variants of a type by deserializing it repeatedly from
@@ -192,8 +200,12 @@ impl Tracer {
     pub(super) fn explore(&mut self, run: &dyn Fn(&mut Self, Way<'_>) -> Result<(), Refused>) {
         self.pursue(&[], Goal::Reach, run);
         let mut id = 0;
-        while let Some(Compound { layout, identities, .. }) = self.compounds.get(id) {
-            let (layout, route) = (*layout, self.route_to(self.compounds[id].found_in));
+        while let Some(Compound {
+            layout, identities, ..
+        }) = self.compounds.get(id)
+        {
+            let layout = *layout;
+            let route = self.route_to(self.compounds[id].found_in);
             for name in 0..identities.len() {
                 self.pursue(&route, Goal::Identify(name), run);
             }
@@ -218,8 +230,18 @@ impl Tracer {
         run: impl Fn(&mut Self, Way<'_>) -> Result<T, Refused>,
     ) -> Option<T> {
         loop {
-            self.pass = Pass { goal, ..Pass::default() };
-            let value = run(self, Way { slot: ROOT, route: Some(route), variation: 0 });
+            self.pass = Pass {
+                goal,
+                ..Pass::default()
+            };
+            let value = run(
+                self,
+                Way {
+                    slot: ROOT,
+                    route: Some(route),
+                    variation: 0,
+                },
+            );
             // Each retry uses up a variation of some slot, so the loop ends.
             if self.pass.end != Some(End::Retry) {
                 return value.ok();
@@ -232,11 +254,18 @@ impl Tracer {
     pub(super) fn begin<'a>(&mut self, way: Way<'a>) -> Result<Way<'a>, Refused> {
         let slot = &self.slots[way.slot];
         let makes_value = self.makes_value(way);
-        if self.pass.depth >= DEPTH_MAX || self.pass.serial >= VALUES_MAX || (slot.is_hopeless && makes_value) {
+        if self.pass.depth >= DEPTH_MAX
+            || self.pass.serial >= VALUES_MAX
+            || (slot.is_hopeless && makes_value)
+        {
             self.pass.end.get_or_insert(End::Hopeless);
             return Err(Refused::VALUE);
         }
-        let variation = if slot.variation > 0 && makes_value { slot.variation } else { way.variation };
+        let variation = if slot.variation > 0 && makes_value {
+            slot.variation
+        } else {
+            way.variation
+        };
         self.pass.depth += 1;
         self.slots[way.slot].entered += 1;
         Ok(Way { variation, ..way })
@@ -256,7 +285,9 @@ impl Tracer {
         slot.entered -= 1;
         self.pass.end = match self.pass.end {
             Some(end @ (End::Finished | End::Retry)) => Some(end),
-            _ if is_accepted && self.pass.goal == Goal::Reach && way.route.is_some() => Some(End::Finished),
+            _ if is_accepted && self.pass.goal == Goal::Reach && way.route.is_some() => {
+                Some(End::Finished)
+            }
             _ if is_accepted => None,
             _ if !is_free => Some(End::Finished),
             Some(End::Hopeless) => {
@@ -269,7 +300,11 @@ impl Tracer {
                 Some(End::Retry)
             }
         };
-        if self.pass.end.is_some() { Err(Refused::VALUE) } else { Ok(()) }
+        if self.pass.end.is_some() {
+            Err(Refused::VALUE)
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether the current trial deserialization needs a complete value at this position of the
@@ -301,7 +336,11 @@ impl Tracer {
     pub(super) fn sample(&mut self, way: Way<'_>) -> Sample {
         self.pass.serial += 1;
         let is_empty = self.pass.goal == Goal::Sample { is_empty: true };
-        Sample { variation: way.variation, serial: self.pass.serial, is_empty }
+        Sample {
+            variation: way.variation,
+            serial: self.pass.serial,
+            is_empty,
+        }
     }
 
     /// Whether the type at `slot`, a place such as a field or an element, has itself rejected a
@@ -313,13 +352,16 @@ impl Tracer {
     /// Whether the field, element or variant at `position` of the compound type `id` rejects all
     /// generated test values.
     pub(super) fn is_hopeless(&self, id: CompoundId, position: usize) -> bool {
-        self.slot(id, position).is_some_and(|slot| self.slots[slot].is_hopeless)
+        self.slot(id, position)
+            .is_some_and(|slot| self.slots[slot].is_hopeless)
     }
 
     /// Whether a value can be generated for every field or element of the compound type `id`,
     /// without recursing into one that is already being generated.
     pub(super) fn can_be_filled(&self, id: CompoundId) -> bool {
-        self.slots[self.compounds[id].slots.clone()].iter().all(|slot| !slot.is_hopeless && slot.entered == 0)
+        self.slots[self.compounds[id].slots.clone()]
+            .iter()
+            .all(|slot| !slot.is_hopeless && slot.entered == 0)
     }
 
     /// Chooses a variant of the enum `id` whose generated value is likely to be accepted, and that
@@ -327,9 +369,17 @@ impl Tracer {
     pub(super) fn easiest_variant(&mut self, id: CompoundId, start: usize) -> Option<usize> {
         let len = self.len(id);
         let slots = &mut self.slots[self.compounds[id].slots.clone()];
-        slots.iter_mut().for_each(|slot| slot.is_recursive |= slot.entered > 0);
+        slots
+            .iter_mut()
+            .for_each(|slot| slot.is_recursive |= slot.entered > 0);
         let rotated = (0..len).map(|at| (at + start) % len);
-        rotated.min_by_key(|at| (slots[*at].is_hopeless, slots[*at].is_recursive, slots[*at].entered))
+        rotated.min_by_key(|at| {
+            (
+                slots[*at].is_hopeless,
+                slots[*at].is_recursive,
+                slots[*at].entered,
+            )
+        })
     }
 }
 
@@ -339,7 +389,11 @@ impl Tracer {
     /// If a different type was found there before, the slot is marked as varying.
     pub(super) fn note(&mut self, slot: SlotId, content: Content) {
         let known = &mut self.slots[slot].content;
-        *known = if [Content::Unreached, content].contains(known) { content } else { Content::Varying };
+        *known = if [Content::Unreached, content].contains(known) {
+            content
+        } else {
+            Content::Varying
+        };
     }
 
     /// Records that the type at `slot` (a position within the traced type) needs a self-describing
@@ -366,11 +420,14 @@ impl Tracer {
     ) -> CompoundId {
         let known = match (rust_type, self.slots[slot].content) {
             (Some(rust_type), _) => self.by_type.get(&(rust_type, layout)).copied(),
-            (None, Content::Compound(id)) => Some(id).filter(|id| self.compounds[*id].layout == layout),
+            (None, Content::Compound(id)) => {
+                Some(id).filter(|id| self.compounds[*id].layout == layout)
+            }
             (None, _) => None,
         };
         let id = known.unwrap_or_else(|| self.add_compound(slot, layout));
-        self.by_type.extend(rust_type.map(|rust_type| ((rust_type, layout), id)));
+        self.by_type
+            .extend(rust_type.map(|rust_type| ((rust_type, layout), id)));
         self.note(slot, Content::Compound(id));
         id
     }
@@ -382,10 +439,21 @@ impl Tracer {
             Layout::Tuple(len) => (len, 0),
             Layout::Struct(_, names) | Layout::Enum(_, names) => (names.len(), names.len()),
         };
-        let (id, slots) = (self.compounds.len(), self.slots.len()..self.slots.len() + len);
-        self.slots.resize_with(slots.end, || Slot { owner: Some(id), ..Slot::default() });
-        let (identities, has_default) = (vec![None; names], vec![None; names]);
-        self.compounds.push(Compound { layout, slots, found_in, identities, has_default });
+        let id = self.compounds.len();
+        let slots = self.slots.len()..self.slots.len() + len;
+        self.slots.resize_with(slots.end, || Slot {
+            owner: Some(id),
+            ..Slot::default()
+        });
+        let identities = vec![None; names];
+        let has_default = vec![None; names];
+        self.compounds.push(Compound {
+            layout,
+            slots,
+            found_in,
+            identities,
+            has_default,
+        });
         id
     }
 
@@ -398,11 +466,24 @@ impl Tracer {
 
     /// Notes the result of decoding a struct without the field at `position`. Serde reports the
     /// first missing field without a default, so all fields before that one have a default.
-    pub(super) fn note_omitted(&mut self, id: CompoundId, position: usize, result: Result<(), &Refused>) {
-        let lacking = |name| self.names(id).iter().position(|names| names.contains(&name));
+    pub(super) fn note_omitted(
+        &mut self,
+        id: CompoundId,
+        position: usize,
+        result: Result<(), &Refused>,
+    ) {
+        let lacking = |name| {
+            self.names(id)
+                .iter()
+                .position(|names| names.contains(&name))
+        };
         self.compounds[id].has_default[position] = match result {
             Ok(()) => Some(true),
-            Err(refused) => refused.missing().and_then(lacking).filter(|at| *at >= position).map(|at| at > position),
+            Err(refused) => refused
+                .missing()
+                .and_then(lacking)
+                .filter(|at| *at >= position)
+                .map(|at| at > position),
         };
     }
 
@@ -422,26 +503,40 @@ impl Tracer {
     /// aliases. Serde provides a flat list, in which the names of the same field or variant are
     /// adjacent.
     pub(super) fn names(&self, id: CompoundId) -> Vec<&'static [&'static str]> {
-        let Compound { layout, identities, .. } = &self.compounds[id];
-        let (Layout::Struct(_, mut rest) | Layout::Enum(_, mut rest)) = *layout else { return Vec::new() };
+        let Compound {
+            layout, identities, ..
+        } = &self.compounds[id];
+        let (Layout::Struct(_, mut rest) | Layout::Enum(_, mut rest)) = *layout else {
+            return Vec::new();
+        };
         let groups = identities.chunk_by(|one, next| one.is_some() && one == next);
-        groups.filter_map(|group| rest.split_off(..group.len())).collect()
+        groups
+            .filter_map(|group| rest.split_off(..group.len()))
+            .collect()
     }
 
     /// Returns the number of fields, elements or variants of a compound type.
     pub(super) fn len(&self, id: CompoundId) -> usize {
         let compound = &self.compounds[id];
-        if compound.identities.is_empty() { compound.slots.len() } else { self.names(id).len() }
+        if compound.identities.is_empty() {
+            compound.slots.len()
+        } else {
+            self.names(id).len()
+        }
     }
 
     /// Returns the compound type of which `slot` is a field, element or variant, and the slot's
     /// position in that type. `None` for the root slot, which stands for the whole traced type.
     fn owner(&self, slot: SlotId) -> Option<(CompoundId, usize)> {
-        self.slots[slot].owner.map(|id| (id, slot - self.compounds[id].slots.start))
+        self.slots[slot]
+            .owner
+            .map(|id| (id, slot - self.compounds[id].slots.start))
     }
 
     fn route_to(&self, slot: SlotId) -> Vec<usize> {
-        let Some((id, position)) = self.owner(slot) else { return Vec::new() };
+        let Some((id, position)) = self.owner(slot) else {
+            return Vec::new();
+        };
         let mut route = self.route_to(self.compounds[id].found_in);
         route.push(position);
         route
@@ -453,26 +548,33 @@ impl Tracer {
     /// Returns the location and the Rust type name of the first part of the traced type that needs
     /// a self-describing format, such as JSON.
     pub(super) fn self_describing(&self) -> Option<(String, &'static str)> {
-        self.self_describing.map(|(slot, rust_type)| (self.place(slot), rust_type))
+        self.self_describing
+            .map(|(slot, rust_type)| (self.place(slot), rust_type))
     }
 
     /// Lists each nested part of the traced type that was reached. Each item has the part's path
     /// from the top-level type, as positions, and a readable name.
     pub(super) fn routes(&self) -> Vec<(Vec<usize>, String)> {
-        let reached = (0..self.slots.len()).filter(|slot| self.slots[*slot].content != Content::Unreached);
-        reached.map(|slot| (self.route_to(slot), self.place(slot))).collect()
+        let reached =
+            (0..self.slots.len()).filter(|slot| self.slots[*slot].content != Content::Unreached);
+        reached
+            .map(|slot| (self.route_to(slot), self.place(slot)))
+            .collect()
     }
 
     /// Names the innermost field, enum variant or newtype that contains `slot`, a position in the
     /// traced type, for use in error messages.
     fn place(&self, slot: SlotId) -> String {
-        self.path(slot).map_or("the outermost type".to_owned(), |path| format!("`{path}`"))
+        self.path(slot)
+            .map_or("the outermost type".to_owned(), |path| format!("`{path}`"))
     }
 
     fn path(&self, slot: SlotId) -> Option<String> {
         let (id, position) = self.owner(slot)?;
         match (self.compounds[id].layout, self.names(id).get(position)) {
-            (Layout::Newtype(name), _) if name != crate::service::table::TYPE_NAME => Some(name.to_owned()),
+            (Layout::Newtype(name), _) if name != crate::service::table::TYPE_NAME => {
+                Some(name.to_owned())
+            }
             (_, Some(names)) => Some(format!("{}::{}", self.name(id), names.join("|"))),
             _ => self.path(self.compounds[id].found_in),
         }
@@ -489,13 +591,17 @@ impl Tracer {
     /// Returns the schema of the traced type, and the `Table` types within it. The schema's nodes
     /// (shapes) are numbered breadth first from the root.
     pub(super) fn schema(&self) -> (Schema, Vec<(ShapeId, TableType)>) {
-        let (mut contents, mut shapes) = (vec![self.slots[ROOT].content], Vec::new());
+        let mut contents = vec![self.slots[ROOT].content];
+        let mut shapes = Vec::new();
         while let Some(&content) = contents.get(shapes.len()) {
             let mut number = |content: Content| {
-                contents.iter().position(|known| *known == content).unwrap_or_else(|| {
-                    contents.push(content);
-                    contents.len() - 1
-                })
+                contents
+                    .iter()
+                    .position(|known| *known == content)
+                    .unwrap_or_else(|| {
+                        contents.push(content);
+                        contents.len() - 1
+                    })
             };
             shapes.push(match content {
                 Content::Unreached | Content::Varying | Content::Nothing => Shape::Unknown,
@@ -503,21 +609,43 @@ impl Tracer {
                 Content::Compound(id) => self.shape(id, &mut number),
             });
         }
-        let shape_of = |id| contents.iter().position(|content| *content == Content::Compound(id));
-        (Schema { shapes }, self.tables.iter().filter_map(|(id, table)| Some((shape_of(*id)?, *table))).collect())
+        let shape_of = |id| {
+            contents
+                .iter()
+                .position(|content| *content == Content::Compound(id))
+        };
+        (
+            Schema { shapes },
+            self.tables
+                .iter()
+                .filter_map(|(id, table)| Some((shape_of(*id)?, *table)))
+                .collect(),
+        )
     }
 
     /// Whether the field at `position` has a default; `None` if that is unknown. A struct that
     /// cannot be decoded from a map needs all its fields, so none of them has a default.
     fn has_default(&self, id: CompoundId, position: usize) -> Option<bool> {
-        if self.takes_names(id) { self.compounds[id].has_default[position] } else { Some(false) }
+        if self.takes_names(id) {
+            self.compounds[id].has_default[position]
+        } else {
+            Some(false)
+        }
     }
 
     fn shape(&self, id: CompoundId, number: &mut dyn FnMut(Content) -> ShapeId) -> Shape {
         let Compound { layout, slots, .. } = &self.compounds[id];
         let content = |position: usize| self.slots[slots.start + position].content;
         let names = self.names(id).into_iter();
-        let names = names.map(|names| Names(names.iter().take(NAMES_MAX).map(|name| (*name).to_owned()).collect()));
+        let names = names.map(|names| {
+            Names(
+                names
+                    .iter()
+                    .take(NAMES_MAX)
+                    .map(|name| (*name).to_owned())
+                    .collect(),
+            )
+        });
         match *layout {
             Layout::Option => Shape::Option(number(content(0))),
             Layout::Seq => Shape::Seq(number(content(0))),
@@ -525,13 +653,23 @@ impl Tracer {
             Layout::Tuple(len) => Shape::Tuple((0..len).map(content).map(number).collect()),
             Layout::Newtype(name) => Shape::Newtype(name.to_owned(), number(content(0))),
             Layout::Struct(..) => {
-                let field =
-                    |(at, names)| Field { names, shape: number(content(at)), has_default: self.has_default(id, at) };
+                let field = |(at, names)| Field {
+                    names,
+                    shape: number(content(at)),
+                    has_default: self.has_default(id, at),
+                };
                 Shape::Struct(self.name(id), names.enumerate().map(field).collect())
             }
             Layout::Enum(..) => {
-                let mut shape = |at| Some(content(at)).filter(|content| *content != Content::Nothing).map(&mut *number);
-                let variants = names.enumerate().map(|(at, names)| Variant { names, shape: shape(at) });
+                let mut shape = |at| {
+                    Some(content(at))
+                        .filter(|content| *content != Content::Nothing)
+                        .map(&mut *number)
+                };
+                let variants = names.enumerate().map(|(at, names)| Variant {
+                    names,
+                    shape: shape(at),
+                });
                 Shape::Enum(self.name(id), variants.collect())
             }
         }

@@ -11,7 +11,10 @@ use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch};
 
 use super::workers::Workers;
-use super::{Backlog, Execution, Job, OnPanic, Progress, Report, Setup, execute_first, save_snapshot, split_first};
+use super::{
+    Backlog, Execution, Job, OnPanic, Progress, Report, Setup, execute_first, save_snapshot,
+    split_first,
+};
 use crate::metrics::telemetry::Recorder;
 use crate::node::RunError;
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
@@ -59,10 +62,24 @@ enum Slot {
 
 impl Inline {
     pub(in crate::node::group) fn new(
-        Setup { applier, snapshot_store, local, clock, waker, node, on_panic, recorder }: Setup,
+        Setup {
+            applier,
+            snapshot_store,
+            local,
+            clock,
+            waker,
+            node,
+            on_panic,
+            recorder,
+        }: Setup,
     ) -> Self {
         Self {
-            workers: Workers::new((node, on_panic), clock, applier.workers(), Arc::new(move || waker.wake())),
+            workers: Workers::new(
+                (node, on_panic),
+                clock,
+                applier.workers(),
+                Arc::new(move || waker.wake()),
+            ),
             is_waiting: true,
             progress: None,
             applier: Slot::Ready(Box::new(applier)),
@@ -102,14 +119,20 @@ impl Execution for Inline {
 
     fn advance(&mut self, replies: &mut TransmitBatch, _: Mark) -> Result<bool, RunError> {
         self.take_restored()?;
-        let Slot::Ready(applier) = &mut self.applier else { return Ok(false) };
+        let Slot::Ready(applier) = &mut self.applier else {
+            return Ok(false);
+        };
         self.is_waiting &= !self.workers.collect(applier, replies, &mut self.recorder);
         if self.is_waiting {
             return Ok(false);
         }
         let begun = self.clock.now();
-        let end_min = begun + self.paused_at.map_or(Duration::ZERO, |at| begun.since(at).min(TURN_MAX));
-        let (mut now, mut end) = (begun, end_min.max(begun + SLICE));
+        let end_min = begun
+            + self
+                .paused_at
+                .map_or(Duration::ZERO, |at| begun.since(at).min(TURN_MAX));
+        let mut now = begun;
+        let mut end = end_min.max(begun + SLICE);
         while now < end
             && let Slot::Ready(applier) = &mut self.applier
         {
@@ -125,8 +148,8 @@ impl Execution for Inline {
                     continue;
                 }
                 Route::Wait => {
-                    self.is_waiting =
-                        applier.is_idle() || !self.workers.advance(applier, replies, &mut self.recorder)?;
+                    self.is_waiting = applier.is_idle()
+                        || !self.workers.advance(applier, replies, &mut self.recorder)?;
                     if self.is_waiting {
                         break;
                     }
@@ -145,9 +168,13 @@ impl Execution for Inline {
                 }
                 &Work::Install(info) => {
                     jobs.pop_front();
-                    self.progress = Some(Progress { halt: None, ..Progress::of(applier, now) });
+                    self.progress = Some(Progress {
+                        halt: None,
+                        ..Progress::of(applier, now)
+                    });
                     let placeholder = Slot::Restoring(crossbeam_channel::never());
-                    if let Slot::Ready(applier) = std::mem::replace(&mut self.applier, placeholder) {
+                    if let Slot::Ready(applier) = std::mem::replace(&mut self.applier, placeholder)
+                    {
                         self.applier = Slot::Restoring(self.snapshot_store.install(info, *applier));
                     }
                 }
@@ -206,9 +233,8 @@ impl Execution for Inline {
 
     fn take_report(&mut self) -> Option<Report> {
         match &self.applier {
-            Slot::Ready(applier) => {
-                std::mem::take(&mut self.is_report_requested).then(|| Report::of(applier, &self.recorder))
-            }
+            Slot::Ready(applier) => std::mem::take(&mut self.is_report_requested)
+                .then(|| Report::of(applier, &self.recorder)),
             Slot::Restoring(_) => None,
         }
     }

@@ -37,7 +37,9 @@ pub(super) type Job = (Work, Option<StageTimes>);
 /// Replaces the first job, which must be a bundle (a log entry with several operations), by one job
 /// for each operation.
 fn split_first(jobs: &mut VecDeque<Job>) {
-    let Some((Work::Apply(bundle), stage_times)) = jobs.pop_front() else { unreachable!("only bundles are split") };
+    let Some((Work::Apply(bundle), stage_times)) = jobs.pop_front() else {
+        unreachable!("only bundles are split")
+    };
     let operations: Vec<_> = bundle.split().collect();
     for operation in operations.into_iter().rev() {
         let stage_times = stage_times.map(|whole| whole.of_operation(operation.part.is_last));
@@ -68,7 +70,11 @@ fn execute_first(
         return Ok(stage_times);
     };
 
-    let mut tick = if committed.count() > 1 { coarse_ticks() } else { 0 };
+    let mut tick = if committed.count() > 1 {
+        coarse_ticks()
+    } else {
+        0
+    };
     let mut goes_on = |_: &mut Applier, operation: &Committed, effect| {
         // The precise clock would cost a short write a tenth of its time. Slow reads must be
         // answered in parts, because their client then spreads them over the nodes.
@@ -182,8 +188,17 @@ pub(super) struct Progress {
 
 impl Progress {
     fn of(applier: &mut Applier, at: Instant) -> Self {
-        let (applied, apply_report, halt) = (applier.applied(), applier.apply_report(), applier.halt());
-        Self { applied, at, apply_report, reads: applier.take_executed_reads(), digest: applier.take_digest(), halt }
+        let applied = applier.applied();
+        let apply_report = applier.apply_report();
+        let halt = applier.halt();
+        Self {
+            applied,
+            at,
+            apply_report,
+            reads: applier.take_executed_reads(),
+            digest: applier.take_digest(),
+            halt,
+        }
     }
 
     /// Takes over the results of an `earlier` report that the node has not seen.
@@ -216,7 +231,9 @@ pub(super) struct Report {
 impl Report {
     pub(super) fn of(applier: &Applier, recorder: &Recorder) -> Self {
         let counters = of_part("applier", applier.counters().iter());
-        let counters = counters.chain(of_part("operation", recorder.counters.iter())).collect();
+        let counters = counters
+            .chain(of_part("operation", recorder.counters.iter()))
+            .collect();
         Self {
             applied: applier.applied(),
             state_hash: applier.state_hash(),
@@ -298,8 +315,13 @@ impl Backlog {
     }
 
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
-        let counters = QueueCounters { replies_dropped: self.replies_dropped };
-        let gauges = QueueGauges { queue_length: self.work.len() as u64, queue_length_peak: self.len_max as u64 };
+        let counters = QueueCounters {
+            replies_dropped: self.replies_dropped,
+        };
+        let gauges = QueueGauges {
+            queue_length: self.work.len() as u64,
+            queue_length_peak: self.len_max as u64,
+        };
         of_part("applier", counters.iter().chain(gauges.iter())).collect()
     }
 }
@@ -327,7 +349,10 @@ mod tests {
         for _ in 0..=QUEUE_FOR_REPLIES_MAX {
             backlog.push((Work::RetransmitReply { request }, None));
         }
-        assert_eq!((backlog.work.len(), backlog.replies_dropped), (QUEUE_FOR_REPLIES_MAX, 1));
+        assert_eq!(
+            (backlog.work.len(), backlog.replies_dropped),
+            (QUEUE_FOR_REPLIES_MAX, 1)
+        );
         let committed = Committed {
             part: hovercraft_core::applier::Part::WHOLE,
             index: 1,
@@ -337,6 +362,9 @@ mod tests {
             replayed: false,
         };
         backlog.push((Work::Apply(committed), None));
-        assert_eq!((backlog.work.len(), backlog.replies_dropped), (QUEUE_FOR_REPLIES_MAX + 1, 1));
+        assert_eq!(
+            (backlog.work.len(), backlog.replies_dropped),
+            (QUEUE_FOR_REPLIES_MAX + 1, 1)
+        );
     }
 }

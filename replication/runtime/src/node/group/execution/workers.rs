@@ -61,7 +61,10 @@ pub(super) struct Workers {
     /// Reads on views (frozen copies of the state) that wait because the maximum number of such
     /// reads is already running.
     parked: VecDeque<Box<Job>>,
-    #[expect(clippy::vec_box, reason = "a job stays in one box from its start to its retirement")]
+    #[expect(
+        clippy::vec_box,
+        reason = "a job stays in one box from its start to its retirement"
+    )]
     finished: Vec<Box<Job>>,
     /// For each scheduled operation that is not executed yet: when it was received, ordered and
     /// committed.
@@ -94,10 +97,16 @@ impl Workers {
     }
 
     /// Moves the first of `jobs` to the applier's scheduler, with the `plan` from its route.
-    pub(super) fn schedule_first(&mut self, applier: &mut Applier, jobs: &mut VecDeque<super::Job>, plan: Plan) {
+    pub(super) fn schedule_first(
+        &mut self,
+        applier: &mut Applier,
+        jobs: &mut VecDeque<super::Job>,
+        plan: Plan,
+    ) {
         let (work, stage_times) = jobs.pop_front().expect("only work is scheduled");
         let ticket = applier.schedule(work, plan);
-        self.stage_times.extend(stage_times.map(|stage_times| (ticket, stage_times)));
+        self.stage_times
+            .extend(stage_times.map(|stage_times| (ticket, stage_times)));
     }
 
     /// Lets the applier take one step with its scheduled requests, or collects the jobs that worker
@@ -161,7 +170,9 @@ impl Workers {
         }
         self.views += usize::from(job.is_on_view());
         self.outstanding += 1;
-        if self.can_spawn && self.threads.len() < self.outstanding.min(self.count_max.max(self.views + 1)) {
+        if self.can_spawn
+            && self.threads.len() < self.outstanding.min(self.count_max.max(self.views + 1))
+        {
             self.spawn();
         }
         if self.threads.is_empty() {
@@ -173,8 +184,10 @@ impl Workers {
     }
 
     fn spawn(&mut self) {
-        let (queue, wake) = (Arc::clone(&self.queue), Arc::clone(&self.wake));
-        let (clock, count_max) = (self.clock, self.count_max);
+        let queue = Arc::clone(&self.queue);
+        let wake = Arc::clone(&self.wake);
+        let clock = self.clock;
+        let count_max = self.count_max;
         let work = move || {
             set_priority(Priority::Background);
             while let Some(mut job) = queue.take(polling(clock, count_max)) {
@@ -190,7 +203,8 @@ impl Workers {
                 self.can_spawn = false;
                 tracing::warn!(
                     node = %self.node, %error, workers = self.threads.len(),
-                    "cannot start another worker, so long requests may delay others; raise the limit of threads"
+                    "cannot start another worker, so long requests may delay others; raise the \
+                     limit of threads"
                 );
             }
         }

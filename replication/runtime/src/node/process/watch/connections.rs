@@ -140,10 +140,15 @@ impl<'a> Connections<'a> {
         counters: &'a Counters,
     ) -> io::Result<Self> {
         let poll = Poll::new()?;
-        poll.registry().register(&mut SourceFd(&wake_up.as_raw_fd()), WAKE_UP, Interest::READABLE)?;
+        poll.registry().register(
+            &mut SourceFd(&wake_up.as_raw_fd()),
+            WAKE_UP,
+            Interest::READABLE,
+        )?;
         let mut listener = TcpListener::bind(address.into());
         if let Ok(listener) = &mut listener {
-            poll.registry().register(listener, LISTENER, Interest::READABLE)?;
+            poll.registry()
+                .register(listener, LISTENER, Interest::READABLE)?;
         }
         Ok(Self {
             hello,
@@ -169,7 +174,11 @@ impl<'a> Connections<'a> {
 
     /// Watches the members that arrive through `members`, until that channel is closed. Passes each
     /// process that has ended to `report`.
-    pub(super) fn watch(mut self, members: &Receiver<Vec<(MemberId, Address)>>, mut report: impl FnMut(PeerProcess)) {
+    pub(super) fn watch(
+        mut self,
+        members: &Receiver<Vec<(MemberId, Address)>>,
+        mut report: impl FnMut(PeerProcess),
+    ) {
         let mut events = Events::with_capacity(CONNECTIONS_MAX);
         loop {
             loop {
@@ -177,13 +186,17 @@ impl<'a> Connections<'a> {
                     Ok(members) => self.set_members(members),
                     Err(TryRecvError::Empty) => break,
                     Err(TryRecvError::Disconnected) => {
-                        self.connections.values_mut().for_each(|connection| connection.ends_with_process = true);
+                        self.connections
+                            .values_mut()
+                            .for_each(|connection| connection.ends_with_process = true);
                         return;
                     }
                 }
             }
             self.connect_missing(&mut report);
-            let timeout = self.next_due().map(|at| at.since(self.clock.now()) + Duration::from_millis(1));
+            let timeout = self
+                .next_due()
+                .map(|at| at.since(self.clock.now()) + Duration::from_millis(1));
             match self.poll.poll(&mut events, timeout) {
                 Err(error) if error.kind() != ErrorKind::Interrupted => return,
                 _ => {}
@@ -205,47 +218,79 @@ impl<'a> Connections<'a> {
             self.address = members.remove(own).1;
         }
         let now = self.clock.now();
-        self.members.retain(|id, target| members.contains(&(*id, target.address)));
+        self.members
+            .retain(|id, target| members.contains(&(*id, target.address)));
         for (id, address) in members {
-            let new = Target { address, retry_at: now, retry_delay: RETRY_MIN, reconnects: 0 };
+            let new = Target {
+                address,
+                retry_at: now,
+                retry_delay: RETRY_MIN,
+                reconnects: 0,
+            };
             self.members.entry(id).or_insert(new);
         }
         let members = &self.members;
-        self.connections.retain(|_, connection| connection.peer.is_none_or(|(id, _)| members.contains_key(&id)));
+        self.connections.retain(|_, connection| {
+            connection
+                .peer
+                .is_none_or(|(id, _)| members.contains_key(&id))
+        });
     }
 
     /// Members with which there is neither a connection nor an attempt to make one.
     fn unconnected(&self) -> impl Iterator<Item = (MemberId, &Target)> {
         let is_connected = |id: MemberId| {
-            self.connections
-                .values()
-                .any(|connection| connection.to == Some(id) || connection.peer.is_some_and(|(peer, _)| peer == id))
+            self.connections.values().any(|connection| {
+                connection.to == Some(id) || connection.peer.is_some_and(|(peer, _)| peer == id)
+            })
         };
-        self.members.iter().filter(move |(id, _)| !is_connected(**id)).map(|(id, target)| (*id, target))
+        self.members
+            .iter()
+            .filter(move |(id, _)| !is_connected(**id))
+            .map(|(id, target)| (*id, target))
     }
 
     fn next_due(&self) -> Option<Instant> {
         let retries = self.unconnected().map(|(_, target)| target.retry_at);
-        let unidentified = self.connections.values().filter(|connection| connection.peer.is_none());
-        retries.chain(unidentified.map(|connection| connection.deadline)).min()
+        let unidentified = self
+            .connections
+            .values()
+            .filter(|connection| connection.peer.is_none());
+        retries
+            .chain(unidentified.map(|connection| connection.deadline))
+            .min()
     }
 
     fn connect_missing(&mut self, report: &mut impl FnMut(PeerProcess)) {
         let now = self.clock.now();
-        let due: Vec<MemberId> =
-            self.unconnected().filter(|(_, target)| target.retry_at <= now).map(|(id, _)| id).collect();
+        let due: Vec<MemberId> = self
+            .unconnected()
+            .filter(|(_, target)| target.retry_at <= now)
+            .map(|(id, _)| id)
+            .collect();
         for id in due {
             self.connect(id, None, report);
         }
     }
 
-    fn connect(&mut self, id: MemberId, suspect: Option<PeerProcess>, report: &mut impl FnMut(PeerProcess)) {
+    fn connect(
+        &mut self,
+        id: MemberId,
+        suspect: Option<PeerProcess>,
+        report: &mut impl FnMut(PeerProcess),
+    ) {
         let now = self.clock.now();
-        let Some(target) = self.members.get_mut(&id) else { return };
+        let Some(target) = self.members.get_mut(&id) else {
+            return;
+        };
         target.retry_at = now + target.retry_delay;
         target.retry_delay = (target.retry_delay * 2).min(RETRY_MAX);
         let Ok(stream) = start_connecting(
-            if self.source.is_unspecified() { self.address.ip() } else { self.source },
+            if self.source.is_unspecified() {
+                self.address.ip()
+            } else {
+                self.source
+            },
             target.address,
         ) else {
             return;
@@ -259,8 +304,15 @@ impl<'a> Connections<'a> {
     /// Connects at once to a member whose connection has broken. The number of such attempts is
     /// limited, since the member may close the connection because it does not know this node as a
     /// member.
-    fn reconnect(&mut self, process: PeerProcess, was_stable: bool, report: &mut impl FnMut(PeerProcess)) {
-        let Some(target) = self.members.get_mut(&process.0) else { return };
+    fn reconnect(
+        &mut self,
+        process: PeerProcess,
+        was_stable: bool,
+        report: &mut impl FnMut(PeerProcess),
+    ) {
+        let Some(target) = self.members.get_mut(&process.0) else {
+            return;
+        };
         if was_stable {
             (target.reconnects, target.retry_delay) = (0, RETRY_MIN);
         }
@@ -275,10 +327,16 @@ impl<'a> Connections<'a> {
             let is_source = |target: &Target| target.address.ip() == from.ip().to_canonical();
             // Many connections of strangers must not keep members out, who identify themselves at
             // once.
-            let unproved = |connection: &Connection| connection.to.is_none() && connection.peer.is_none();
-            let mut unproved = self.connections.iter().filter(|(_, connection)| unproved(connection));
-            if let Some(oldest) =
-                unproved.next().map(|(token, _)| *token).filter(|_| unproved.count() + 1 >= UNPROVED_MAX)
+            let unproved =
+                |connection: &Connection| connection.to.is_none() && connection.peer.is_none();
+            let mut unproved = self
+                .connections
+                .iter()
+                .filter(|(_, connection)| unproved(connection));
+            if let Some(oldest) = unproved
+                .next()
+                .map(|(token, _)| *token)
+                .filter(|_| unproved.count() + 1 >= UNPROVED_MAX)
             {
                 self.counters.refused.fetch_add(1, Ordering::Relaxed);
                 self.connections.remove(&oldest);
@@ -291,14 +349,27 @@ impl<'a> Connections<'a> {
         }
     }
 
-    fn add(&mut self, mut stream: TcpStream, to: Option<MemberId>, suspect: Option<PeerProcess>) -> Option<Token> {
+    fn add(
+        &mut self,
+        mut stream: TcpStream,
+        to: Option<MemberId>,
+        suspect: Option<PeerProcess>,
+    ) -> Option<Token> {
         // Without keep-alive, connections to machines that have vanished would remain for ever.
-        let keepalive = TcpKeepalive::new().with_time(RETRY_MAX * 10).with_interval(RETRY_MAX).with_retries(5);
+        let keepalive = TcpKeepalive::new()
+            .with_time(RETRY_MAX * 10)
+            .with_interval(RETRY_MAX)
+            .with_retries(5);
         _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
         self.last_token.0 += 1;
         let interest = Interest::READABLE | Interest::WRITABLE;
-        self.poll.registry().register(&mut stream, self.last_token, interest).ok()?;
-        let target = to.and_then(|id| self.members.get(&id)).map(|target| target.address);
+        self.poll
+            .registry()
+            .register(&mut stream, self.last_token, interest)
+            .ok()?;
+        let target = to
+            .and_then(|id| self.members.get(&id))
+            .map(|target| target.address);
         let connection = Connection {
             stream,
             to,
@@ -317,11 +388,19 @@ impl<'a> Connections<'a> {
     /// Handles a poll event on the connection `token`. Calls `report` if the event shows that a
     /// peer's process has ended.
     fn advance(&mut self, token: Token, report: &mut impl FnMut(PeerProcess)) {
-        let Some(connection) = self.connections.get_mut(&token) else { return };
+        let Some(connection) = self.connections.get_mut(&token) else {
+            return;
+        };
         let was_identified = connection.peer.is_some();
         let status = connection.advance(&self.hello, &self.secrets);
-        if let (Status::Open, false, Some((id, boot_id))) = (&status, was_identified, connection.peer) {
-            let from = connection.stream.peer_addr().map(|address| address.ip().to_canonical()).ok();
+        if let (Status::Open, false, Some((id, boot_id))) =
+            (&status, was_identified, connection.peer)
+        {
+            let from = connection
+                .stream
+                .peer_addr()
+                .map(|address| address.ip().to_canonical())
+                .ok();
             let suspect = connection.suspect.take();
             self.counters.connections.fetch_add(1, Ordering::Relaxed);
             let address = self.members.get(&id).map(|target| target.address.ip());
@@ -330,13 +409,16 @@ impl<'a> Connections<'a> {
                 self.connections.remove(&token);
             }
             match suspect {
-                Some(suspect) if suspect == (id, boot_id) => _ = self.counters.broken.fetch_add(1, Ordering::Relaxed),
+                Some(suspect) if suspect == (id, boot_id) => {
+                    _ = self.counters.broken.fetch_add(1, Ordering::Relaxed)
+                }
                 Some(suspect) => self.report_end(suspect, report),
                 None => {}
             }
             return;
         }
-        let (peer, suspect) = (connection.peer, connection.suspect);
+        let peer = connection.peer;
+        let suspect = connection.suspect;
         let was_stable = peer.is_some() && self.clock.now() >= connection.deadline;
         match status {
             Status::Open => return,
@@ -347,30 +429,42 @@ impl<'a> Connections<'a> {
         if let (Status::Closed, Some(process)) = (&status, peer) {
             return self.report_end(process, report);
         }
-        let Some(process) = peer.or(suspect) else { return };
+        let Some(process) = peer.or(suspect) else {
+            return;
+        };
         if matches!(status, Status::Refused) {
             self.report_end(process, report);
-        } else if !self.connections.values().any(|connection| connection.suspect == Some(process)) {
+        } else if !self
+            .connections
+            .values()
+            .any(|connection| connection.suspect == Some(process))
+        {
             self.reconnect(process, was_stable, report);
         }
     }
 
     fn report_end(&mut self, process: PeerProcess, report: &mut impl FnMut(PeerProcess)) {
-        self.connections
-            .retain(|_, connection| connection.peer != Some(process) && connection.suspect != Some(process));
+        self.connections.retain(|_, connection| {
+            connection.peer != Some(process) && connection.suspect != Some(process)
+        });
         report(process);
     }
 
     fn expire(&mut self) {
         let now = self.clock.now();
-        self.connections.retain(|_, connection| connection.peer.is_some() || now < connection.deadline);
+        self.connections
+            .retain(|_, connection| connection.peer.is_some() || now < connection.deadline);
     }
 }
 
 /// Starts to connect from `source`. Without the explicit source address, the system would choose
 /// any address of this machine.
 fn start_connecting(source: IpAddr, to: Address) -> io::Result<TcpStream> {
-    let socket = Socket::new(Domain::for_address(to.into()), Type::STREAM, Some(Protocol::TCP))?;
+    let socket = Socket::new(
+        Domain::for_address(to.into()),
+        Type::STREAM,
+        Some(Protocol::TCP),
+    )?;
     socket.set_nonblocking(true)?;
     // The system chooses if this node has no such address, as behind NAT or with the other family.
     _ = socket.bind(&SocketAddr::new(source, 0).into());
@@ -396,7 +490,9 @@ impl Connection {
     fn advance(&mut self, hello: &Hello, secrets: &[Secret]) -> Status {
         if !self.is_connected {
             match self.stream.take_error() {
-                Ok(Some(error)) if error.kind() == ErrorKind::ConnectionRefused => return Status::Refused,
+                Ok(Some(error)) if error.kind() == ErrorKind::ConnectionRefused => {
+                    return Status::Refused;
+                }
                 Ok(None) => {}
                 _ => return Status::Broken,
             }
@@ -405,7 +501,10 @@ impl Connection {
                 Err(_) => return Status::Broken,
                 Ok(_) => self.is_connected = true,
             }
-            if !send(&mut self.stream, self.exchange.begin(hello, secrets, &entropy::secret())) {
+            if !send(
+                &mut self.stream,
+                self.exchange.begin(hello, secrets, &entropy::secret()),
+            ) {
                 return Status::Broken;
             }
         }
@@ -421,14 +520,18 @@ impl Connection {
             if self.peer.is_some() {
                 return Status::Invalid;
             }
-            let reply = match self.exchange.take(&bytes[..read], secrets, self.address, self.to.is_some()) {
-                Step::Send(reply) => reply,
-                Step::Identified(peer, reply) if peer.group == hello.group => {
-                    self.peer = Some((peer.member, peer.boot_id));
-                    reply
-                }
-                Step::Identified(..) | Step::Invalid => return Status::Invalid,
-            };
+            let reply =
+                match self
+                    .exchange
+                    .take(&bytes[..read], secrets, self.address, self.to.is_some())
+                {
+                    Step::Send(reply) => reply,
+                    Step::Identified(peer, reply) if peer.group == hello.group => {
+                        self.peer = Some((peer.member, peer.boot_id));
+                        reply
+                    }
+                    Step::Identified(..) | Step::Invalid => return Status::Invalid,
+                };
             if !send(&mut self.stream, &reply) {
                 return Status::Broken;
             }

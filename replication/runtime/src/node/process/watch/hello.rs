@@ -55,26 +55,48 @@ impl Exchange {
     /// Processes `bytes` that the peer has sent in the handshake by which two members identify
     /// themselves on a TCP connection. `to` is the configured address of the side that has accepted
     /// the connection. `opened` is true on the side that has opened it.
-    pub(super) fn take(&mut self, bytes: &[u8], secrets: &[Secret], to: Address, opened: bool) -> Step {
+    pub(super) fn take(
+        &mut self,
+        bytes: &[u8],
+        secrets: &[Secret],
+        to: Address,
+        opened: bool,
+    ) -> Step {
         self.received.extend_from_slice(bytes);
-        let (hello_len, tag_len) = if secrets.is_empty() { (HELLO_LEN, 0) } else { (HELLO_LEN + NONCE_LEN, TAG_LEN) };
+        let (hello_len, tag_len) = if secrets.is_empty() {
+            (HELLO_LEN, 0)
+        } else {
+            (HELLO_LEN + NONCE_LEN, TAG_LEN)
+        };
         if self.received.len() > hello_len + tag_len {
             return Step::Invalid;
         }
-        let Some((theirs, tag)) = self.received.split_at_checked(hello_len) else { return Step::Send(Vec::new()) };
-        let Some(hello) = theirs.first_chunk().and_then(Hello::parse) else { return Step::Invalid };
+        let Some((theirs, tag)) = self.received.split_at_checked(hello_len) else {
+            return Step::Send(Vec::new());
+        };
+        let Some(hello) = theirs.first_chunk().and_then(Hello::parse) else {
+            return Step::Invalid;
+        };
         let to = to.to_string();
         let proof = |secret: &Secret, by_opener: bool, of: &[u8], about: &[u8]| {
             secret.tag(&[&[u8::from(by_opener)], of, about, to.as_bytes()])
         };
         let own = secrets.first().filter(|_| !self.has_proved);
-        let own = own.map(|secret| proof(secret, opened, &self.sent, theirs).to_vec()).unwrap_or_default();
+        let own = own
+            .map(|secret| proof(secret, opened, &self.sent, theirs).to_vec())
+            .unwrap_or_default();
         self.has_proved = true;
         if tag.len() < tag_len {
             return Step::Send(own);
         }
-        let is_member = secrets.iter().any(|secret| is_equal(&proof(secret, !opened, theirs, &self.sent), tag));
-        if secrets.is_empty() || is_member { Step::Identified(hello, own) } else { Step::Invalid }
+        let is_member = secrets
+            .iter()
+            .any(|secret| is_equal(&proof(secret, !opened, theirs, &self.sent), tag));
+        if secrets.is_empty() || is_member {
+            Step::Identified(hello, own)
+        } else {
+            Step::Invalid
+        }
     }
 }
 
@@ -102,7 +124,11 @@ impl Hello {
         let [a, b, c, d, e, f, g, h, member @ .., _, _, _, _, _, _, _, _] = *bytes;
         let boot_id = bytes.last_chunk().copied().map(u64::from_be_bytes)?;
         let member = MemberId::from_raft(u64::from_be_bytes(member));
-        ([a, b, c, d] == MAGIC).then_some(Self { group: GroupId(u32::from_be_bytes([e, f, g, h])), member, boot_id })
+        ([a, b, c, d] == MAGIC).then_some(Self {
+            group: GroupId(u32::from_be_bytes([e, f, g, h])),
+            member,
+            boot_id,
+        })
     }
 }
 
@@ -112,7 +138,11 @@ mod tests {
     use hovercraft_core::id::{Incarnation, NodeId};
 
     fn hello(node: u16) -> Hello {
-        Hello { group: GroupId(7), member: MemberId::new(NodeId(node), Incarnation(1)), boot_id: node.into() }
+        Hello {
+            group: GroupId(7),
+            member: MemberId::new(NodeId(node), Incarnation(1)),
+            boot_id: node.into(),
+        }
     }
 
     fn at(port: u16) -> Address {
@@ -125,8 +155,11 @@ mod tests {
     /// Runs both sides of a connection, with its address as each side knows it.
     fn meet(secrets: [&[Secret]; 2], seen: [Address; 2]) -> [Step; 2] {
         let mut sides = [Exchange::default(), Exchange::default()];
-        let mut waiting = [0, 1]
-            .map(|side: usize| sides[side].begin(&hello(side as u16 + 1), secrets[side], &[side as u8; 32]).to_vec());
+        let mut waiting = [0, 1].map(|side: usize| {
+            sides[side]
+                .begin(&hello(side as u16 + 1), secrets[side], &[side as u8; 32])
+                .to_vec()
+        });
         let mut last = [Step::Invalid, Step::Invalid];
         for _ in 0..3 {
             for side in 0..2 {
@@ -145,12 +178,21 @@ mod tests {
 
     #[test]
     fn only_processes_with_the_key_identify_each_other() {
-        let (old, new) = (Secret::new([1; 32]), Secret::new([2; 32]));
-        let met = [Step::Identified(hello(2), Vec::new()), Step::Identified(hello(1), Vec::new())];
+        let old = Secret::new([1; 32]);
+        let new = Secret::new([2; 32]);
+        let met = [
+            Step::Identified(hello(2), Vec::new()),
+            Step::Identified(hello(1), Vec::new()),
+        ];
         assert_eq!(meet([&[], &[]], [at(9); 2]), met, "without a key");
-        let (one, other) = (std::slice::from_ref(&old), [new.clone(), old.clone()]);
+        let one = std::slice::from_ref(&old);
+        let other = [new.clone(), old.clone()];
         assert_eq!(meet([one, one], [at(9); 2]), met);
-        assert_eq!(meet([&other, &[old.clone(), new.clone()]], [at(9); 2]), met, "while keys are replaced");
+        assert_eq!(
+            meet([&other, &[old.clone(), new.clone()]], [at(9); 2]),
+            met,
+            "while keys are replaced"
+        );
         assert_eq!(meet([one, std::slice::from_ref(&new)], [at(9); 2]), REFUSED);
     }
 
@@ -165,7 +207,11 @@ mod tests {
 
     #[test]
     fn a_message_is_parsed_and_any_other_prefix_is_rejected() {
-        let hello = Hello { group: GroupId(7), member: MemberId::new(NodeId(3), Incarnation(2)), boot_id: 1 << 60 | 5 };
+        let hello = Hello {
+            group: GroupId(7),
+            member: MemberId::new(NodeId(3), Incarnation(2)),
+            boot_id: 1 << 60 | 5,
+        };
         let bytes = hello.emit();
         assert_eq!(Hello::parse(&bytes), Some(hello));
         for at in 0..MAGIC.len() {

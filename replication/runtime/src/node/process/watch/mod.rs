@@ -76,7 +76,8 @@ impl Watch {
         let (tell, ended) = bounded(ENDED_QUEUE_MAX);
         let (started, start_result) = bounded(1);
         let counters = Arc::new(Counters::default());
-        let (wake_up_there, counts) = (Arc::clone(&thread_wake_up), Arc::clone(&counters));
+        let wake_up_there = Arc::clone(&thread_wake_up);
+        let counts = Arc::clone(&counters);
         let work = move || {
             run_soon(realtime);
             if let Some(event) = waker.descriptor() {
@@ -99,13 +100,16 @@ impl Watch {
                 Err(error) => _ = started.send(Some(error.to_string())),
             }
         };
-        let thread = thread::Builder::new().name(format!("{}-watch", hello.member.node())).spawn(work)?;
+        let thread = thread::Builder::new()
+            .name(format!("{}-watch", hello.member.node()))
+            .spawn(work)?;
         if let Ok(Some(listen_error)) = start_result.recv() {
             tracing::warn!(
                 node = %hello.member.node(),
                 listen_error,
-                "cannot listen for TCP connections at {address}, so other nodes notice the end of this process only \
-                 by its silence; `ss -ltnp 'sport = :{}'` shows whether another program uses the port",
+                "cannot listen for TCP connections at {address}, so other nodes notice the end of \
+                 this process only by its silence; `ss -ltnp 'sport = :{}'` shows whether another \
+                 program uses the port",
                 address.port()
             );
         }
@@ -121,7 +125,11 @@ impl Watch {
 
     /// Updates the members to watch.
     pub(super) fn set_members(&mut self, members: &Membership) {
-        let all = members.members.iter().map(|(id, member)| (*id, member.addresses.peers)).collect();
+        let all = members
+            .members
+            .iter()
+            .map(|(id, member)| (*id, member.addresses.peers))
+            .collect();
         if let Some(members) = &self.members {
             _ = members.send(all);
             self.wake();
@@ -134,7 +142,12 @@ impl Watch {
     }
 
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
-        let Counters { connections, broken, ended, refused } = &*self.counters;
+        let Counters {
+            connections,
+            broken,
+            ended,
+            refused,
+        } = &*self.counters;
         let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let counters = WatchCounters {
             connections_identified: value(connections),

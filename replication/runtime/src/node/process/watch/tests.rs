@@ -26,8 +26,16 @@ fn free_address() -> Address {
 
 /// Returns a membership of members 1, 2 and so on at these addresses.
 fn group(addresses: &[Address]) -> Membership {
-    let at = |peers| Addresses { peers, requests: peers, group_requests: None };
-    Membership::of_voters((1..).zip(addresses).map(|(id, peers)| (member(id), at(*peers))))
+    let at = |peers| Addresses {
+        peers,
+        requests: peers,
+        group_requests: None,
+    };
+    Membership::of_voters(
+        (1..)
+            .zip(addresses)
+            .map(|(id, peers)| (member(id), at(*peers))),
+    )
 }
 
 fn watch(id: u16, addresses: &[Address]) -> (Watch, Box<dyn Datapath>) {
@@ -39,7 +47,11 @@ fn watch_with(id: u16, addresses: &[Address], secrets: Vec<Secret>) -> (Watch, B
     let sockets = loopback_datapath(clock);
     let address = addresses[usize::from(id - 1)];
     let mut watch = Watch::spawn(
-        Hello { group: GROUP, member: member(id), boot_id: u64::from(id) * 100 },
+        Hello {
+            group: GROUP,
+            member: member(id),
+            boot_id: u64::from(id) * 100,
+        },
         secrets,
         address,
         address,
@@ -56,7 +68,11 @@ fn watch_with(id: u16, addresses: &[Address], secrets: Vec<Secret>) -> (Watch, B
 fn wait_for(watch: &Watch, counter: &AtomicU64, value: u64) {
     let end = Clock::new();
     while counter.load(Ordering::Relaxed) < value {
-        assert!(end.now().since(r2p2::Instant::ZERO) < GUARD, "{:?}", watch.counters);
+        assert!(
+            end.now().since(r2p2::Instant::ZERO) < GUARD,
+            "{:?}",
+            watch.counters
+        );
         thread::yield_now();
     }
 }
@@ -73,25 +89,46 @@ fn the_end_of_a_process_is_reported_with_its_boot_id() {
     let (again, _again) = watch(2, &addresses);
     wait_for(&again, &again.counters.connections, 1);
     drop(again);
-    assert_eq!(one.ended.recv_timeout(GUARD), Ok((member(2), 200)), "the second process must be reported too");
-    assert_eq!(one.ended.try_recv().ok(), None, "each process must be reported only once");
+    assert_eq!(
+        one.ended.recv_timeout(GUARD),
+        Ok((member(2), 200)),
+        "the second process must be reported too"
+    );
+    assert_eq!(
+        one.ended.try_recv().ok(),
+        None,
+        "each process must be reported only once"
+    );
 }
 
 #[test]
 fn a_broken_connection_is_reopened_without_reporting_an_end() {
     let addresses = [free_address(), free_address()];
     let other = TcpListener::bind(addresses[1]).unwrap();
-    let hello = Hello { group: GROUP, member: member(2), boot_id: 9 };
+    let hello = Hello {
+        group: GROUP,
+        member: member(2),
+        boot_id: 9,
+    };
     let (one, _one) = watch(1, &addresses);
     for calls in 1..=3 {
         let (mut stream, _) = other.accept().unwrap();
         let mut theirs = [0; HELLO_LEN];
         stream.read_exact(&mut theirs).unwrap();
-        assert_eq!(Hello::parse(&theirs), Some(Hello { group: GROUP, member: member(1), boot_id: 100 }));
+        assert_eq!(
+            Hello::parse(&theirs),
+            Some(Hello {
+                group: GROUP,
+                member: member(1),
+                boot_id: 100
+            })
+        );
         stream.write_all(&hello.emit()).unwrap();
         wait_for(&one, &one.counters.connections, calls);
         // Dropping the stream now resets the connection instead of closing it cleanly.
-        socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
+        socket2::SockRef::from(&stream)
+            .set_linger(Some(Duration::ZERO))
+            .unwrap();
     }
     wait_for(&one, &one.counters.broken, 2);
     drop(other);
@@ -102,10 +139,32 @@ fn a_broken_connection_is_reopened_without_reporting_an_end() {
 fn invalid_messages_and_unknown_members_are_refused() {
     let addresses = [free_address(), free_address()];
     let (one, _one) = watch(1, &addresses);
-    let other_group = Hello { group: GroupId(8), member: member(2), boot_id: 9 };
-    let no_member = Hello { group: GROUP, member: member(3), boot_id: 9 };
-    let too_long = [&Hello { group: GROUP, member: member(2), boot_id: 9 }.emit()[..], &[0]].concat();
-    let said = [vec![0; HELLO_LEN], other_group.emit().to_vec(), no_member.emit().to_vec(), too_long];
+    let other_group = Hello {
+        group: GroupId(8),
+        member: member(2),
+        boot_id: 9,
+    };
+    let no_member = Hello {
+        group: GROUP,
+        member: member(3),
+        boot_id: 9,
+    };
+    let too_long = [
+        &Hello {
+            group: GROUP,
+            member: member(2),
+            boot_id: 9,
+        }
+        .emit()[..],
+        &[0],
+    ]
+    .concat();
+    let said = [
+        vec![0; HELLO_LEN],
+        other_group.emit().to_vec(),
+        no_member.emit().to_vec(),
+        too_long,
+    ];
     for (refused, bytes) in (1..).zip(said) {
         let mut stream = loop {
             // The thread may not listen yet.
@@ -130,7 +189,14 @@ fn strangers_neither_pretend_to_be_members_nor_keep_them_out() {
     while held.len() < 200 {
         if let Ok(mut stream) = TcpStream::connect(addresses[0]) {
             if held.len().is_multiple_of(2) {
-                _ = stream.write_all(&Hello { group: GROUP, member: member(2), boot_id: 9 }.emit());
+                _ = stream.write_all(
+                    &Hello {
+                        group: GROUP,
+                        member: member(2),
+                        boot_id: 9,
+                    }
+                    .emit(),
+                );
             }
             held.push(stream);
         }
@@ -138,7 +204,10 @@ fn strangers_neither_pretend_to_be_members_nor_keep_them_out() {
     let (two, _two) = watch_with(2, &addresses, secrets());
     wait_for(&one, &one.counters.connections, 1);
     drop(held);
-    assert!(one.ended.try_recv().is_err(), "the end of a stranger is not that of a member");
+    assert!(
+        one.ended.try_recv().is_err(),
+        "the end of a stranger is not that of a member"
+    );
     drop(two);
     assert_eq!(one.ended.recv_timeout(GUARD), Ok((member(2), 200)));
 }

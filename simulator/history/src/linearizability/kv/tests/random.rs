@@ -26,13 +26,23 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    const SMALL: Self = Self { seed: 1, operations: 60, clients: 4, keys: 2, unknown: 10, scans: 0, values: 0 };
+    const SMALL: Self = Self {
+        seed: 1,
+        operations: 60,
+        clients: 4,
+        keys: 2,
+        unknown: 10,
+        scans: 0,
+        values: 0,
+    };
 
     /// Runs clients that each wait for a reply before the next request. Each operation is executed
     /// on one map at a time between its invocation and its return.
     fn run(&self) -> History<Op, Ret> {
         let mut rng = SmallRng::seed_from_u64(self.seed);
-        let mut free_at: Vec<u64> = (0..self.clients).map(|_| rng.random_range(0..100)).collect();
+        let mut free_at: Vec<u64> = (0..self.clients)
+            .map(|_| rng.random_range(0..100))
+            .collect();
         let mut drafts = Vec::new();
         for number in 0..self.operations {
             let client = rng.random_range(0..free_at.len());
@@ -40,12 +50,24 @@ impl Workload {
             let executed = call + rng.random_range(0..100);
             let ret = executed + rng.random_range(0..100);
             free_at[client] = ret + rng.random_range(1..20);
-            drafts.push((executed, client as u64, call, ret, self.op(&mut rng, number)));
+            drafts.push((
+                executed,
+                client as u64,
+                call,
+                ret,
+                self.op(&mut rng, number),
+            ));
         }
         drafts.sort_by_key(|draft| draft.0);
         let mut map = MapModel::init();
         let draft = |(_, client, call, ret, input): (u64, u64, u64, u64, Op)| {
-            let operation = Operation { client, call: Instant::from_nanos(call), ret: None, input, output: None };
+            let operation = Operation {
+                client,
+                call: Instant::from_nanos(call),
+                ret: None,
+                input,
+                output: None,
+            };
             let is_unknown = rng.random_ratio(self.unknown, 100);
             if is_unknown && rng.random() {
                 return operation; // never executed, and its outcome is unknown
@@ -54,17 +76,29 @@ impl Workload {
             if is_unknown {
                 return operation;
             }
-            Operation { ret: Some(Instant::from_nanos(ret)), output: Some(output), ..operation }
+            Operation {
+                ret: Some(Instant::from_nanos(ret)),
+                output: Some(output),
+                ..operation
+            }
         };
         drafts.into_iter().map(draft).collect()
     }
 
     fn op(&self, rng: &mut SmallRng, number: usize) -> Op {
-        let number = if self.values == 0 { number as u32 } else { rng.random_range(0..self.values) };
+        let number = if self.values == 0 {
+            number as u32
+        } else {
+            rng.random_range(0..self.values)
+        };
         let key = format!("key{:04}", rng.random_range(0..self.keys));
         if rng.random_ratio(self.scans, 100) {
             let end = format!("key{:04}", rng.random_range(0..self.keys) + 1);
-            return Op::scan(key, Some(end).filter(|_| rng.random()).map(Bytes::from), rng.random_range(1..9));
+            return Op::scan(
+                key,
+                Some(end).filter(|_| rng.random()).map(Bytes::from),
+                rng.random_range(1..9),
+            );
         }
         match rng.random_range(0..100) {
             0..50 => Op::get(key),
@@ -81,7 +115,11 @@ impl Workload {
 
 /// Returns a value to write. Every fourth value is a number.
 fn text(number: u32) -> String {
-    if number.is_multiple_of(4) { number.to_string() } else { format!("v{number}") }
+    if number.is_multiple_of(4) {
+        number.to_string()
+    } else {
+        format!("v{number}")
+    }
 }
 
 /// Executes an operation. A scan returns at most `pairs_max` pairs, as if for lack of space.
@@ -96,9 +134,13 @@ fn answer(map: &mut Arc<BTreeMap<Bytes, Bytes>>, op: &Op, pairs_max: usize) -> R
             output
         }
         Op::Scan { start, end, limit } => {
-            let mut all = range(map, start, end.as_ref()).map(|(key, value)| (key.clone(), value.clone()));
+            let mut all =
+                range(map, start, end.as_ref()).map(|(key, value)| (key.clone(), value.clone()));
             let pairs = all.by_ref().take(pairs_max.min(*limit as usize)).collect();
-            Ret::Page(Page { pairs, next: all.next().map(|(key, _)| key) })
+            Ret::Page(Page {
+                pairs,
+                next: all.next().map(|(key, _)| key),
+            })
         }
     }
 }
@@ -115,11 +157,16 @@ fn with_impossible_reply(history: &History<Op, Ret>, seed: u64) -> Option<Histor
         Ret::Page(Page { pairs, next }) if !pairs.is_empty() => {
             let mut pairs = pairs.clone();
             pairs[0].1 = "never written".into();
-            Some(Ret::Page(Page { pairs, next: next.clone() }))
+            Some(Ret::Page(Page {
+                pairs,
+                next: next.clone(),
+            }))
         }
         _ => None,
     };
-    let (victim, reply) = order.into_iter().find_map(|at| Some((at, impossible(operations[at].output.as_ref()?)?)))?;
+    let (victim, reply) = order
+        .into_iter()
+        .find_map(|at| Some((at, impossible(operations[at].output.as_ref()?)?)))?;
     operations[victim].output = Some(reply);
     Some(operations.into_iter().collect())
 }
@@ -135,8 +182,10 @@ fn with_stale_read(history: &History<Op, Ret>, seed: u64) -> History<Op, Ret> {
     let gets: Vec<usize> = (0..operations.len()).filter(is_get).collect();
     let mut rng = SmallRng::seed_from_u64(seed);
     loop {
-        let (&early, &late) = (gets.choose(&mut rng).unwrap(), gets.choose(&mut rng).unwrap());
-        let (earlier, later) = (&operations[early], &operations[late]);
+        let &early = gets.choose(&mut rng).unwrap();
+        let &late = gets.choose(&mut rng).unwrap();
+        let earlier = &operations[early];
+        let later = &operations[late];
         if earlier.input == later.input
             && earlier.output != later.output
             && later.call.since(earlier.call).as_nanos() > 5000
@@ -150,17 +199,26 @@ fn with_stale_read(history: &History<Op, Ret>, seed: u64) -> History<Op, Ret> {
 fn workloads() -> impl Strategy<Value = Workload> {
     let values = prop_oneof![Just(0_u32), 1..5_u32];
     let scans = prop_oneof![Just(0_u32), 1..40_u32];
-    (any::<u64>(), 0..80_usize, 1..12_u64, 1..6_u32, 0..30_u32, scans, values).prop_map(
-        |(seed, operations, clients, keys, unknown, scans, values)| Workload {
-            seed,
-            operations,
-            clients,
-            keys,
-            unknown,
-            scans,
-            values,
-        },
+    (
+        any::<u64>(),
+        0..80_usize,
+        1..12_u64,
+        1..6_u32,
+        0..30_u32,
+        scans,
+        values,
     )
+        .prop_map(
+            |(seed, operations, clients, keys, unknown, scans, values)| Workload {
+                seed,
+                operations,
+                clients,
+                keys,
+                unknown,
+                scans,
+                values,
+            },
+        )
 }
 
 proptest! {
@@ -181,7 +239,13 @@ proptest! {
 
 #[test]
 fn long_histories_are_decided() {
-    let workload = Workload { operations: 100_000, clients: 32, keys: 40, unknown: 1, ..Workload::SMALL };
+    let workload = Workload {
+        operations: 100_000,
+        clients: 32,
+        keys: 40,
+        unknown: 1,
+        ..Workload::SMALL
+    };
     let history = workload.run();
     passes(&history);
     fails(&with_impossible_reply(&history, 1).unwrap());
@@ -193,7 +257,13 @@ fn long_histories_are_decided() {
 #[test]
 fn histories_of_many_clients_on_one_key_are_decided() {
     for (clients, unknown) in [(32, 0), (16, 1)] {
-        let workload = Workload { operations: 5_000, clients, keys: 1, unknown, ..Workload::SMALL };
+        let workload = Workload {
+            operations: 5_000,
+            clients,
+            keys: 1,
+            unknown,
+            ..Workload::SMALL
+        };
         let history = workload.run();
         passes(&history);
         fails(&with_impossible_reply(&history, 1).unwrap());
@@ -205,7 +275,14 @@ fn histories_of_many_clients_on_one_key_are_decided() {
 
 #[test]
 fn long_histories_with_scans_are_decided() {
-    let workload = Workload { operations: 20_000, clients: 32, keys: 200, unknown: 1, scans: 5, ..Workload::SMALL };
+    let workload = Workload {
+        operations: 20_000,
+        clients: 32,
+        keys: 200,
+        unknown: 1,
+        scans: 5,
+        ..Workload::SMALL
+    };
     let history = workload.run();
     passes(&history);
     fails(&with_impossible_reply(&history, 1).unwrap());

@@ -24,8 +24,12 @@ impl Entries {
     /// Merges two ranges of log entries to send. The result covers both ranges, and has the lower
     /// of the two byte limits.
     pub(super) fn merge(self, other: Self) -> Self {
-        let range = *self.range.start().min(other.range.start())..=*self.range.end().max(other.range.end());
-        Self { range, bytes_max: self.bytes_max.min(other.bytes_max) }
+        let range =
+            *self.range.start().min(other.range.start())..=*self.range.end().max(other.range.end());
+        Self {
+            range,
+            bytes_max: self.bytes_max.min(other.bytes_max),
+        }
     }
 
     /// Splits the range into Appends with up to `budget` bytes of entries each. Stops once they
@@ -45,19 +49,25 @@ impl Entries {
 
         for index in log.oldest().max(*range.start())..=*range.end() {
             let Some(record) = log.read(index) else { break };
-            let has_body = record.entry.needs_body() && brings_body(index, record) || record.entry.brings_body();
+            let has_body = record.entry.needs_body() && brings_body(index, record)
+                || record.entry.brings_body();
             let body = has_body.then(|| record.body.clone());
             let item_len = ENTRY_LEN + 1 + body.as_ref().map_or(0, Bytes::len);
 
-            let fits =
-                appends.last().is_some_and(|append| append.entries_term == record.term) && len + item_len <= budget;
+            let fits = appends
+                .last()
+                .is_some_and(|append| append.entries_term == record.term)
+                && len + item_len <= budget;
             if !fits {
                 if total >= bytes_max {
                     break;
                 }
                 let mut append = append_after(index - 1, raft);
                 append.entries_term = record.term;
-                append.entries.0.reserve((budget / item_len).min((range.end() - index + 1) as usize));
+                append
+                    .entries
+                    .0
+                    .reserve((budget / item_len).min((range.end() - index + 1) as usize));
                 appends.push(append);
                 len = 0;
                 total += APPEND_LEN;
@@ -66,7 +76,10 @@ impl Entries {
             len += item_len;
             total += item_len;
             if let Some(append) = appends.last_mut() {
-                append.entries.0.push(AppendEntry { entry: record.entry, body });
+                append.entries.0.push(AppendEntry {
+                    entry: record.entry,
+                    body,
+                });
             }
         }
         appends
@@ -89,9 +102,15 @@ pub(super) fn append_after(prev: LogIndex, raft: &Consensus) -> Append {
 
 /// Number of bytes of entries that fit one datagram between nodes.
 pub(super) fn entries_budget(config: &NodeConfig, out: &Outbox) -> usize {
-    let digest = (config.mode == Mode::HovercraftPlusPlus && config.has_keys()).then_some(Digest(0));
-    let header_len = Extensions { digest, ..Extensions::default() }.header_len();
-    out.packet_max().saturating_sub(header_len + ENVELOPE_LEN + APPEND_LEN)
+    let digest =
+        (config.mode == Mode::HovercraftPlusPlus && config.has_keys()).then_some(Digest(0));
+    let header_len = Extensions {
+        digest,
+        ..Extensions::default()
+    }
+    .header_len();
+    out.packet_max()
+        .saturating_sub(header_len + ENVELOPE_LEN + APPEND_LEN)
 }
 
 /// Whether every retransmission of this log entry includes its request body. That is so only in the

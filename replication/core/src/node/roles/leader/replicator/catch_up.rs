@@ -102,13 +102,16 @@ impl CatchUp {
 
     /// Number of bytes that may be sent now to a follower that can buffer `held_max` bytes.
     pub(super) fn room(&self, held_max: usize) -> usize {
-        self.flow.room().min(held_max.saturating_sub(self.unacknowledged_len))
+        self.flow
+            .room()
+            .min(held_max.saturating_sub(self.unacknowledged_len))
     }
 
     /// Time after which the Appends in flight count as lost, unless the follower reports that one
     /// of them has arrived.
     pub(super) fn timeout(&self) -> Duration {
-        self.round_trip.map_or(WAIT_FIRST, |round_trip| WAIT_MIN.max(round_trip * 2))
+        self.round_trip
+            .map_or(WAIT_FIRST, |round_trip| WAIT_MIN.max(round_trip * 2))
     }
 
     /// Whether a lagging follower has yet to acknowledge at least one of the Appends that the
@@ -139,8 +142,17 @@ impl CatchUp {
     /// Append ended. `is_reported` says whether the follower will tell the leader when this Append
     /// arrives.
     pub(super) fn sent(&mut self, now: Instant, append: &Append, is_reported: bool) {
-        let (prev, last, len) = (append.prev, append.last(), append.encoded_len());
-        self.flying.push_back(Sent { prev, last, len, at: now, is_retransmitted: prev < self.highest, is_reported });
+        let prev = append.prev;
+        let last = append.last();
+        let len = append.encoded_len();
+        self.flying.push_back(Sent {
+            prev,
+            last,
+            len,
+            at: now,
+            is_retransmitted: prev < self.highest,
+            is_reported,
+        });
         self.highest = self.highest.max(last);
         self.unacknowledged.push_back((last, len));
         self.unacknowledged_len += len;
@@ -150,29 +162,58 @@ impl CatchUp {
     /// Records that the follower has persisted the entries up to `matched`, and has received an
     /// Append that ends at `arrived`. Returns whether any Append is no longer in flight as a
     /// result.
-    pub(super) fn acknowledged(&mut self, now: Instant, matched: LogIndex, arrived: LogIndex) -> bool {
-        while let Some(repair) = self.repairs.first_entry().filter(|repair| *repair.key() <= matched) {
+    pub(super) fn acknowledged(
+        &mut self,
+        now: Instant,
+        matched: LogIndex,
+        arrived: LogIndex,
+    ) -> bool {
+        while let Some(repair) = self
+            .repairs
+            .first_entry()
+            .filter(|repair| *repair.key() <= matched)
+        {
             self.acknowledged_repair = self.acknowledged_repair.max(repair.remove());
         }
-        while let Some(&(_, len)) = self.unacknowledged.front().filter(|(last, _)| *last <= matched) {
+        while let Some(&(_, len)) = self
+            .unacknowledged
+            .front()
+            .filter(|(last, _)| *last <= matched)
+        {
             self.unacknowledged.pop_front();
             self.unacknowledged_len -= len;
         }
-        let overtakes = self.flying.front().is_some_and(|oldest| oldest.is_reported && oldest.last <= matched);
-        self.overtaken = if arrived > 0 { 0 } else { self.overtaken.saturating_add(overtakes.into()) };
+        let overtakes = self
+            .flying
+            .front()
+            .is_some_and(|oldest| oldest.is_reported && oldest.last <= matched);
+        self.overtaken = if arrived > 0 {
+            0
+        } else {
+            self.overtaken.saturating_add(overtakes.into())
+        };
         if self.flying.is_empty() {
             return false;
         }
-        let named = self.flying.binary_search_by_key(&arrived, |sent| sent.last).ok().map(|at| self.flying[at]);
+        let named = self
+            .flying
+            .binary_search_by_key(&arrived, |sent| sent.last)
+            .ok()
+            .map(|at| self.flying[at]);
         let timed = named.filter(|sent| !sent.is_retransmitted);
-        let queue = timed.map_or(Queueing::None, |sent| Queueing::observe(&mut self.path, now, now.since(sent.at)));
+        let queue = timed.map_or(Queueing::None, |sent| {
+            Queueing::observe(&mut self.path, now, now.since(sent.at))
+        });
         let end = matched.max(named.map_or(0, |sent| sent.last));
         let count = self.flying.partition_point(|sent| sent.last <= end);
         for sent in self.flying.drain(..count) {
             self.flow.arrived(now, sent.at, sent.len, queue);
             self.arrived_sent = sent.at;
             // The report may be about an earlier copy, and would make the path look too short.
-            let least = self.round_trip.filter(|_| sent.is_retransmitted).unwrap_or_default();
+            let least = self
+                .round_trip
+                .filter(|_| sent.is_retransmitted)
+                .unwrap_or_default();
             self.round_trip = Some(now.since(sent.at).max(least));
         }
         count > 0
@@ -183,10 +224,16 @@ impl CatchUp {
     /// does not report, all earlier Appends stop counting as in flight. They can then be
     /// retransmitted.
     pub(super) fn note_gap(&mut self, index: LogIndex) {
-        let found = self.flying.binary_search_by_key(&index, |sent| sent.prev).ok();
-        let Some(at) = found.filter(|at| !self.flying[*at].is_reported) else { return };
+        let found = self
+            .flying
+            .binary_search_by_key(&index, |sent| sent.prev)
+            .ok();
+        let Some(at) = found.filter(|at| !self.flying[*at].is_reported) else {
+            return;
+        };
         self.arrived_sent = self.flying[at].at;
-        self.flow.forget(self.flying.drain(..at).map(|sent| sent.len).sum());
+        self.flow
+            .forget(self.flying.drain(..at).map(|sent| sent.len).sum());
     }
 
     /// Decides whether to retransmit the entries from `prev + 1` to `last`, which a follower has
@@ -209,10 +256,15 @@ impl CatchUp {
     ) -> Option<LogIndex> {
         let is_recent = |at| now.since(at) < wait;
         let may_arrive = |at: &Instant| *at >= self.acknowledged_repair && is_recent(*at);
-        if self.repairs.get(&last).is_some_and(may_arrive) || self.restarted_at.is_some_and(is_recent) {
+        if self.repairs.get(&last).is_some_and(may_arrive)
+            || self.restarted_at.is_some_and(is_recent)
+        {
             return None;
         }
-        let arriving = self.repairs.range(prev + 1..last).take_while(|(_, at)| may_arrive(at));
+        let arriving = self
+            .repairs
+            .range(prev + 1..last)
+            .take_while(|(_, at)| may_arrive(at));
         let repaired = arriving.last().map_or(prev, |(end, _)| *end);
         while let Some((&end, _)) = self.repairs.range(repaired + 1..last).next() {
             self.repairs.remove(&end);
@@ -245,7 +297,8 @@ impl CatchUp {
     /// Forgets the Appends in flight and all unacknowledged Appends after `index`, because they
     /// will be retransmitted.
     pub(super) fn go_back(&mut self, index: LogIndex) {
-        self.flow.forget(self.flying.drain(..).map(|sent| sent.len).sum());
+        self.flow
+            .forget(self.flying.drain(..).map(|sent| sent.len).sum());
         while let Some(&(_, len)) = self.unacknowledged.back().filter(|(last, _)| *last > index) {
             self.unacknowledged.pop_back();
             self.unacknowledged_len -= len;
@@ -262,17 +315,28 @@ mod tests {
     fn sending() -> (CatchUp, usize) {
         let mut catch_up = CatchUp::new();
         let appends = [0, 10, 20].map(|prev| append(prev, blanks(10)));
-        appends.iter().for_each(|append| catch_up.sent(START, append, true));
+        appends
+            .iter()
+            .for_each(|append| catch_up.sent(START, append, true));
         (catch_up, appends[0].encoded_len())
     }
 
     #[test]
     fn appends_behind_a_gap_leave_the_window_but_take_room_in_the_follower() {
         let (mut catch_up, len) = sending();
-        assert!(!catch_up.acknowledged(at(1), 0, 25), "no Append in flight ends there");
+        assert!(
+            !catch_up.acknowledged(at(1), 0, 25),
+            "no Append in flight ends there"
+        );
         assert!(catch_up.acknowledged(at(1), 0, 20));
-        assert_eq!((catch_up.flying_after(), catch_up.room(usize::MAX)), (Some(20), catch_up.window() - len));
-        assert_eq!([3 * len, 3 * len + 1].map(|held_max| catch_up.room(held_max)), [0, 1]);
+        assert_eq!(
+            (catch_up.flying_after(), catch_up.room(usize::MAX)),
+            (Some(20), catch_up.window() - len)
+        );
+        assert_eq!(
+            [3 * len, 3 * len + 1].map(|held_max| catch_up.room(held_max)),
+            [0, 1]
+        );
     }
 
     #[test]
@@ -300,20 +364,31 @@ mod tests {
         let (mut catch_up, len) = sending();
         let before = catch_up.window();
         catch_up.acknowledged(at(1), 10, 10);
-        assert_eq!([catch_up.timed_out(at(9)), catch_up.timed_out(at(9))], [Some(10), None]);
+        assert_eq!(
+            [catch_up.timed_out(at(9)), catch_up.timed_out(at(9))],
+            [Some(10), None]
+        );
         assert_eq!(catch_up.room(usize::MAX), before - 2 * len);
     }
 
     #[test]
     fn a_gap_is_repaired_once_in_each_round_trip() {
-        let (mut catch_up, wait) = (CatchUp::new(), Duration::from_millis(60));
-        assert_eq!([0, 59, 60].map(|millis| catch_up.begin_repair(at(millis), 0, 10, wait)), [Some(0), None, Some(0)]);
+        let mut catch_up = CatchUp::new();
+        let wait = Duration::from_millis(60);
+        assert_eq!(
+            [0, 59, 60].map(|millis| catch_up.begin_repair(at(millis), 0, 10, wait)),
+            [Some(0), None, Some(0)]
+        );
     }
 
     #[test]
     fn a_growing_gap_is_repaired_from_its_beginning_once_in_each_round_trip() {
-        let (mut catch_up, wait) = (CatchUp::new(), Duration::from_millis(60));
+        let mut catch_up = CatchUp::new();
+        let wait = Duration::from_millis(60);
         let repair = |(millis, last)| catch_up.begin_repair(at(millis), 0, last, wait);
-        assert_eq!([(0, 10), (1, 20), (59, 30), (60, 40), (61, 50)].map(repair), [0, 10, 20, 0, 40].map(Some));
+        assert_eq!(
+            [(0, 10), (1, 20), (59, 30), (60, 40), (61, 50)].map(repair),
+            [0, 10, 20, 0, 40].map(Some)
+        );
     }
 }

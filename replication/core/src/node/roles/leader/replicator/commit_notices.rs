@@ -51,7 +51,11 @@ impl CommitNotices {
     }
 
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
-        invariant!(self.commit_told <= raft.commit(), "the followers were told that {} is committed", self.commit_told);
+        invariant!(
+            self.commit_told <= raft.commit(),
+            "the followers were told that {} is committed",
+            self.commit_told
+        );
         Ok(())
     }
 }

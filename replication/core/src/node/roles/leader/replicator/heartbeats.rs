@@ -32,7 +32,12 @@ pub(super) struct Heartbeats {
 impl Heartbeats {
     /// Creates the state of a leader that has just been elected, whose first heartbeat is due.
     pub(super) fn new(now: Instant) -> Self {
-        Self { is_due: true, answered_at_commit: None, quorum_at: now, is_cut_off: false }
+        Self {
+            is_due: true,
+            answered_at_commit: None,
+            quorum_at: now,
+            is_cut_off: false,
+        }
     }
 
     /// Makes a heartbeat due.
@@ -50,7 +55,12 @@ impl Heartbeats {
         election: &mut Election,
         replica: &mut Replica,
     ) {
-        let is_heard = |id| followers.get(id).and_then(Progress::heard).is_some_and(|at| at > self.quorum_at);
+        let is_heard = |id| {
+            followers
+                .get(id)
+                .and_then(Progress::heard)
+                .is_some_and(|at| at > self.quorum_at)
+        };
         let has_acknowledged = |id| id == me || is_heard(id);
         let has_heard_quorum = replica.raft().membership().is_quorum(has_acknowledged);
         self.is_cut_off = election.is_quorum_silent(has_acknowledged, replica);
@@ -61,7 +71,13 @@ impl Heartbeats {
 
     /// Sends a heartbeat to the followers, if one is due. It carries `time`, the current time on
     /// the clock with which the leader timestamps log entries.
-    pub(super) fn send(&mut self, time: Instant, followers: &mut Followers, config: &NodeConfig, cx: &mut Context<'_>) {
+    pub(super) fn send(
+        &mut self,
+        time: Instant,
+        followers: &mut Followers,
+        config: &NodeConfig,
+        cx: &mut Context<'_>,
+    ) {
         // Heartbeats that reach some followers, but bring back no acknowledgements, would keep
         // these followers from electing a leader that does have a quorum
         // (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
@@ -73,23 +89,45 @@ impl Heartbeats {
         // Under load, every second heartbeat needs no reply of a follower that acknowledges
         // entries. A lost reply must not make that follower look silent. After a lost Append,
         // multicast may have failed, and only unanswered heartbeats show that.
-        let is_prompt = |of: &Progress| of.reach().has_answered() && !of.timer().has_retransmitted();
+        let is_prompt =
+            |of: &Progress| of.reach().has_answered() && !of.timer().has_retransmitted();
         let commit = cx.raft.commit();
         let timing = &config.timing;
-        let is_optional = self.answered_at_commit.is_some_and(|before| before < commit)
-            && followers.iter().all(|follower| !follower.is_in_step() || is_prompt(follower))
+        let is_optional = self
+            .answered_at_commit
+            .is_some_and(|before| before < commit)
+            && followers
+                .iter()
+                .all(|follower| !follower.is_in_step() || is_prompt(follower))
             && timing.fresh > timing.tick * 4 * Timing::HEARTBEAT_TICKS as u32;
         self.answered_at_commit = (!is_optional).then_some(commit);
 
-        let heartbeat = Heartbeat { is_copy: false, is_optional, last: cx.raft.log().last(), commit, time };
-        cx.out.send_to(Destination::Group, cx.raft.term(), &Message::Heartbeat(heartbeat));
+        let heartbeat = Heartbeat {
+            is_copy: false,
+            is_optional,
+            last: cx.raft.log().last(),
+            commit,
+            time,
+        };
+        cx.out.send_to(
+            Destination::Group,
+            cx.raft.term(),
+            &Message::Heartbeat(heartbeat),
+        );
         if config.unicast {
             return;
         }
 
         // Each follower that may not receive the heartbeats to the group gets a copy.
-        let copy = Message::Heartbeat(Heartbeat { is_copy: true, is_optional: false, ..heartbeat });
-        for follower in followers.iter_mut().filter(|follower| !(is_optional && follower.is_in_step())) {
+        let copy = Message::Heartbeat(Heartbeat {
+            is_copy: true,
+            is_optional: false,
+            ..heartbeat
+        });
+        for follower in followers
+            .iter_mut()
+            .filter(|follower| !(is_optional && follower.is_in_step()))
+        {
             if follower.reach_mut().heartbeat() {
                 cx.counters().multicast_copies_sent += 1;
                 cx.send(follower.member().node(), &copy);

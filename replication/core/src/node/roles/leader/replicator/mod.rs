@@ -125,8 +125,14 @@ impl Replicator {
 
     /// Updates the count of how long this leader has gone without hearing from a quorum. Called at
     /// every tick of Raft's clock.
-    pub(crate) fn count_silence(&mut self, now: Instant, election: &mut Election, replica: &mut Replica) {
-        self.heartbeats.count_silence(now, self.config.me, &self.followers, election, replica);
+    pub(crate) fn count_silence(
+        &mut self,
+        now: Instant,
+        election: &mut Election,
+        replica: &mut Replica,
+    ) {
+        self.heartbeats
+            .count_silence(now, self.config.me, &self.followers, election, replica);
     }
 
     /// Records the applied index, wall-clock reading and service version that the follower `from`
@@ -142,21 +148,33 @@ impl Replicator {
         raft: &Consensus,
     ) -> Option<AppendAck> {
         let elected = self.followers.elected();
-        self.followers.get_mut(from)?.note_ack(now, time, elected, ack, &self.config);
+        self.followers
+            .get_mut(from)?
+            .note_ack(now, time, elected, ack, &self.config);
 
         // Once a follower's log is known to match up to some index, a rejection only means that
         // entries behind that index are missing. The leader retransmits them from there. If Raft
         // saw the rejection, it would probe again, with one datagram per round trip.
         let is_replicating = raft.peer(from).is_some_and(|(_, replicating)| replicating);
         let is_gap = is_replicating && ack.reject.is_some();
-        Some(AppendAck { reject: ack.reject.filter(|_| !is_gap), ..*ack })
+        Some(AppendAck {
+            reject: ack.reject.filter(|_| !is_gap),
+            ..*ack
+        })
     }
 
     /// Updates the leader's record of the follower `from` after Raft has counted `ack`, and sends
     /// what the follower is missing. Returns whether it is in step, that is, receives the shared
     /// Appends.
-    pub(crate) fn follow_up_on_ack(&mut self, from: MemberId, ack: &AppendAck, cx: &mut Context<'_>) -> bool {
-        let Some(follower) = self.followers.get_mut(from) else { return false };
+    pub(crate) fn follow_up_on_ack(
+        &mut self,
+        from: MemberId,
+        ack: &AppendAck,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        let Some(follower) = self.followers.get_mut(from) else {
+            return false;
+        };
         follower.follow_up_on_ack(ack, &self.snapshot_floor, &self.config, cx)
     }
 
@@ -164,7 +182,12 @@ impl Replicator {
     /// process that merges acknowledgements). Returns whether `matched` exceeds the follower's
     /// known match index, so that Raft must count it. Returns `None` if `from` is not a follower.
     /// The relayed indices may be old, so they do not show that the follower is alive.
-    pub(crate) fn note_figures(&mut self, from: MemberId, matched: LogIndex, applied: LogIndex) -> Option<bool> {
+    pub(crate) fn note_figures(
+        &mut self,
+        from: MemberId,
+        matched: LogIndex,
+        applied: LogIndex,
+    ) -> Option<bool> {
         Some(self.followers.get_mut(from)?.note_figures(matched, applied))
     }
 
@@ -196,7 +219,11 @@ impl Replicator {
     pub(crate) fn check(&self, members: &[MemberId], raft: &Consensus) -> Result<(), String> {
         let last = raft.log().last();
         self.followers.check(members, last)?;
-        invariant!(self.next <= last + 1, "entry {} is next, but the log ends at {last}", self.next);
+        invariant!(
+            self.next <= last + 1,
+            "entry {} is next, but the log ends at {last}",
+            self.next
+        );
         self.commit_notices.check(raft)
     }
 }
@@ -244,18 +271,30 @@ impl Replicator {
         for follower in self.followers.iter_mut() {
             follower.catch_up(&self.config, cx);
         }
-        self.commit_notices.send(aggregation.announced(), is_awaited, &self.followers, cx);
-        self.heartbeats.send(time, &mut self.followers, &self.config, cx);
+        self.commit_notices
+            .send(aggregation.announced(), is_awaited, &self.followers, cx);
+        self.heartbeats
+            .send(time, &mut self.followers, &self.config, cx);
     }
 
     /// Retransmits the entries that were not acknowledged in time: by one Append for all if several
     /// followers miss them, else by unicast.
-    pub(crate) fn retransmit_unacknowledged(&mut self, aggregation: &Aggregation, cx: &mut Context<'_>) {
+    pub(crate) fn retransmit_unacknowledged(
+        &mut self,
+        aggregation: &Aggregation,
+        cx: &mut Context<'_>,
+    ) {
         let mut shared = Vec::new();
         let mut single = Vec::new();
         for follower in self.followers.iter_mut() {
-            let Some(entries) = follower.take_overdue(&self.config, cx) else { continue };
-            let overdue = if follower.is_in_step() { &mut shared } else { &mut single };
+            let Some(entries) = follower.take_overdue(&self.config, cx) else {
+                continue;
+            };
+            let overdue = if follower.is_in_step() {
+                &mut shared
+            } else {
+                &mut single
+            };
             overdue.push((follower.member(), entries));
         }
         if shared.len() == 1 {
@@ -269,7 +308,11 @@ impl Replicator {
         }
 
         let members: Vec<MemberId> = shared.iter().map(|(member, _)| *member).collect();
-        if let Some(entries) = shared.into_iter().map(|(_, entries)| entries).reduce(Entries::merge) {
+        if let Some(entries) = shared
+            .into_iter()
+            .map(|(_, entries)| entries)
+            .reduce(Entries::merge)
+        {
             let is_receiver = |follower: &Progress| members.contains(&follower.member());
             // Retransmissions carry no arm id, so that they never depend on the aggregator.
             self.send_entries(is_receiver, entries, 0, aggregation, cx);
@@ -286,17 +329,30 @@ impl Replicator {
     }
 
     /// Sends the entries from `next` to `last` to the followers in step.
-    fn send_new_entries(&mut self, last: LogIndex, aggregation: &mut Aggregation, cx: &mut Context<'_>) {
+    fn send_new_entries(
+        &mut self,
+        last: LogIndex,
+        aggregation: &mut Aggregation,
+        cx: &mut Context<'_>,
+    ) {
         let raft = cx.raft;
-        for follower in self.followers.iter_mut().filter(|follower| follower.is_in_step()) {
+        for follower in self
+            .followers
+            .iter_mut()
+            .filter(|follower| follower.is_in_step())
+        {
             follower.was_sent(cx.now, last);
         }
-        self.commit_notices.note_append(raft.commit(), raft.persisted());
+        self.commit_notices
+            .note_append(raft.commit(), raft.persisted());
 
         // Settings may need several datagrams, and the aggregator reads only single ones.
         let is_direct = raft.log().settings_since() >= self.next;
         let arm = aggregation.arm_for(last, is_direct, cx.now, raft);
-        let entries = Entries { range: self.next..=last, bytes_max: usize::MAX };
+        let entries = Entries {
+            range: self.next..=last,
+            bytes_max: usize::MAX,
+        };
         self.send_entries(Progress::is_in_step, entries, arm, aggregation, cx);
     }
 
@@ -315,11 +371,18 @@ impl Replicator {
         let brings_body = |index, record: &LogRecord| {
             !is_spread && (index >= self.next || is_retransmitted_with(record, &self.config))
         };
-        let appends = entries.into_appends(entries_budget(&self.config, cx.out), brings_body, cx.raft);
+        let appends =
+            entries.into_appends(entries_budget(&self.config, cx.out), brings_body, cx.raft);
 
         if !is_spread {
-            for follower in self.followers.iter().filter(|follower| is_receiver(follower)) {
-                appends.iter().for_each(|append| follower.send(append.clone(), cx));
+            for follower in self
+                .followers
+                .iter()
+                .filter(|follower| is_receiver(follower))
+            {
+                appends
+                    .iter()
+                    .for_each(|append| follower.send(append.clone(), cx));
             }
             return;
         }

@@ -155,9 +155,15 @@ impl Progress {
     /// Checks that the follower has nothing beyond the log, which ends at `last`, and that a loss
     /// of shared Appends would be noticed.
     pub(super) fn check(&self, last: LogIndex) -> Result<(), String> {
-        invariant!(self.matched.max(self.sent) <= last, "the log ends at {last}, but a follower has more: {self:?}");
+        invariant!(
+            self.matched.max(self.sent) <= last,
+            "the log ends at {last}, but a follower has more: {self:?}"
+        );
         let is_forgotten = self.in_step && self.sent > self.matched && !self.timer.is_running();
-        invariant!(!is_forgotten, "no timer watches the entries in flight to {self:?}");
+        invariant!(
+            !is_forgotten,
+            "no timer watches the entries in flight to {self:?}"
+        );
         Ok(())
     }
 }
@@ -177,7 +183,11 @@ impl Progress {
         let fresh = config.timing.fresh;
         // On a narrow link one long Append delays the heartbeats, and so their replies.
         let is_receiving = !self.in_step && self.catch_up.flying_after().is_some();
-        let silence_max = if is_receiving { fresh.max(self.catch_up.timeout()) } else { fresh };
+        let silence_max = if is_receiving {
+            fresh.max(self.catch_up.timeout())
+        } else {
+            fresh
+        };
         if now.since(self.heard.unwrap_or(elected)) > silence_max || self.present_since > now {
             self.present_since = now;
             // The window was made for a path that may have changed.
@@ -205,11 +215,17 @@ impl Progress {
         cx: &mut Context<'_>,
     ) -> bool {
         let raft = cx.raft;
-        let Some((matched, is_replicating)) = raft.peer(self.member) else { return false };
+        let Some((matched, is_replicating)) = raft.peer(self.member) else {
+            return false;
+        };
         self.acknowledged(cx.now, matched, ack.arrived);
 
         let next = raft.next(self.member);
-        let first = if next == Some(1) { floor.index(raft, None) + 1 } else { raft.log().oldest() };
+        let first = if next == Some(1) {
+            floor.index(raft, None) + 1
+        } else {
+            raft.log().oldest()
+        };
         // The log no longer has the entries that the follower needs next, or that the next probe
         // would need.
         let is_out_of_reach = next.is_some_and(|next| next < first);
@@ -222,7 +238,8 @@ impl Progress {
         // after it has heard in this term that its log matches. Without new entries only an empty
         // Append tells it. A single low acknowledgement is ignored, since it may have been
         // overtaken by a later one.
-        let is_less = is_replicating && ack.heartbeat && ack.reject.is_none() && ack.matched < matched;
+        let is_less =
+            is_replicating && ack.heartbeat && ack.reject.is_none() && ack.matched < matched;
         let needs_append = is_less && self.acknowledged_less && matched + 1 >= first;
         self.acknowledged_less = is_less;
 
@@ -291,9 +308,15 @@ impl Progress {
     }
 
     /// Takes the follower out of step if it is silent, or too far behind the log's `last` index.
-    pub(super) fn fall_out_if_lagging(&mut self, now: Instant, last: LogIndex, config: &NodeConfig) {
+    pub(super) fn fall_out_if_lagging(
+        &mut self,
+        now: Instant,
+        last: LogIndex,
+        config: &NodeConfig,
+    ) {
         if self.in_step
-            && (!self.is_fresh(now, config.timing.fresh) || last - self.matched > config.limits.in_step_entries_max)
+            && (!self.is_fresh(now, config.timing.fresh)
+                || last - self.matched > config.limits.in_step_entries_max)
         {
             self.fall_out_of_step();
         }
@@ -305,7 +328,11 @@ impl Progress {
     }
 
     /// Returns the entries that the caller must retransmit, if the timer has expired.
-    pub(super) fn take_overdue(&mut self, config: &NodeConfig, cx: &mut Context<'_>) -> Option<Entries> {
+    pub(super) fn take_overdue(
+        &mut self,
+        config: &NodeConfig,
+        cx: &mut Context<'_>,
+    ) -> Option<Entries> {
         let now = cx.now;
         if self.timer.due().is_none_or(|at| now < at) {
             return None;
@@ -314,7 +341,10 @@ impl Progress {
         // A timeout retransmits only entries that are in memory, and catching up reads the others.
         let log = cx.raft.log();
         let needs_journal = self.in_step && log.is_only_in_journal(self.matched + 1);
-        if !self.is_fresh(now, config.timing.fresh) || self.matched + 1 < log.oldest() || needs_journal {
+        if !self.is_fresh(now, config.timing.fresh)
+            || self.matched + 1 < log.oldest()
+            || needs_journal
+        {
             // A silent follower catches up after it is heard again.
             self.fall_out_of_step();
             return None;
@@ -322,7 +352,10 @@ impl Progress {
 
         cx.counters().appends_retransmitted += 1;
         let bytes_max = self.time_out(now);
-        let range = self.matched + 1..=self.sent.min(self.matched + config.limits.catch_up_entries_max);
+        let range = self.matched + 1
+            ..=self
+                .sent
+                .min(self.matched + config.limits.catch_up_entries_max);
         Some(Entries { range, bytes_max })
     }
 
@@ -353,12 +386,20 @@ impl Progress {
     /// Time in which the follower should acknowledge an Append.
     fn timeout(&self) -> Duration {
         let timeout = self.timer.round_trip().timeout();
-        if self.catch_up.is_under_way() { timeout.max(self.catch_up.round_trip() * 5 / 4) } else { timeout }
+        if self.catch_up.is_under_way() {
+            timeout.max(self.catch_up.round_trip() * 5 / 4)
+        } else {
+            timeout
+        }
     }
 
     /// Restarts the retransmission timer for this follower.
     fn start_waiting(&mut self, now: Instant) {
-        let least = if self.in_step { Duration::ZERO } else { self.catch_up.timeout() };
+        let least = if self.in_step {
+            Duration::ZERO
+        } else {
+            self.catch_up.timeout()
+        };
         self.timer.start(now, self.timeout().max(least));
     }
 }
@@ -372,18 +413,35 @@ impl Progress {
 
     /// Sends the probe that is due, if any, to find where the follower's log matches. A probe is an
     /// Append with as many entries after the probed index as fit one datagram.
-    pub(super) fn send_probe(&mut self, floor: &SnapshotFloor, config: &NodeConfig, cx: &mut Context<'_>) {
-        let Some(prev) = self.probe_due.take() else { return };
+    pub(super) fn send_probe(
+        &mut self,
+        floor: &SnapshotFloor,
+        config: &NodeConfig,
+        cx: &mut Context<'_>,
+    ) {
+        let Some(prev) = self.probe_due.take() else {
+            return;
+        };
         let raft = cx.raft;
         if prev == 0 && floor.index(raft, None) > 0 {
             guard!("probe-before-needed-snapshot");
             return;
         }
 
-        let entries = Entries { range: prev + 1..=raft.log().last(), bytes_max: 1 };
+        let entries = Entries {
+            range: prev + 1..=raft.log().last(),
+            bytes_max: 1,
+        };
         let budget = entries_budget(config, cx.out);
-        let appends = entries.into_appends(budget, |_, record| is_retransmitted_with(record, config), raft);
-        let append = appends.into_iter().next().unwrap_or_else(|| append_after(prev, raft));
+        let appends = entries.into_appends(
+            budget,
+            |_, record| is_retransmitted_with(record, config),
+            raft,
+        );
+        let append = appends
+            .into_iter()
+            .next()
+            .unwrap_or_else(|| append_after(prev, raft));
 
         self.timer.discard_sample();
         self.sent = append.last();
@@ -397,7 +455,9 @@ impl Progress {
         if self.in_step || !self.is_fresh(now, config.timing.fresh) {
             return;
         }
-        let Some((matched, true)) = cx.raft.peer(self.member) else { return };
+        let Some((matched, true)) = cx.raft.peer(self.member) else {
+            return;
+        };
         let log = cx.raft.log();
         self.needs_snapshot = matched + 1 < log.oldest();
         if self.needs_snapshot {
@@ -413,12 +473,16 @@ impl Progress {
         let last = log.last();
         let limits = &config.limits;
         let range = self.sent + 1..=last.min(matched + limits.catch_up_entries_max);
-        let entries = Entries { range, bytes_max: self.catch_up.room(limits.held.bytes_max) };
+        let entries = Entries {
+            range,
+            bytes_max: self.catch_up.room(limits.held.bytes_max),
+        };
         let appends = self.build_appends(entries, config, cx);
 
         let end = appends.last().map(Append::last);
-        let is_near =
-            last - matched <= limits.in_step_entries_max && !self.is_fetching() && !log.is_only_in_journal(matched + 1);
+        let is_near = last - matched <= limits.in_step_entries_max
+            && !self.is_fetching()
+            && !log.is_only_in_journal(matched + 1);
         if end.unwrap_or(self.sent) == last && is_near {
             self.in_step = true;
             self.hold = None;
@@ -428,13 +492,19 @@ impl Progress {
             self.was_sent(now, end);
         }
         for append in appends {
-            self.catch_up.sent(now, &append, append.is_reported(config.mode.is_spread()));
+            self.catch_up
+                .sent(now, &append, append.is_reported(config.mode.is_spread()));
             self.send(append, cx);
         }
     }
 
     /// Sends the follower the `entries` that it has not acknowledged in time.
-    pub(super) fn retransmit(&mut self, entries: Entries, config: &NodeConfig, cx: &mut Context<'_>) {
+    pub(super) fn retransmit(
+        &mut self,
+        entries: Entries,
+        config: &NodeConfig,
+        cx: &mut Context<'_>,
+    ) {
         for append in self.build_appends(entries, config, cx) {
             self.send(append, cx);
         }
@@ -462,13 +532,19 @@ impl Progress {
     fn repair(&mut self, gap: Reject, config: &NodeConfig, cx: &mut Context<'_>) {
         let now = cx.now;
         let log = cx.raft.log();
-        let hint = if log.term_at(gap.hint) == Some(gap.hint_term) { gap.hint } else { 0 };
+        let hint = if log.term_at(gap.hint) == Some(gap.hint_term) {
+            gap.hint
+        } else {
+            0
+        };
         let prev = hint.max(self.matched);
         self.catch_up.note_gap(gap.index);
 
         // A follower that catches up receives the shared Appends too. It takes the entries before
         // them for a gap, although they are in flight or not sent yet.
-        let end = gap.index.min(self.catch_up.flying_after().unwrap_or(self.sent));
+        let end = gap
+            .index
+            .min(self.catch_up.flying_after().unwrap_or(self.sent));
         // The lookup makes the node read the entry from its journal, for the next report of the
         // gap.
         let is_unread = || prev + 1 >= log.oldest() && log.read(prev + 1).is_none();
@@ -477,13 +553,20 @@ impl Progress {
         }
 
         let wait = self.timeout();
-        let Some(repaired) = self.catch_up.begin_repair(now, prev, end, wait) else { return };
+        let Some(repaired) = self.catch_up.begin_repair(now, prev, end, wait) else {
+            return;
+        };
         let range = repaired + 1..=end.min(prev + config.limits.catch_up_entries_max);
-        let entries = Entries { range, bytes_max: self.catch_up.window() };
+        let entries = Entries {
+            range,
+            bytes_max: self.catch_up.window(),
+        };
         let appends = self.build_appends(entries, config, cx);
 
         if !self.in_step {
-            appends.iter().for_each(|append| self.catch_up.lost(now, append));
+            appends
+                .iter()
+                .for_each(|append| self.catch_up.lost(now, append));
         }
         if prev + 1 < log.oldest() || appends.last().map(Append::last) != Some(end) {
             self.catch_up.note_restart(now);
@@ -505,13 +588,19 @@ impl Progress {
     /// Long bodies are left for the follower to fetch in pieces, because only the follower knows
     /// which ones it lacks. Sending them needlessly would fill a link that may already be
     /// congested.
-    fn build_appends(&mut self, entries: Entries, config: &NodeConfig, cx: &Context<'_>) -> Vec<Append> {
+    fn build_appends(
+        &mut self,
+        entries: Entries,
+        config: &NodeConfig,
+        cx: &Context<'_>,
+    ) -> Vec<Append> {
         let now = cx.now;
         let raft = cx.raft;
         let kept_for = config.bodies_kept_for();
         let brings_body = |index, record: &LogRecord| {
             let is_old = raft.log().is_only_in_journal(index);
-            let is_missed = is_old || record.at < self.present_since || now.since(record.at) >= kept_for;
+            let is_missed =
+                is_old || record.at < self.present_since || now.since(record.at) >= kept_for;
             if record.body.len() > PIECE_LEN {
                 if is_missed {
                     self.fetched = self.fetched.max(index);
@@ -524,7 +613,11 @@ impl Progress {
             let is_short = !self.in_step && record.body.len() <= SHORT_BODY_MAX;
             // Other nodes may have dropped the entries that are kept only for a follower with a
             // snapshot, so the follower would ask them in vain.
-            is_retransmitted_with(record, config) || self.hold.is_some() || is_missed || is_waiting || is_short
+            is_retransmitted_with(record, config)
+                || self.hold.is_some()
+                || is_missed
+                || is_waiting
+                || is_short
         };
         entries.into_appends(entries_budget(config, cx.out), brings_body, raft)
     }
@@ -537,8 +630,8 @@ fn log_reach(me: NodeId, member: NodeId, is_deaf: bool) {
         tracing::warn!(
             node = %me,
             %member,
-            "multicast of this node does not reach a member, which gets copies instead; check `interface`, \
-             firewalls and switches (IGMP snooping)"
+            "multicast of this node does not reach a member, which gets copies instead; check \
+             `interface`, firewalls and switches (IGMP snooping)"
         );
     } else {
         tracing::info!(node = %me, %member, "multicast reaches a member again");

@@ -39,7 +39,12 @@ impl Reach {
     /// follower a unicast copy of each multicast heartbeat. Otherwise a follower that multicast
     /// does not reach would start another election.
     pub(super) fn new() -> Self {
-        Self { since_group: LOST, has_worked: false, since_any: 0, copies_answered: 0 }
+        Self {
+            since_group: LOST,
+            has_worked: false,
+            since_any: 0,
+            copies_answered: 0,
+        }
     }
 
     /// Counts a multicast heartbeat. Returns whether the follower should also get a unicast copy.
@@ -90,14 +95,23 @@ mod tests {
     #[test]
     fn copies_replace_multicast_until_it_works() {
         let mut reach = Reach::new();
-        let ack = |heartbeat, of_copy| AppendAck { heartbeat, of_copy, ..AppendAck::default() };
+        let ack = |heartbeat, of_copy| AppendAck {
+            heartbeat,
+            of_copy,
+            ..AppendAck::default()
+        };
         assert!(reach.heartbeat(), "nothing is known yet");
         reach.acknowledged(&ack(true, false));
         assert!(!reach.heartbeat());
-        assert!((0..LOST).all(|_| reach.heartbeat() && !reach.needs_copies()), "it may be down");
+        assert!(
+            (0..LOST).all(|_| reach.heartbeat() && !reach.needs_copies()),
+            "it may be down"
+        );
         reach.acknowledged(&ack(false, false));
         assert!(!reach.needs_copies(), "its link may be full");
-        let reported = (0..100).filter_map(|_| reach.acknowledged(&ack(true, true))).count();
+        let reported = (0..100)
+            .filter_map(|_| reach.acknowledged(&ack(true, true)))
+            .count();
         assert_eq!(reported, 1);
         assert!(reach.needs_copies());
         assert_eq!(reach.acknowledged(&ack(true, false)), Some(false));

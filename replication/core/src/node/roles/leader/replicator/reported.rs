@@ -59,7 +59,11 @@ impl Reported {
         // replier meanwhile.
         self.applied = ack.applied;
         if ack.version > 0 {
-            self.program = Some(Offer { version: ack.version, format: ack.format, fingerprint: ack.fingerprint });
+            self.program = Some(Offer {
+                version: ack.version,
+                format: ack.format,
+                fingerprint: ack.fingerprint,
+            });
         }
     }
 

@@ -15,7 +15,10 @@ pub(super) struct SnapshotFloor {
 
 impl SnapshotFloor {
     pub(super) fn new(applied: LogIndex) -> Self {
-        Self { applied, is_halted: false }
+        Self {
+            applied,
+            is_halted: false,
+        }
     }
 
     pub(super) fn set_applied(&mut self, index: LogIndex) {
@@ -36,7 +39,11 @@ impl SnapshotFloor {
     /// node could take such a snapshot.
     pub(super) fn index(&self, raft: &Consensus, held: Option<LogIndex>) -> LogIndex {
         let log = raft.log();
-        let changed = if self.is_halted { 0 } else { log.settings_at(self.applied).version_since };
+        let changed = if self.is_halted {
+            0
+        } else {
+            log.settings_at(self.applied).version_since
+        };
         changed.max(held.unwrap_or(LogIndex::MAX).min(log.first() - 1))
     }
 }

@@ -20,7 +20,10 @@ fn appends(sent: Vec<(To, Message)>) -> Vec<(To, LogIndex, LogIndex)> {
 #[test]
 fn followers_in_step_share_one_append_except_in_mode_raft() {
     let copies = vec![(To::Member(2), 1, 3), (To::Member(3), 1, 3)];
-    for (mode, expected) in [(Mode::Hovercraft, vec![(To::Group, 1, 3)]), (Mode::Raft, copies)] {
+    for (mode, expected) in [
+        (Mode::Hovercraft, vec![(To::Group, 1, 3)]),
+        (Mode::Raft, copies),
+    ] {
         let (mut parts, mut leader) = Parts::leading(|config| config.mode = mode);
         parts.extend(blanks(2));
         assert_eq!(appends(parts.replicate(START, &mut leader)), expected);
@@ -33,9 +36,14 @@ fn entries_are_repeated_by_unicast_if_only_one_follower_misses_them() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         parts.extend(blanks(1));
         parts.replicate(START, &mut leader);
-        acknowledging.into_iter().for_each(|from| parts.acknowledge(START, &mut leader, from));
+        acknowledging
+            .into_iter()
+            .for_each(|from| parts.acknowledge(START, &mut leader, from));
         let due = leader.followers().next_retransmission().unwrap();
-        for (now, expected) in [(due - Duration::from_nanos(1), vec![]), (due, vec![(to, 1, 2)])] {
+        for (now, expected) in [
+            (due - Duration::from_nanos(1), vec![]),
+            (due, vec![(to, 1, 2)]),
+        ] {
             leader.retransmit_unacknowledged(context!(parts, now));
             assert_eq!(appends(parts.sent()), expected);
         }
@@ -54,10 +62,20 @@ fn catching_up(count: usize) -> (Parts, Leader, Vec<(To, LogIndex, LogIndex)>) {
 
 /// Hands the leader an acknowledgement of member 3 for entry 1, and returns the Appends that
 /// follow.
-fn answer(parts: &mut Parts, leader: &mut Leader, now: Instant, ack: AppendAck) -> Vec<(To, LogIndex, LogIndex)> {
-    let (ack, raft) = (AppendAck { matched: 1, ..ack }, parts.replica.raft());
+fn answer(
+    parts: &mut Parts,
+    leader: &mut Leader,
+    now: Instant,
+    ack: AppendAck,
+) -> Vec<(To, LogIndex, LogIndex)> {
+    let ack = AppendAck { matched: 1, ..ack };
+    let raft = parts.replica.raft();
     leader.replicator.note_ack(now, now, member(3), &ack, raft);
-    leader.replicator.follow_up_on_ack(member(3), &ack, &mut Context::new(now, raft, &mut parts.out));
+    leader.replicator.follow_up_on_ack(
+        member(3),
+        &ack,
+        &mut Context::new(now, raft, &mut parts.out),
+    );
     appends(parts.replicate(now, leader))
 }
 
@@ -73,14 +91,37 @@ fn a_silence_that_the_appends_in_flight_explain_repeats_nothing() {
 #[test]
 fn a_gap_among_uncommitted_entries_in_flight_is_repaired_at_once() {
     let (mut parts, mut leader, sent) = catching_up(100);
-    let reject = Some(Reject { index: sent[1].1, hint: 1, hint_term: 1 });
-    assert_eq!(answer(&mut parts, &mut leader, at(2), AppendAck { reject, ..AppendAck::default() }), sent[..1]);
+    let reject = Some(Reject {
+        index: sent[1].1,
+        hint: 1,
+        hint_term: 1,
+    });
+    assert_eq!(
+        answer(
+            &mut parts,
+            &mut leader,
+            at(2),
+            AppendAck {
+                reject,
+                ..AppendAck::default()
+            }
+        ),
+        sent[..1]
+    );
 }
 
 #[test]
 fn a_timeout_repeats_one_append_if_all_have_arrived_and_wait_for_the_disk() {
     let (mut parts, mut leader, sent) = catching_up(100);
-    answer(&mut parts, &mut leader, at(1), AppendAck { arrived: 101, ..AppendAck::default() });
+    answer(
+        &mut parts,
+        &mut leader,
+        at(1),
+        AppendAck {
+            arrived: 101,
+            ..AppendAck::default()
+        },
+    );
     leader.retransmit_unacknowledged(&mut Context::new(
         leader.followers().next_retransmission().unwrap(),
         parts.replica.raft(),
@@ -93,21 +134,29 @@ fn a_timeout_repeats_one_append_if_all_have_arrived_and_wait_for_the_disk() {
 fn a_replier_was_heard_lately_and_has_less_than_a_window_to_apply() {
     let (_, leader) = Parts::leading(|config| config.limits.window_entries_max = 4);
     let can_reply = |(millis, last)| leader.followers().can_reply(at(millis), NodeId(2), last);
-    assert_eq!([(50, 3), (51, 3), (50, 4)].map(can_reply), [true, false, false]);
+    assert_eq!(
+        [(50, 3), (51, 3), (50, 4)].map(can_reply),
+        [true, false, false]
+    );
 }
 
 #[test]
 fn a_commit_notice_is_sent_only_if_a_follower_waits_for_it() {
     let notice = (To::Group, Message::CommitNotice(CommitNotice { commit: 2 }));
-    for (knows_persisted, is_awaited, expected) in
-        [(false, true, vec![notice]), (false, false, vec![]), (true, true, vec![])]
-    {
+    for (knows_persisted, is_awaited, expected) in [
+        (false, true, vec![notice]),
+        (false, false, vec![]),
+        (true, true, vec![]),
+    ] {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         parts.extend(blanks(1));
         parts.replicate(START, &mut leader);
         parts.acknowledge(START, &mut leader, 2);
         // Followers commit early only what the Append has stated as persisted by the leader.
-        leader.replicator.commit_notices.note_append(1, if knows_persisted { 2 } else { 1 });
+        leader
+            .replicator
+            .commit_notices
+            .note_append(1, if knows_persisted { 2 } else { 1 });
         let raft = parts.replica.raft();
         leader.replicator.replicate(
             START,
@@ -124,7 +173,11 @@ fn a_leader_that_hears_no_quorum_for_an_election_timeout_stops_its_heartbeats() 
     for (ticks, heartbeats) in [(Timing::ELECTION_TICKS - 1, 1), (Timing::ELECTION_TICKS, 0)] {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         let mut election = Election::new(&parts.config);
-        (0..ticks).for_each(|_| leader.replicator.count_silence(START, &mut election, &mut parts.replica));
+        (0..ticks).for_each(|_| {
+            leader
+                .replicator
+                .count_silence(START, &mut election, &mut parts.replica)
+        });
         leader.replicator.owe_heartbeat();
         assert_eq!(parts.replicate(START, &mut leader).len(), heartbeats);
     }
@@ -133,7 +186,22 @@ fn a_leader_that_hears_no_quorum_for_an_election_timeout_stops_its_heartbeats() 
 #[test]
 fn check_finds_a_follower_that_was_sent_more_than_the_log_has() {
     let (parts, mut leader) = Parts::leading(|_| {});
-    assert_eq!(leader.replicator.check(parts.peers.members(), parts.replica.raft()), Ok(()));
-    leader.replicator.followers.get_mut(member(2)).unwrap().was_sent(START, 2);
-    assert_broken(leader.replicator.check(parts.peers.members(), parts.replica.raft()), "a follower has more");
+    assert_eq!(
+        leader
+            .replicator
+            .check(parts.peers.members(), parts.replica.raft()),
+        Ok(())
+    );
+    leader
+        .replicator
+        .followers
+        .get_mut(member(2))
+        .unwrap()
+        .was_sent(START, 2);
+    assert_broken(
+        leader
+            .replicator
+            .check(parts.peers.members(), parts.replica.raft()),
+        "a follower has more",
+    );
 }

@@ -32,7 +32,12 @@ struct Sample {
 impl RetransmitTimer {
     pub(super) fn new(timing: &Timing) -> Self {
         let min = timing.append_retry_min;
-        Self { due: None, wait: min, round_trip: RoundTrip::new(min * 4, min, timing.append_retry_max), sample: None }
+        Self {
+            due: None,
+            wait: min,
+            round_trip: RoundTrip::new(min * 4, min, timing.append_retry_max),
+            sample: None,
+        }
     }
 
     /// When the timer expires; `None` if it is stopped.
@@ -90,7 +95,11 @@ impl RetransmitTimer {
     /// Times the acknowledgement of the entry at `index`, unless an earlier one is being timed.
     pub(super) fn begin_sample(&mut self, now: Instant, index: LogIndex) {
         if self.sample.is_none() {
-            self.sample = Some(Sample { index, sent_at: now, was_retransmitted: false });
+            self.sample = Some(Sample {
+                index,
+                sent_at: now,
+                was_retransmitted: false,
+            });
         }
     }
 
@@ -99,7 +108,8 @@ impl RetransmitTimer {
         if let Some(sample) = self.sample
             && matched >= sample.index
         {
-            self.round_trip.answered(now.since(sample.sent_at), sample.was_retransmitted);
+            self.round_trip
+                .answered(now.since(sample.sent_at), sample.was_retransmitted);
             self.sample = None;
         }
     }

@@ -15,7 +15,9 @@ use r2p2_udp::{Clock, TransmitBatch, Waker};
 use crate::metrics::telemetry::Recorder;
 use crate::node::error::RunError;
 use crate::node::group::execution::workers::{Workers, polling};
-use crate::node::group::execution::{Job, OnPanic, Progress, Report, Setup, execute_first, save_snapshot, split_first};
+use crate::node::group::execution::{
+    Job, OnPanic, Progress, Report, Setup, execute_first, save_snapshot, split_first,
+};
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::handoff::{Returner, WakeFlag};
 use crate::node::local::LocalReplica;
@@ -57,7 +59,12 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn new() -> Self {
         let (progress, stop, ended) = Default::default();
-        Self { progress, network: WakeFlag::new(), stop, ended }
+        Self {
+            progress,
+            network: WakeFlag::new(),
+            stop,
+            ended,
+        }
     }
 }
 
@@ -100,14 +107,29 @@ pub(super) struct ApplyThread {
 
 impl ApplyThread {
     pub(super) fn new(
-        Setup { applier, snapshot_store, local, clock, waker, node, on_panic, recorder }: Setup,
+        Setup {
+            applier,
+            snapshot_store,
+            local,
+            clock,
+            waker,
+            node,
+            on_panic,
+            recorder,
+        }: Setup,
         answers: ReplySender,
         shared: Arc<Shared>,
     ) -> Self {
-        let (batch, last_flush) = (TransmitBatch::new(), clock.now());
+        let batch = TransmitBatch::new();
+        let last_flush = clock.now();
         let (ring, bell) = bounded(1);
         Self {
-            workers: Workers::new((node, on_panic), clock, applier.workers(), Arc::new(move || _ = ring.try_send(()))),
+            workers: Workers::new(
+                (node, on_panic),
+                clock,
+                applier.workers(),
+                Arc::new(move || _ = ring.try_send(())),
+            ),
             bell,
             applier,
             snapshot_store,
@@ -133,7 +155,10 @@ impl ApplyThread {
         reports: &Sender<Report>,
         mut returner: Returner<Vec<Job>>,
     ) -> Result<(), RunError> {
-        let _guard = EndGuard { shared: Arc::clone(&self.shared), waker: self.waker.clone() };
+        let _guard = EndGuard {
+            shared: Arc::clone(&self.shared),
+            waker: self.waker.clone(),
+        };
         let mut taken = None;
         loop {
             let mut next = taken.take().map_or_else(|| items.try_recv(), Ok);
@@ -157,7 +182,9 @@ impl ApplyThread {
                     while self.applier.is_cold() && batch.len() < BATCH_MAX {
                         taken = items.try_recv().ok();
                         let is_work = |item: &mut Item| matches!(item, Item::Work(..));
-                        let Some(Item::Work(mut more, load)) = taken.take_if(is_work) else { break };
+                        let Some(Item::Work(mut more, load)) = taken.take_if(is_work) else {
+                            break;
+                        };
                         self.load = load;
                         batch.extend(more.drain(..));
                         let _ = returner.give(more);
@@ -197,7 +224,9 @@ impl ApplyThread {
                         return Ok(false);
                     }
                 }
-                Route::Schedule(plan) => self.workers.schedule_first(&mut self.applier, batch, plan),
+                Route::Schedule(plan) => {
+                    self.workers.schedule_first(&mut self.applier, batch, plan)
+                }
                 Route::Split => split_first(batch),
                 Route::Wait => {
                     if !self.advance_workers()? {
@@ -220,8 +249,14 @@ impl ApplyThread {
             while is_quiet() && may_poll() {}
         }
         // A service with a pipeline has a process of its own, which needs the core.
-        let yields = if self.applier.has_pipeline() { 0 } else { YIELDS };
-        (0..yields).take_while(|_| is_quiet()).for_each(|_| std::thread::yield_now());
+        let yields = if self.applier.has_pipeline() {
+            0
+        } else {
+            YIELDS
+        };
+        (0..yields)
+            .take_while(|_| is_quiet())
+            .for_each(|_| std::thread::yield_now());
         select_biased! {
             recv(self.bell) -> _ => Err(TryRecvError::Empty),
             recv(items) -> item => item.map_err(TryRecvError::from),
@@ -231,7 +266,11 @@ impl ApplyThread {
     /// Advances the requests that are scheduled for worker threads by one step. Returns whether any
     /// progress was made.
     fn advance_workers(&mut self) -> Result<bool, RunError> {
-        if self.applier.is_idle() || !self.workers.advance(&mut self.applier, &mut self.batch, &mut self.recorder)? {
+        if self.applier.is_idle()
+            || !self
+                .workers
+                .advance(&mut self.applier, &mut self.batch, &mut self.recorder)?
+        {
             return Ok(false);
         }
         self.is_unflushed = true;
@@ -262,12 +301,19 @@ impl ApplyThread {
                 jobs.pop_front();
                 // The channel stays empty if the snapshot store has failed, which it reports
                 // itself, or if the node stops.
-                let Ok(opened) = self.snapshot_store.open(info).recv() else { return Ok(false) };
+                let Ok(opened) = self.snapshot_store.open(info).recv() else {
+                    return Ok(false);
+                };
                 if !self.snapshot_store.restore(opened, &mut self.applier)? {
                     return Ok(false);
                 }
             }
-            _ => match execute_first(&mut self.applier, jobs, (self.clock, self.last_flush), &mut self.batch) {
+            _ => match execute_first(
+                &mut self.applier,
+                jobs,
+                (self.clock, self.last_flush),
+                &mut self.batch,
+            ) {
                 Ok(times) => stage_times = times,
                 Err(panic) => self.on_panic.handle(panic)?,
             },
@@ -275,7 +321,9 @@ impl ApplyThread {
 
         let now = self.clock.now();
         self.recorder.executed(now, stage_times);
-        let is_lazy = self.applier.has_pipeline() && self.batch.is_empty() && !self.applier.has_waiting_replies();
+        let is_lazy = self.applier.has_pipeline()
+            && self.batch.is_empty()
+            && !self.applier.has_waiting_replies();
         if now >= self.last_flush + if is_lazy { PUBLISH_AFTER } else { slice } {
             self.flush()?;
         }
@@ -289,13 +337,18 @@ impl ApplyThread {
             return Ok(());
         }
         self.is_unflushed = false;
-        self.snapshot_store.check_tables().map_err(StopReason::from)?;
+        self.snapshot_store
+            .check_tables()
+            .map_err(StopReason::from)?;
         self.local.deliver_replies(&mut self.applier);
         let batch = &mut self.batch;
-        self.applier.flush(&mut |to, packet| batch.push(REQUESTS, to, packet));
+        self.applier
+            .flush(&mut |to, packet| batch.push(REQUESTS, to, packet));
         if !self.batch.is_empty() {
             self.batch.stamp(self.last_flush, self.load);
-            self.answers.transmit(&mut self.batch).map_err(RunError::Sockets)?;
+            self.answers
+                .transmit(&mut self.batch)
+                .map_err(RunError::Sockets)?;
         }
         let now = self.clock.now();
         self.recorder.answered(now);
@@ -307,10 +360,17 @@ impl ApplyThread {
     /// Wakes the network thread if the update is urgent or that thread waits for progress.
     fn publish(&mut self, now: Instant) {
         let mut new = Progress::of(&mut self.applier, now);
-        let (apply_report, halt) = std::mem::replace(&mut self.published, (new.apply_report, new.halt));
-        let mut is_urgent = new.digest.is_some() || new.halt != halt || new.apply_report.is_urgent_after(&apply_report);
+        let (apply_report, halt) =
+            std::mem::replace(&mut self.published, (new.apply_report, new.halt));
+        let mut is_urgent = new.digest.is_some()
+            || new.halt != halt
+            || new.apply_report.is_urgent_after(&apply_report);
         is_urgent |= new.reads.as_ref().is_some_and(ExecutedReads::is_urgent);
-        let mut slot = self.shared.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self
+            .shared
+            .progress
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if let Some((old, was_urgent)) = slot.take() {
             new.absorb(old);
             is_urgent |= was_urgent;

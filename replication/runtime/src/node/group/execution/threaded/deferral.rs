@@ -34,7 +34,11 @@ impl Deferral {
     /// answered by other nodes. Those entries are later executed as one batch. `now` is when the
     /// apply thread was last given work.
     pub(super) fn new(now: Instant) -> Self {
-        Self { until: now + INTERVAL, entries: 0, bytes: 0 }
+        Self {
+            until: now + INTERVAL,
+            entries: 0,
+            bytes: 0,
+        }
     }
 
     pub(super) fn add(&mut self, work: &Work, me: NodeId) {
@@ -61,7 +65,10 @@ mod tests {
 
     /// The deferral of node 1 after writes with this replier and length.
     fn after(count: usize, replier: u16, len: usize) -> Deferral {
-        let entry = Entry { kind: EntryKind::Request, ..Entry::tick(NodeId(replier), len, Instant::ZERO) };
+        let entry = Entry {
+            kind: EntryKind::Request,
+            ..Entry::tick(NodeId(replier), len, Instant::ZERO)
+        };
         let work = Work::Apply(Committed {
             index: 1,
             entry,

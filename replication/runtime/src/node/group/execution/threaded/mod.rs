@@ -62,7 +62,12 @@ enum ReportRequest {
 
 impl Threaded {
     pub(in crate::node::group) fn spawn(setup: Setup, answers: ReplySender) -> io::Result<Self> {
-        let Setup { ref applier, clock, node, .. } = setup;
+        let Setup {
+            ref applier,
+            clock,
+            node,
+            ..
+        } = setup;
         let (to_apply, work) = bounded(BATCHES_MAX);
         // The network thread requests a report only after it has taken the last one.
         let (to_network, reports) = bounded(1);
@@ -91,7 +96,9 @@ impl Threaded {
     /// Sends an item to the apply thread, or returns it if the channel is full.
     fn send(&mut self, item: Item) -> Result<(), Item> {
         // If the receiver is gone, the thread has ended, which `advance` reports.
-        let Some(to_apply) = &self.to_apply else { return Err(item) };
+        let Some(to_apply) = &self.to_apply else {
+            return Err(item);
+        };
         to_apply.try_send(item).map_err(|error| match error {
             TrySendError::Full(item) | TrySendError::Disconnected(item) => item,
         })
@@ -105,8 +112,13 @@ impl Threaded {
     }
 
     fn join(&mut self) -> Result<(), RunError> {
-        let Some(thread) = self.thread.take() else { return Ok(()) };
-        thread.join().unwrap_or(Err(RunError::Panicked { node: self.node, thread: "apply" }))
+        let Some(thread) = self.thread.take() else {
+            return Ok(());
+        };
+        thread.join().unwrap_or(Err(RunError::Panicked {
+            node: self.node,
+            thread: "apply",
+        }))
     }
 }
 
@@ -129,7 +141,11 @@ impl Execution for Threaded {
             while operations < BATCH_MAX
                 && let Some(job) = self.backlog.pop()
             {
-                operations += if let Work::Apply(entry) = &job.0 { entry.count().into() } else { 1 };
+                operations += if let Work::Apply(entry) = &job.0 {
+                    entry.count().into()
+                } else {
+                    1
+                };
                 batch.push(job);
             }
             if let Err(item) = self.send(Item::Work(batch, load)) {
@@ -152,13 +168,21 @@ impl Execution for Threaded {
     fn answered(&mut self, _: Instant) {}
 
     fn take_progress(&mut self) -> Option<Progress> {
-        self.shared.progress.try_lock().ok()?.take().map(|(progress, _)| progress)
+        self.shared
+            .progress
+            .try_lock()
+            .ok()?
+            .take()
+            .map(|(progress, _)| progress)
     }
 
     fn has_work(&self) -> bool {
         !self.is_full
             && !self.backlog.is_empty()
-            && !self.deferral.as_ref().is_some_and(|it| it.holds(self.clock.now()))
+            && !self
+                .deferral
+                .as_ref()
+                .is_some_and(|it| it.holds(self.clock.now()))
     }
 
     fn may_sleep(&self, awaits: &dyn Fn() -> bool) -> bool {

@@ -36,10 +36,14 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
         execution.advance(&mut none, Mark::NONE).unwrap();
     }
     assert!(execution.is_full && !execution.backlog.is_empty());
-    assert!(!execution.has_work(), "the network thread can only wait until the apply thread has made room");
+    assert!(
+        !execution.has_work(),
+        "the network thread can only wait until the apply thread has made room"
+    );
     assert!(execution.take_progress().is_none());
     gate.open();
-    let (clock, mut last) = (sockets.clock(), 0);
+    let clock = sockets.clock();
+    let mut last = 0;
     let end = clock.now() + GUARD;
     while last < total {
         execution.advance(&mut none, Mark::NONE).unwrap();
@@ -47,7 +51,9 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
             sockets.wait(Some(end)).unwrap();
             execution.resume();
         }
-        let applied = execution.take_progress().map_or(last, |progress| progress.applied);
+        let applied = execution
+            .take_progress()
+            .map_or(last, |progress| progress.applied);
         assert!(std::mem::replace(&mut last, applied) <= applied);
         assert!(clock.now() < end, "no progress beyond entry {last}");
     }
@@ -69,7 +75,10 @@ fn a_report_follows_the_work_queued_before_it() {
     execution.request_report();
     execution.request_report();
     execution.advance(&mut none, Mark::NONE).unwrap();
-    assert!(execution.take_report().is_none(), "the report has to wait for the work behind the gate");
+    assert!(
+        execution.take_report().is_none(),
+        "the report has to wait for the work behind the gate"
+    );
     gate.open();
     let end = sockets.clock().now() + GUARD;
     let report = loop {
@@ -83,7 +92,10 @@ fn a_report_follows_the_work_queued_before_it() {
         assert!(sockets.clock().now() < end, "hangs");
     };
     assert_eq!(report.applied, 10);
-    assert!(execution.take_report().is_none(), "two requests before the report lead to a single report");
+    assert!(
+        execution.take_report().is_none(),
+        "two requests before the report lead to a single report"
+    );
 }
 
 #[test]
@@ -105,30 +117,68 @@ fn a_panic_outside_the_service_stops_the_node() {
         }
         assert!(sockets.clock().now() < end, "hangs");
     };
-    assert!(matches!(error, RunError::Panicked { node: NodeId(1), thread: "apply" }), "{error}");
+    assert!(
+        matches!(
+            error,
+            RunError::Panicked {
+                node: NodeId(1),
+                thread: "apply"
+            }
+        ),
+        "{error}"
+    );
 }
 
 #[test]
 fn slow_writes_pause_their_bundle_and_the_rest_is_split_in_order() {
-    let (gate, clock) = (Arc::new(Gate::default()), Clock::new());
+    let gate = Arc::new(Gate::default());
+    let clock = Clock::new();
     gate.open();
-    let mut applier = Applier::new(Gated { gate: Arc::clone(&gate) }, ApplierConfig::new(NodeId(1)));
+    let mut applier = Applier::new(
+        Gated {
+            gate: Arc::clone(&gate),
+        },
+        ApplierConfig::new(NodeId(1)),
+    );
     let mut run = |jobs: &mut VecDeque<Job>| {
-        execute_first(&mut applier, jobs, (clock, clock.now()), &mut TransmitBatch::new()).unwrap()
+        execute_first(
+            &mut applier,
+            jobs,
+            (clock, clock.now()),
+            &mut TransmitBatch::new(),
+        )
+        .unwrap()
     };
     let [opening, bundle] = session_with_bundle();
-    let mut jobs = VecDeque::from([(opening, None), (bundle, Some(StageTimes::default())), (Work::Digest, None)]);
+    let mut jobs = VecDeque::from([
+        (opening, None),
+        (bundle, Some(StageTimes::default())),
+        (Work::Digest, None),
+    ]);
     run(&mut jobs);
 
-    assert!(run(&mut jobs).is_none(), "an interrupted job is not recorded yet");
-    assert_eq!(jobs.len(), 2, "the coarse clock has ticked, so the bundle stays in the queue");
+    assert!(
+        run(&mut jobs).is_none(),
+        "an interrupted job is not recorded yet"
+    );
+    assert_eq!(
+        jobs.len(),
+        2,
+        "the coarse clock has ticked, so the bundle stays in the queue"
+    );
     assert_eq!(*gate.seen.lock().unwrap(), [2]);
 
     split_first(&mut jobs);
     let is_recorded = [(); 3].map(|()| run(&mut jobs).is_some());
     assert_eq!(is_recorded, [true, true, false]);
     assert!(jobs.is_empty());
-    assert_eq!((&*gate.seen.lock().unwrap(), applier.take_digest().unwrap().index), (&vec![2, 3, 4], 2));
+    assert_eq!(
+        (
+            &*gate.seen.lock().unwrap(),
+            applier.take_digest().unwrap().index
+        ),
+        (&vec![2, 3, 4], 2)
+    );
 }
 
 #[test]
@@ -136,32 +186,57 @@ fn a_report_waits_for_the_end_of_a_paused_bundle() {
     let gate = Arc::new(Gate::default());
     gate.open();
     let (sockets, mut execution) = spawn(Arc::clone(&gate));
-    session_with_bundle().into_iter().for_each(|work| execution.push((work, None)));
-    execution.advance(&mut TransmitBatch::new(), Mark::NONE).unwrap();
+    session_with_bundle()
+        .into_iter()
+        .for_each(|work| execution.push((work, None)));
+    execution
+        .advance(&mut TransmitBatch::new(), Mark::NONE)
+        .unwrap();
     execution.request_report();
     let end = sockets.clock().now() + GUARD;
     let report = std::iter::repeat_with(|| {
         assert!(sockets.clock().now() < end, "hangs");
         std::thread::yield_now();
-        execution.advance(&mut TransmitBatch::new(), Mark::NONE).unwrap();
+        execution
+            .advance(&mut TransmitBatch::new(), Mark::NONE)
+            .unwrap();
         execution.take_report()
     });
-    assert_eq!(report.flatten().next().map(|report| report.applied), Some(2));
+    assert_eq!(
+        report.flatten().next().map(|report| report.applied),
+        Some(2)
+    );
     assert_eq!(*gate.seen.lock().unwrap(), [2, 3, 4]);
 }
 
 /// Returns an entry that opens a session, and one with three slow writes of it.
 fn session_with_bundle() -> [Work; 2] {
     let [mut opening, mut bundle] = [1, 2].map(committed);
-    (opening.entry.kind, opening.entry.request.body_len, opening.body) = (EntryKind::SessionOpen, 0, Bytes::new());
-    opening.entry.request.session = Some(Session { client: 0, seq: 7, first_unacked: 0 });
+    (
+        opening.entry.kind,
+        opening.entry.request.body_len,
+        opening.body,
+    ) = (EntryKind::SessionOpen, 0, Bytes::new());
+    opening.entry.request.session = Some(Session {
+        client: 0,
+        seq: 7,
+        first_unacked: 0,
+    });
     let mut writer = BundleWriter::default();
     (1..=3).for_each(|seq| assert!(writer.push((1, seq), None, b"slow", usize::MAX)));
     bundle.body = Bytes::copy_from_slice(writer.as_bytes());
     bundle.entry.request = RequestHead {
-        session: Some(Session { client: 1, seq: 1, first_unacked: 1 }),
+        session: Some(Session {
+            client: 1,
+            seq: 1,
+            first_unacked: 1,
+        }),
         body_len: bundle.body.len() as u32,
-        bundling: Bundling::Bundle { count: 3, reads: 0, refused: 0 },
+        bundling: Bundling::Bundle {
+            count: 3,
+            reads: 0,
+            refused: 0,
+        },
         ..bundle.entry.request
     };
     [opening, bundle].map(Work::Apply)
@@ -173,9 +248,16 @@ fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
     let config = ClusterConfig::local(1, &LocalPorts::default());
     let replies = sockets.answers(&config, &config.nodes[0], None);
     let applier = Applier::new(Gated { gate }, ApplierConfig::new(NodeId(1)));
-    let snapshot_store =
-        SnapshotThread::spawn(Box::new(MemorySnapshotStore::new()), None, sockets.waker(), NodeId(1)).unwrap();
-    let (node, waker, recorder) = (NodeId(1), sockets.waker(), Recorder::new(NodeId(1), clock, 100));
+    let snapshot_store = SnapshotThread::spawn(
+        Box::new(MemorySnapshotStore::new()),
+        None,
+        sockets.waker(),
+        NodeId(1),
+    )
+    .unwrap();
+    let node = NodeId(1);
+    let waker = sockets.waker();
+    let recorder = Recorder::new(NodeId(1), clock, 100);
     let setup = Setup {
         applier,
         snapshot_store: snapshot_store.handle(),
@@ -199,8 +281,14 @@ fn committed(index: LogIndex) -> Committed {
         ..RequestHead::NONE
     };
     let kind = EntryKind::Request;
-    let entry =
-        Entry { kind, read_only: false, mark: Default::default(), replier: NodeId(2), request, time: Instant::ZERO };
+    let entry = Entry {
+        kind,
+        read_only: false,
+        mark: Default::default(),
+        replier: NodeId(2),
+        request,
+        time: Instant::ZERO,
+    };
     Committed {
         index,
         entry,
@@ -241,7 +329,12 @@ impl StateMachine for Gated {
             std::thread::sleep(Duration::from_millis(15));
         }
         let open = self.gate.open.lock().unwrap();
-        drop(self.gate.opened.wait_timeout_while(open, GUARD, |open| !*open).unwrap());
+        drop(
+            self.gate
+                .opened
+                .wait_timeout_while(open, GUARD, |open| !*open)
+                .unwrap(),
+        );
         self.gate.seen.lock().unwrap().push(context.index());
     }
 
