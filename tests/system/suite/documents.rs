@@ -67,7 +67,7 @@ fn the_page_on_tables_quotes_the_ledger() {
 fn every_relative_link_has_a_target() {
     let root = root();
     let mut documents = Vec::new();
-    find_documents(&root, &mut documents);
+    find_files(&root, "md", &mut documents);
     assert!(
         documents.contains(&root.join("docs/README.md")),
         "{documents:?}"
@@ -89,6 +89,37 @@ fn every_relative_link_has_a_target() {
         "links without a target:\n{}",
         broken.join("\n")
     );
+}
+
+/// Comments and messages cite pages as a path with an optional `#heading`, relative to the repository root.
+#[test]
+fn every_page_that_the_code_cites_has_the_cited_heading() {
+    let root = root();
+    let mut sources = Vec::new();
+    find_files(&root, "rs", &mut sources);
+
+    let mut checked = 0;
+    let mut broken = Vec::new();
+    for source in &sources {
+        for citation in citations(&read(source)) {
+            checked += 1;
+            if !has_target(&root, &root.join("README.md"), citation) {
+                broken.push(format!("{}: {citation}", source.display()));
+            }
+        }
+    }
+    assert!(checked > 100, "found only {checked} citations");
+    assert!(
+        broken.is_empty(),
+        "broken citations:\n{}",
+        broken.join("\n")
+    );
+}
+
+#[test]
+fn a_citation_ends_before_the_punctuation_that_follows_it() {
+    let text = "See docs/README.md. Or (docs/README.md#guide), but not docs/guide.";
+    assert_eq!(citations(text), ["docs/README.md", "docs/README.md#guide"]);
 }
 
 #[test]
@@ -159,19 +190,19 @@ fn functions(folder: &Path, all: &mut BTreeSet<String>) {
     }
 }
 
-/// Appends all Markdown files below `directory`, except those in hidden directories and in build
+/// Appends all files with `extension` below `directory`, except those in hidden directories and in build
 /// directories. Cargo marks these with a file `CACHEDIR.TAG`, unless `target` has existed before.
-fn find_documents(directory: &Path, documents: &mut Vec<PathBuf>) {
+fn find_files(directory: &Path, extension: &str, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("the repository is readable") {
         let entry = entry.expect("the repository is readable");
         let path = entry.path();
         if path.is_dir() {
             let is_hidden = entry.file_name().to_string_lossy().starts_with('.');
             if !is_hidden && entry.file_name() != "target" && !path.join("CACHEDIR.TAG").exists() {
-                find_documents(&path, documents);
+                find_files(&path, extension, files);
             }
-        } else if path.extension().is_some_and(|extension| extension == "md") {
-            documents.push(path);
+        } else if path.extension().is_some_and(|found| found == extension) {
+            files.push(path);
         }
     }
 }
@@ -192,6 +223,13 @@ fn has_target(root: &Path, document: &Path, link: &str) -> bool {
         return false;
     };
     file.starts_with(root) && (anchor.is_empty() || anchors(&read(&file)).contains(anchor))
+}
+
+fn citations(text: &str) -> Vec<&str> {
+    text.split(|c: char| !c.is_alphanumeric() && !"/.#-_".contains(c))
+        .filter_map(|word| Some(word[word.find("docs/")?..].trim_end_matches('.')))
+        .filter(|path| path.contains(".md"))
+        .collect()
 }
 
 /// Targets of all inline links and images.
